@@ -45,10 +45,12 @@ NAME = "embedded"
 PLACEHOLDER_ADDRESS = f"{NAME}:1"
 """A placeholder for the addresses that the configuration requires. Nothing listens on it."""
 LOG = LogConfig(segment_mib=4, snapshot_mib=8, keep_mib=0)
-"""Small log settings, because segments are preallocated and a program's own data is small. No entries are retained for followers."""
+"""The log settings of an embedded node. The sizes are small, because segments are preallocated and a single program stores little data. No
+entries are retained for followers.
+"""
 
 TIMER_TICKS = 10
-"""The timer interval, which is a tenth of a second. There are no peers, so only leases and other deadlines depend on the timer."""
+"""The timer interval in ticks, equal to a tenth of a second. There are no peers, so only leases and other deadlines depend on the timer."""
 T = TypeVar("T")
 
 
@@ -106,7 +108,7 @@ class EmbeddedClient(Client):
         self._data = data
         self._node: Node | None = None
         self._running: asyncio.Task[None] | None = None
-        """The task that runs the node. It is None before the start, after the stop, and in a forked child."""
+        """The task that runs the node. It is None before the node starts, after it stops, and in a forked child process."""
 
     async def start(self, *, timeout: float | None = None) -> Client:
         """Starts the node and connects to it. The startup time grows with the amount of data. Raises StorageError if the directory cannot
@@ -127,7 +129,7 @@ class EmbeddedClient(Client):
             if not started_or_exited.done():
                 started_or_exited.set_result(None)
 
-        # Use an empty context. The node would keep the values in the caller's context alive for as long as it runs.
+        # Use an empty context. Otherwise the node would keep the caller's context variables alive for as long as it runs.
         context = Context()
         context.run(logs.use_application_logging)
         environment = Environment(make_core=_make_core, has_ports=False, timer_ticks=TIMER_TICKS, on_hosting=wake)
@@ -151,8 +153,8 @@ class EmbeddedClient(Client):
             await self._stop_node()
 
     async def _run(self, node: Node) -> None:
-        """Runs the node. On any exit, including the shutdown of the event loop, the client is closed first so that it does not try to
-        reconnect.
+        """Runs the node. Whenever the node exits, even because the event loop shuts down, the client is closed first so that it does not
+        try to reconnect.
         """
         running = asyncio.create_task(node.run())
         try:
@@ -202,8 +204,8 @@ class EmbeddedClient(Client):
 
 
 def _warn_of_relative_path(config: NodeConfig) -> None:
-    """Warns about a suspicious relative path. A standalone node would refuse to start, but a program may intentionally keep separate data
-    in each working directory.
+    """Logs a warning if a relative data path looks like a mistake. A standalone node refuses to start in this situation. An embedded node
+    only warns, because a program might intentionally keep separate data in each working directory.
     """
     main_file = getattr(sys.modules.get("__main__"), "__file__", None)
     script = Path(main_file).resolve() if main_file else None
@@ -237,8 +239,9 @@ def _configuration(data: Path, store: StoreConfig) -> NodeConfig:
 def _make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
     """Creates a Raft core that becomes the leader immediately.
 
-    After a restart, a voter does not vote for any node, including itself, until the lease that it may have promised to the previous leader
-    has expired. Here the only possible previous leader is an earlier run of this node, which has exited, so the wait can be skipped.
+    A restarted voter normally waits before it votes for any node, including itself, because it might have promised a leader lease that has
+    not expired yet. For an embedded node, the only possible previous leader is an earlier run of the same node. That run has exited, so the
+    wait can be skipped.
     """
     options = engines.options_of(config)
     assert isinstance(options, RaftOptions), options

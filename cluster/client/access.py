@@ -31,9 +31,11 @@ class SecurityStatus(NamedTuple):
     access: str
     administrators: list[str]
     ends_unix_s: dict[str, int]
-    """The expiry times of the node's "certificate", its "intermediate" certificates (if any) and its "authority"."""
+    """The expiry times of the node's certificates, in Unix seconds. The keys are "certificate", "authority" and, if the node has
+    intermediate certificates, "intermediate".
+    """
     problem: str
-    """The reason why the node could not load its latest TLS files."""
+    """The reason why the node could not load its latest TLS files, or an empty string if loading succeeded."""
 
     @staticmethod
     def decode(reply: object) -> "SecurityStatus":
@@ -65,7 +67,9 @@ async def call_all_nodes(client: Client, method: str, nodes: Sequence[str] = ())
 
 
 class AccessAdministration:
-    """Reads and changes users and roles. Use `begin` to create an instance. `administrators` comes from the leader's configuration."""
+    """Reads and changes users and roles. Use `begin` to create an instance. The `administrators` attribute lists the administrators that
+    are named in the leader's configuration.
+    """
 
     def __init__(self, client: Client, administrators: list[str], timeout: float) -> None:
         self._client = client
@@ -98,7 +102,7 @@ class AccessAdministration:
         return sorted({*status.groups, *status.unknown_groups})
 
     async def change(self, change: Change, name: str, *arguments: object) -> list[str]:
-        """Applies a change once and waits until it takes effect on every node.
+        """Applies a change to a user or role exactly once, and waits until the change takes effect on every node.
 
         Returns the names of the nodes that did not confirm the change. Raises BadRequest if the change is rejected.
         """

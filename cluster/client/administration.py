@@ -29,7 +29,9 @@ class Administration:
         self._leader = requests.leader
 
     async def status(self, node: str | None, deadline_ms: int) -> NodeStatus:
-        """Returns the status of the node with this name or address. Defaults to the leader, or to any node if there is no leader."""
+        """Returns the status of the node whose name or address is `node`. If `node` is None, the leader is queried, or any node if there is
+        no leader.
+        """
         if node is None:
             try:
                 return decode_status(await self._requests.to_leader("status", (), self._halfway_ms(deadline_ms)))
@@ -78,7 +80,9 @@ class Administration:
         await self._to_leader_once("reconfigure", (self._requests.group, _encode_change(change)), deadline_ms)
 
     async def _force_primary(self, change: ForcePrimary, deadline_ms: int) -> None:
-        """Sends the change to the node being promoted. Other requests go to the primary, but in this case the primary has failed."""
+        """Sends a forced promotion to the node being promoted. Other membership changes go to the primary, but a promotion is forced only
+        when the primary has failed.
+        """
         connection = await self._connection_to(change.name, deadline_ms)
         engine = decode_status(await self._call_once(connection, "status", (), deadline_ms)).engine
         if engine not in ("", "logship"):
@@ -92,7 +96,7 @@ class Administration:
             raise Uncertain(f"{change.name} may have become the primary: {reason}; check `quorate status` before retrying") from None
 
     async def add(self, member: Member, deadline_ms: int) -> Member:
-        """Adds a learner and returns the added member. A missing storage ID or member number is filled in."""
+        """Adds a learner and returns the added member. If `member` has no storage ID or member number, this method fills it in."""
         group = await self._group(deadline_ms)
         if any(other.name == member.name for other in group.members):
             raise ChangeRefused(f"{member.name} is already a member; if it has lost its disk, run: quorate member replace {member.name}")
@@ -109,7 +113,8 @@ class Administration:
         if old is None:
             known = ", ".join(member.name for member in group.members)
             raise BadRequest(f"{name!r} is not a member; the members are {known}")
-        # The member needs a new number. The new disk counts incarnations from 1, so with the old number it would reuse proposal IDs.
+        # The member needs a new member number. A node with a new disk restarts its incarnation counter at 1, so with the old member number
+        # it would reuse proposal IDs.
         new = Member(
             old.name,
             _free_number(group),

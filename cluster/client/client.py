@@ -55,22 +55,22 @@ from quorate.forks import call_in_forked_child
 from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
 TIMEOUT_S = 5.0
-"""The default timeout. A healthy cluster responds in milliseconds and fails over in well under a second, and five seconds is an acceptable
-wait for an interactive user.
+"""The default timeout of an operation. A healthy cluster responds in milliseconds and fails over in well under a second. Five seconds is
+still an acceptable wait for an interactive user.
 """
 SESSION_TTL_S = 60.0
 """How long the cluster keeps the session of a client that disappeared without closing."""
 CLOSE_MS_MAX = 1_000
 """The maximum time that `close` waits for the cluster to confirm that the session has ended."""
 COMPATIBLE_ATTRIBUTES = "timing", "rng", "background", "kept", "at_close"
-"""These fields of Internals are also undocumented attributes of each client, because existing programs may use them."""
+"""The fields of `Internals` that are also exposed as undocumented attributes of each client, because existing programs may use them."""
 
 LINEARIZABLE = Consistency.LINEARIZABLE
 
 
 @dataclass(frozen=True, slots=True)
 class SharedState:
-    """The connections and settings that the clients for different groups of one cluster share."""
+    """The connections and settings that are shared by all per-group clients of one cluster."""
 
     network: Network
     timeout_ms: int
@@ -83,7 +83,9 @@ class SharedState:
 
 @dataclass(slots=True)
 class Internals:
-    """The client state that the primitives use. It is not public API, and it is preserved when the client is reopened."""
+    """The client state that Quorate's coordination primitives use. This state is not public API, and it is preserved when the client is
+    reopened.
+    """
 
     timing: Timing
     """The client's clock and timers."""
@@ -92,13 +94,13 @@ class Internals:
     background: BackgroundTasks
     """Tasks that are cancelled when the client closes."""
     last_overload: Callable[[], Overloaded | None]
-    """Returns the latest Overloaded error that the client has retried. A caller that times out uses it to distinguish a busy cluster from
-    an outage.
+    """Returns the latest Overloaded error after which the client retried a request. A caller that times out uses this error to distinguish
+    a busy cluster from an outage.
     """
     kept: dict[object, object] = field(default_factory=dict)
-    """State that other packages attach to the client, each under its own key."""
+    """State that other packages attach to the client. Each package uses its own key."""
     at_close: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
-    """Cleanup functions that run, with a time limit, whenever the client closes while the cluster is reachable."""
+    """Cleanup functions that run when the client closes, provided that the cluster is reachable. They run with a time limit."""
 
 
 class AwaitableClient:
@@ -213,7 +215,7 @@ class Client(AwaitableClient):
             setattr(self, name, getattr(self._internals, name))
         self._use_network(shared)
 
-    if not TYPE_CHECKING:  # A type checker would otherwise accept an assignment to any name.
+    if not TYPE_CHECKING:  # Hidden from type checkers, which accept an assignment to any attribute of a class that defines __setattr__.
 
         def __setattr__(self, name: str, value: object) -> None:
             """Forwards an assignment to one of COMPATIBLE_ATTRIBUTES to the client's Internals."""
@@ -222,7 +224,7 @@ class Client(AwaitableClient):
                 setattr(self._internals, name, value)
 
     def _use_network(self, shared: SharedState) -> None:
-        """Creates the state that lasts until the client closes."""
+        """Creates the per-connection state, which is discarded when the client closes."""
         group = self.group_name
         self._shared = shared
         self._network = network = shared.network
@@ -277,7 +279,9 @@ class Client(AwaitableClient):
         return await self.start() if self._starts_on_enter or self._network.is_closed else self
 
     def _reopen_if_loop_closed(self) -> None:
-        """Replaces the connections if their event loop was closed before the client, for example between two `asyncio.run` calls."""
+        """Replaces the connections if their event loop was closed while the client was still open, for example between two `asyncio.run`
+        calls.
+        """
         network = self._network
         if network.loop is not None and network.loop.is_closed() and not network.is_closed:
             network.leave_to_parent()  # Releases the sockets without using their loop.
@@ -312,7 +316,7 @@ class Client(AwaitableClient):
             client._leader.close()
 
     def _on_forked(self) -> None:
-        """Detaches the client in a forked child. Without a leader or a session, it rejects every request."""
+        """Detaches the client in a forked child process. The detached client has no leader or session, so it rejects every request."""
         loop = self._network.loop
         self._network.rng.seed()
         if loop is None:  # The client has not connected yet, so the child can use it.
@@ -325,7 +329,7 @@ class Client(AwaitableClient):
             loop.call_soon(self._abort_if_closed)  # Fails the pending requests if the child runs the inherited loop.
 
     def _abort_if_closed(self) -> None:
-        if self._network.is_closed:  # Otherwise the child has reopened the client.
+        if self._network.is_closed:  # If the network is open, the child process has already reopened the client.
             self.abort()
 
     def group(self, name: str) -> "Client":
@@ -1059,14 +1063,14 @@ class Client(AwaitableClient):
 
 
 class GroupClient(Client):
-    """The client for an additional group. It uses the connections of the first client."""
+    """The client for an additional replication group. It shares the connections of the client on which `Client.group` was called."""
 
     def __init__(self, first: Client, group: str) -> None:
         self._first = first
         self._initialize(first._shared, group)
 
     async def start(self, *, timeout: float | None = None) -> Client:
-        """Reopens the first client if it is closed, and waits for this group's leader."""
+        """Reopens the client that owns the connections if that client is closed, and then waits for this group's leader."""
         if self._network.is_closed:
             await self._first.start(timeout=timeout)
         return await super().start(timeout=timeout)
@@ -1076,7 +1080,7 @@ class GroupClient(Client):
         await self._end_session()
 
     def abort(self) -> None:
-        """Does nothing, because the connections belong to the first client."""
+        """Does nothing, because the connections belong to the client on which `Client.group` was called."""
 
     def group(self, name: str) -> Client:
         return self._first.group(name)

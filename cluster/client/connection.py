@@ -16,19 +16,21 @@ from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MA
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
-"""The maximum number of requests in flight on one connection. It is below the node's limits on requests per connection and on results per
-session.
+"""The maximum number of requests in flight on one connection. It is lower than both of the node's limits: requests per connection, and
+stored results per session.
 """
 QUEUE_MAX = 100_000
-"""The maximum number of callers that can wait to send a request. Each is a coroutine of about two kilobytes."""
+"""The maximum number of callers that can wait to send a request. Each waiting caller is a coroutine that uses about two kilobytes."""
 SILENCE_MS_MAX = 250
-"""A node is pinged if it has outstanding requests and has sent nothing for this long."""
+"""How long a node with outstanding requests can stay silent before the client pings it."""
 PING_MS_MAX = 750
-"""The connection is closed if a ping gets no response for this long. Together with SILENCE_MS_MAX, this is about one second, which is well
-within an operation's timeout.
+"""How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one
+second, which is well within an operation's timeout.
 """
 IGNORED_ID = 0
-"""The request ID used when the response is ignored, as for pings, where any received byte counts. Other request IDs start at 1."""
+"""The request ID for requests whose response is ignored. For example, a ping uses this ID, because any received byte proves that the node
+is alive. Other request IDs start at 1.
+"""
 
 T = TypeVar("T")
 
@@ -65,12 +67,12 @@ class Connection(Stream):
         self._has_received = False
         self._quiet_since_ms = 0
         self.keep_open_until_ms = 0
-        """Until this time, the connection is kept open even if the node is silent."""
+        """The time until which the connection is kept open even if the node is silent."""
         self._pinged_ms = 0
         self.closing_error: QuorateError | None = None
         """The error that the node sent as its reason for closing the connection."""
         self.is_full = False
-        """True if no more requests can be sent now. Callers must await `wait_for_capacity`."""
+        """True if no more requests can be sent now. While it is true, callers must await `wait_for_capacity` before sending."""
 
     @property
     def in_flight(self) -> int:
@@ -102,7 +104,9 @@ class Connection(Stream):
         self.send(_request_frame(IGNORED_ID, method, params))
 
     def notify_threadsafe(self, method: str, params: tuple[object, ...]) -> None:
-        """Calls `notify` from any thread, because the garbage collector can run in any thread. Does nothing if the event loop is closed."""
+        """A thread-safe version of `notify`, for finalizers, which the garbage collector can run in any thread. Does nothing if the event
+        loop is closed.
+        """
         if self._loop is not None:
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self.notify, method, params)
@@ -183,12 +187,12 @@ class Connection(Stream):
             self.abort(f"no response for {now_ms - self._quiet_since_ms} ms, even to a ping")
 
     def reset_silence_timer(self, now_ms: int) -> None:
-        """Restarts the silence timer after a period without sweeps."""
+        """Restarts the measurement of how long the node has been silent. It is called after a period in which `sweep` did not run."""
         self._quiet_since_ms, self._pinged_ms = now_ms, 0
 
     def close(self, because: str) -> None:
-        """Closes the connection without waiting for the TLS shutdown handshake, in which a paused node would delay the requests
-        in flight.
+        """Closes the connection without waiting for the TLS shutdown handshake. If the node were paused, that handshake would block, and
+        the requests in flight would not fail promptly.
         """
         super().close(because)
         if self._transport is not None and is_encrypted(self._transport):
@@ -208,8 +212,8 @@ class Connection(Stream):
 
 
 def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> bytes:
-    """Encodes a request. Raises BadRequest or TooLarge if the request would make the node close the connection, because that would leave
-    the outcome of every other request on it unknown.
+    """Encodes a request. Raises BadRequest or TooLarge for a request that would make the node close the connection. A closed connection
+    would leave the outcome of all other requests in flight unknown.
     """
     try:
         frame = pack((REQUEST, request_id, method, params))

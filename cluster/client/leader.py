@@ -1,7 +1,8 @@
 """Leader discovery. The client queries the status of all nodes, or follows the redirect from a node that rejects a request.
 
-A search accepts only a node that reports itself as the leader, and never a leader of an older term. Requests wait here while there is no
-leader. During a failover, each node therefore receives occasional status requests and does not have to reject every request.
+A search accepts only a node that reports itself as the leader, and never a leader of an older term. While there is no leader, requests wait
+in the client. During a failover, each node therefore receives only occasional status requests and does not have to reject every client
+request.
 """
 
 import asyncio
@@ -17,10 +18,12 @@ from quorate.errors import Forbidden, NotLeader, QuorateError, Unavailable
 STATUS_MS_MAX = 2000
 """The timeout of a status request. A node that takes longer is considered unresponsive."""
 REDIRECTS_MAX = 3
-"""The maximum number of redirects between two searches. Without a limit, two nodes could redirect a request to each other forever."""
+"""The maximum number of redirects to follow before searching for the leader again. Without a limit, two nodes could redirect a request to
+each other forever.
+"""
 FORBIDDEN_AFTER_ROUNDS = 5
-"""The number of search rounds before Forbidden is reported. The error may be left over from an earlier search, or come from a node that has
-not learned about a new user yet.
+"""How many times a leader search polls the nodes before it reports Forbidden. A single Forbidden error is not conclusive. It might be left
+over from an earlier search, or come from a node that has not learned about a new user yet.
 """
 TERM_POLL_MS = 1000
 """The interval at which the nodes are polled for their term while a caller iterates over `terms`."""
@@ -32,15 +35,15 @@ class Leader:
     def __init__(self, network: Network, group: str) -> None:
         self.connection: Connection | None = None
         self.term = 0
-        """The highest term known to have had a leader. Any leader of a lower term has been replaced. Candidates' terms are ignored, because
-        such a term may not be durable on any node and may be used again.
+        """The highest term known to have had a leader. Any leader of a lower term has been replaced. A term that has only a candidate is
+        ignored, because that term might not be durable on any node and could be used again.
         """
         self._leading_term = 0
         """The term in which the current leader was found, or a lower bound for that term."""
         self.cluster = ""
         """The cluster name that the first node reported. Nodes of other clusters are rejected."""
         self._cluster_id = ""
-        """The ID of the cluster that the recorded terms belong to."""
+        """The ID of the cluster that `term` and `_leading_term` belong to."""
         self._network = network
         self._group = group
         self._timing = network.timing
@@ -51,7 +54,7 @@ class Leader:
         self._pending_status: set[Connection] = set()
         self._redirect_count = 0
         self._not_hosted_reasons: dict[str, str] = {}
-        """For each queried node, the reason why it does not host the group, or an empty string if it does."""
+        """Maps each queried node to the reason why it does not host the group. The reason is empty for a node that hosts the group."""
         network.on_open.append(self._on_open)
         network.on_lost.append(self._on_lost)
         network.on_silent.append(self._on_silent)
@@ -59,7 +62,9 @@ class Leader:
         network.on_sweep.append(lambda now_ms: self._node_waiters.sweep(now_ms, self.no_leader_error))
 
     def no_leader_error(self) -> QuorateError:
-        """Returns the error with which the nodes reject this client, or else an Unavailable that describes the state of each node."""
+        """Returns the error for a request that found no leader. If the nodes reject this client, their error is returned. Otherwise the
+        result is an Unavailable error that describes the state of each node.
+        """
         if (refusal := self._network.refusal) is not None:
             return type(refusal)(refusal.message)
         what = "no leader" if self._network.is_responsive else "no node can be reached"
@@ -103,7 +108,9 @@ class Leader:
             self._search.add_done_callback(self._on_search_done)
 
     def refused(self, connection: Connection, error: QuorateError | None = None) -> None:
-        """Handles a node that is not the leader or cannot act as one, by following its redirect or starting a search."""
+        """Handles a rejection from a node that is not the leader or cannot act as the leader. Follows the node's redirect if possible, and
+        otherwise starts a leader search.
+        """
         if connection is not self.connection:
             return
         self.connection = None
@@ -111,7 +118,8 @@ class Leader:
         if hint is not None and hint.connection is not None and hint.connection is not connection and self._redirect_count < REDIRECTS_MAX:
             self._redirect_count += 1
             self._set_leader(hint.connection)
-            # Fetch the new leader's term. Until it is known, a response from the old leader could replace the new one.
+            # Fetch the new leader's term. Until that term is known, a status response from the old leader could make the client switch
+            # back.
             self._request_status(hint)
             return
         if hint is not None:
@@ -169,7 +177,9 @@ class Leader:
             self.search()
 
     def _on_silent(self, connection: Connection) -> None:
-        """Queries all nodes without waiting for the silent connection to time out, because another node may already be the leader."""
+        """Queries the status of all nodes when the leader stops responding. It does not wait for the leader's connection to time out,
+        because another node might already have been elected.
+        """
         if connection is self.connection:
             for endpoint in list(self._network.endpoints):
                 self._request_status(endpoint)

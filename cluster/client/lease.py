@@ -1,7 +1,8 @@
-"""Client-side leases. A lease is kept alive in the background until its block exits or it is revoked or lost.
+"""Client-side leases. A lease is kept alive in the background until it is revoked or lost, or until its `async with` block exits.
 
-The client measures the TTL from the moment it *sent* the request that the leader confirmed. When `lost` is set, the lease may therefore
-still exist on the servers. While `lost` is not set, the lease is guaranteed to exist, provided that the clocks run at the same rate.
+The client measures the TTL from the moment it *sent* the request that the leader confirmed. When `Lease.lost` is set, the lease might
+therefore still exist on the servers. While `Lease.lost` is not set, the lease is guaranteed to exist, provided that the client's and the
+leader's clocks run at the same rate.
 """
 
 import asyncio
@@ -19,7 +20,9 @@ from quorate.errors import LeaseNotFound, QuorateError
 from quorate.forks import call_in_forked_child
 
 ROUNDING_MS = 1
-"""Both clocks are rounded down to whole milliseconds, so a lease can expire this much earlier than its TTL."""
+"""The allowance for rounding. The client's and the leader's clocks are rounded down to whole milliseconds, so a lease can expire this much
+earlier than its TTL implies.
+"""
 KEEP_ALIVES_PER_TTL = 3
 """The number of keep-alives per TTL. With three, the lease survives lost keep-alives or a failover that takes a third of the TTL."""
 
@@ -38,8 +41,8 @@ class Lease:
         self.id = id
         self.ttl_ms = ttl_ms
         self.lost = asyncio.Event()
-        """An event that is set once the lease may have ended, because it was revoked, expired or was not renewed in time. It is never
-        cleared.
+        """An event that is set as soon as the client can no longer guarantee that the lease exists. This happens when the lease is revoked,
+        expires or is not renewed in time. The event is never cleared.
         """
         self._requests = requests
         self._writes = writes
@@ -127,7 +130,8 @@ class Lease:
 
     def _on_forked(self) -> None:
         """Marks the lease as lost in a forked child, which neither renews the lease nor learns when it expires."""
-        with suppress(RuntimeError):  # A waiter belongs to a loop that is closed, or whose thread does not exist in the child.
+        # A task that waits for `lost` belongs to an event loop that is closed, or whose thread does not exist in the child.
+        with suppress(RuntimeError):
             self.lost.set()
 
     def _stop(self) -> None:
@@ -139,8 +143,8 @@ class Lease:
 
 
 async def renew(requests: Requests, id: int, deadline_ms: int) -> int:
-    """Sends a keep-alive to the leader and returns the TTL in ms, measured from the send time. Raises LeaseNotFound if the
-    lease has ended.
+    """Sends a keep-alive to the leader and returns the remaining TTL in milliseconds, measured from the time when the keep-alive was sent.
+    Raises LeaseNotFound if the lease has expired or was revoked.
     """
     try:
         left_ms = await requests.to_leader("keep_alive", (requests.group, id), deadline_ms)

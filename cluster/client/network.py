@@ -1,6 +1,6 @@
-"""The nodes that a client knows, with at most one connection to each. Connections are opened on demand and reopened with backoff.
+"""The nodes that a client knows, with at most one connection to each node. Connections are opened on demand and reopened with backoff.
 
-A request never opens a connection. It uses one that is already open, and the leader search opens the others.
+A request never opens a connection, and always uses one that is already open. New connections are opened by the leader search.
 """
 
 import asyncio
@@ -22,23 +22,33 @@ from quorate.inputs.addresses import endpoints as read_endpoints
 ENDPOINTS_MAX = 64
 """The maximum number of endpoints. It far exceeds any reasonable cluster size, so a longer list is a mistake."""
 SWEEP_MS = 50
-"""The interval between deadline checks. All requests of a client share one timer, which is stopped while nothing is waiting."""
+"""The interval between sweeps, which are the periodic checks for timed-out requests and silent nodes. All requests of a client share one
+timer, which is stopped while no request is waiting.
+"""
 LATE_SWEEP_MS = 4 * SWEEP_MS
-"""A sweep that is this late indicates that the process was paused. Responses may be waiting in the socket, so they are read first."""
+"""If the periodic timeout check runs this late, the process was probably paused. Responses might be waiting in the socket, so the client
+reads them before it fails any request.
+"""
 CONNECT_MS_MAX = 1000
 """The timeout of a connection attempt. A host that neither accepts nor refuses the connection is retried later."""
 LOGIN_MS_MAX = 5000
-"""The additional time for the TLS handshake and the login. Both are queued under load, and timing out early would only add to the load."""
+"""The time added to the connection timeout for the TLS handshake and the login. A busy node queues handshakes and logins, and timing out
+early would only add to its load.
+"""
 OTHER_CLUSTER = "belongs to another cluster with the same name: its ID is {}, expected {}"
 AVOID_MS = 1000
-"""How long to avoid a partitioned node for reads that any node can serve."""
+"""How long reads that any node can serve are kept away from a node that appears to be partitioned."""
 REOPEN_SWEEPS = 40
-"""Lost connections are reopened after this many busy sweeps (about two seconds), because another node may be needed soon."""
+"""While requests are pending, lost connections are reopened after this many timeout checks (about two seconds), because the client might
+soon need another node.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Endpoint:
-    """One node. `given` is true if the caller specified the node, and false if it was discovered through other nodes."""
+    """The address and connection state of one node. `given` is true if the caller specified the node, and false if it was discovered
+    through other nodes.
+    """
 
     host: str
     port: int
@@ -47,8 +57,8 @@ class Endpoint:
     """The node's name. Until the node itself responds, this is the name that other nodes report for it."""
     connection: Connection | None = None
     is_responsive: bool = False
-    """True once the node has identified itself on this connection. An open connection alone could lead to a paused process or another
-    program.
+    """True once the node has identified itself on this connection. An open connection is not enough, because the other end could be a
+    paused process or a different program.
     """
     connecting: bool = False
     failures: int = 0
@@ -91,7 +101,7 @@ class Network:
         self.discovery_enabled = discovery_enabled
         """True if the client may contact nodes other than the given endpoints."""
         self.cluster_id = ""
-        """The cluster ID of the responsive nodes."""
+        """The cluster ID that the responsive nodes report."""
         self._has_known_leader = False
         """True if a node of the cluster with `cluster_id` has reported a leader."""
         self.is_shared = False
@@ -103,9 +113,11 @@ class Network:
         self.on_lost: list[Callable[[Endpoint, Connection], None]] = []
         self.on_notification: list[Callable[[Connection, str, list[object]], None]] = []
         self.on_silent: list[Callable[[Connection], None]] = []
-        """Callbacks that run on every sweep for each connection with an outstanding ping."""
+        """Callbacks that run during each periodic timeout check, once for each connection with an outstanding ping."""
         self.on_sweep: list[Callable[[int], bool]] = []
-        """Callbacks that receive the current time on every sweep and return True while they have waiters."""
+        """Callbacks that run during each periodic timeout check. Each callback receives the current time and returns True if it still has
+        waiting requests.
+        """
 
         self._resolve = resolve
         self.credentials = credentials or Credentials()
@@ -131,7 +143,7 @@ class Network:
 
     @property
     def refusal(self) -> QuorateError | None:
-        """The error with which the nodes reject this client, or None unless every reachable node has rejected it."""
+        """The error with which the nodes reject this client. It is None unless every reachable node has rejected the client."""
         if any(endpoint.refusal is None and (endpoint.connection is not None or not endpoint.failures) for endpoint in self.endpoints):
             return None
         return next((endpoint.refusal for endpoint in self.endpoints if endpoint.refusal is not None), None)
@@ -140,7 +152,9 @@ class Network:
         return [endpoint.connection for endpoint in self.endpoints if endpoint.connection is not None]
 
     def any_connection(self) -> Connection | None:
-        """Returns a connection to a responsive node, in round-robin order. An avoided node is returned only if all nodes are avoided."""
+        """Returns a connection to a responsive node, in round-robin order. A node that was passed to `avoid` is chosen only if no other
+        node is available.
+        """
         if self.is_closed:
             return None
         count = len(self.endpoints)
@@ -165,11 +179,12 @@ class Network:
     # Discovery
 
     def find(self, name: str | None, address: str | None) -> Endpoint | None:
-        """Returns the endpoint with this name, or else the one with this address. A new address is added if discovery is enabled.
+        """Returns the endpoint with this name or, if there is none, the endpoint with this address. If discovery is enabled, an unknown
+        address is added as a new endpoint.
 
-        The name takes precedence, because a given address is known to work from this host, whereas an advertised address may work only
-        elsewhere, such as inside a container network. The address is used if the named node is unreachable, because the node may have
-        moved.
+        The name takes precedence, because an address that the caller specified is known to work from this host. An advertised address might
+        work only elsewhere, for example inside a container network. The advertised address is used if the named node is unreachable,
+        because the node might have moved.
         """
         named = [endpoint for endpoint in self.endpoints if name and endpoint.name == name]
         known = min(named, key=lambda endpoint: (not endpoint.is_responsive, endpoint.failures), default=None)
@@ -210,11 +225,11 @@ class Network:
                 endpoint.connection.close("no longer a member")
 
     def admits(self, endpoint: Endpoint, cluster_id: str, *, knows_leader: bool) -> bool:
-        """Returns whether the client may use this node.
+        """Returns True if the client is allowed to use the node at `endpoint`.
 
-        A restored cluster can have the same name as the original, and the client uses only one of them. It switches clusters when no node
-        of its current cluster responds. It also switches when the first leader that it learns of is in the other cluster, because a
-        leftover node may have responded first.
+        A restored cluster can have the same name as the original, and the client uses only one of the two clusters. The client switches
+        clusters when no node of its current cluster responds. It also switches when the first leader that it learns of is in the other
+        cluster, because the first response might have come from a leftover node.
         """
         if cluster_id and self.cluster_id not in ("", cluster_id):
             others = [each for each in self.endpoints if each.is_responsive and each is not endpoint]
@@ -260,7 +275,7 @@ class Network:
             self.open(endpoint)
 
     async def _connect(self, endpoint: Endpoint) -> None:
-        """Makes one connection attempt. Name resolution has no timeout, because only this task waits for it."""
+        """Makes one connection attempt. Name resolution has no timeout, because it blocks only this background task."""
         problem, endpoint.problem = endpoint.problem, "the host name has not been resolved yet; check that the DNS server is responding"
         try:
             try:
@@ -348,7 +363,9 @@ class Network:
     # Deadline and liveness checks for all connections
 
     def begin_sweeping(self) -> None:
-        """Starts the sweep timer. Hot paths check `is_sweeping` first, which is cheaper than this call."""
+        """Starts the timer for the periodic timeout check. Hot paths test `is_sweeping` first, which is cheaper than calling
+        this method.
+        """
         if not self.is_sweeping and not self.is_closed:
             self.is_sweeping = True
             now_ms = self.timing.now_ms()
@@ -413,8 +430,8 @@ def _describe(error: OSError) -> str:
 
 
 def parse(endpoints: str | Iterable[str], credentials: Credentials | None = None) -> list[tuple[str, int]]:
-    """Returns the host and port of each endpoint. Raises BadRequest if an endpoint is invalid or requires TLS that `credentials` do not
-    enforce.
+    """Returns the host and port of each endpoint. Raises BadRequest if an endpoint is invalid, or if an endpoint requires TLS but
+    `credentials` allow plaintext.
     """
     try:
         given = read_endpoints(endpoints)

@@ -15,12 +15,14 @@ from quorate.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, Quor
 IMMEDIATE_RETRIES = 2
 """The number of retries without backoff. A redirect or a lost connection should not add a delay."""
 LEADER_WAIT_MS = 300
-"""How long a read that any node can serve waits for the leader before trying another node. This is about the duration of a failover."""
+"""How long a read waits for the leader before it is sent to another node, if any node can serve the read. This is about the duration of a
+failover.
+"""
 ATTEMPT_MS_MAX = 2_000
 """The timeout of one attempt at a request that any node can serve. The next attempt goes to another node."""
 
 RETRYABLE = (Unavailable, Uncertain, NotLeader, Superseded, Overloaded)
-"""The errors after which another node, or the same node at a later time, may succeed."""
+"""The errors after which a retry might succeed, either on another node or on the same node at a later time."""
 
 
 class Requests:
@@ -69,7 +71,8 @@ class Requests:
                 is_uncertain = is_uncertain or not error.definite
                 try:
                     await self.prepare_retry(error, connection, attempt, deadline_ms)
-                # These errors apply only to this attempt. The permission or the space may have been lost after an earlier attempt.
+                # These errors describe only the latest attempt. An earlier attempt might have succeeded before the permission was revoked
+                # or the storage filled up.
                 except (Forbidden, Overloaded):
                     if is_uncertain:
                         raise Uncertain(f"{method} may have been executed before this error occurred: {error.message}") from None

@@ -1,6 +1,6 @@
 """The client's backoff, background tasks and lists of waiters.
 
-The client reads the time and schedules delays only through a Timing, so that tests can control both.
+The client reads the time and schedules delays only through a `Timing` object, so that tests can control the clock and the timers.
 """
 
 import asyncio
@@ -13,20 +13,28 @@ from quorate.backoff import Backoff
 from quorate.errors import Overloaded, QuorateError
 
 FAILOVER_STEP_MS = 10
-"""The first delays grow in small steps, because an election takes tens of milliseconds and each delay adds to the gap that callers see."""
+"""The amount by which each of the first retry delays grows. It is small, because an election takes tens of milliseconds and each delay
+prolongs the outage that callers see.
+"""
 FAILOVER_ATTEMPT_COUNT = 25
-"""The number of attempts with short delays, which take about a second in total. A longer failure is treated as an outage."""
+"""The number of attempts that use short retry delays. Together they take about a second. A failure that lasts longer is treated as an
+outage.
+"""
 OUTAGE_BACKOFF_MS = Backoff(40, 500)
 """The backoff during an outage. Each client polls an unavailable cluster about twice a second."""
 
 WAITERS_MAX = 100_000
-"""The maximum number of waiters in one list. Each is a coroutine of about two kilobytes. Further callers get Overloaded."""
+"""The maximum number of waiters in one list. Each waiter is a coroutine that uses about two kilobytes. Additional callers get
+Overloaded.
+"""
 
 T = TypeVar("T")
 
 
 def backoff_ms(attempt: int, rng: Random) -> int:
-    """Returns the delay after a failed attempt, counted from 0. Jitter prevents many clients from retrying at the same time."""
+    """Returns the delay after a failed attempt. Attempts are numbered from 0. Jitter prevents many clients from retrying at the
+    same time.
+    """
     if attempt < FAILOVER_ATTEMPT_COUNT:
         pause = min(OUTAGE_BACKOFF_MS.first, FAILOVER_STEP_MS * (attempt + 1))
     else:
@@ -35,7 +43,9 @@ def backoff_ms(attempt: int, rng: Random) -> int:
 
 
 class BackgroundTasks:
-    """The long-lived tasks of a client, which are cancelled when it closes. Failures are reported to the event loop's exception handler."""
+    """The long-lived tasks of a client. They are cancelled when the client closes. Failures are reported to the event loop's exception
+    handler.
+    """
 
     def __init__(self) -> None:
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -104,7 +114,8 @@ async def wait_until_done(task: "asyncio.Task[T]") -> None:
     """Waits for a task to finish even if the caller is cancelled. The cancellation is raised afterwards."""
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
-        ended = task.get_loop().create_future()  # This is cheaper than asyncio.wait, and every transaction runs it.
+        # A plain future is cheaper than asyncio.wait, which matters because every transaction calls this function.
+        ended = task.get_loop().create_future()
         task.add_done_callback(partial(_resolve, ended))
         try:
             await ended

@@ -1,12 +1,14 @@
-"""Client sessions, which let the nodes apply each write only once, however often the client sends it.
+"""Client sessions, which let the nodes apply each write only once, no matter how often the client sends it.
 
-A session is opened before the first write, kept alive while it is idle, and replaced when it expires. Concurrent callers wait for the same
-open request. That request carries a nonce, so it is safe to retry.
+A session is opened before the first write, kept alive while it is idle, and replaced when it expires. Concurrent callers share one request
+to open the session. That request carries a nonce, so it is safe to retry.
 
-A sequence number permanently identifies one write. It is complete once its caller has any outcome, so the low-water mark can advance past
-it after `Uncertain` or a cancellation. Such a write can still take effect, but only until a write with a higher mark is applied. A copy
-that arrives later is rejected as stale. The mark cannot advance past an earlier write that is still in flight. Until it does, an uncertain
-write can take effect even after a later write was acknowledged.
+A sequence number permanently identifies one write. A write is complete once its caller has any outcome, including `Uncertain` or a
+cancellation. The low-water mark is the sequence number up to which all writes are complete, and every write carries the current mark.
+
+A write with an unknown outcome can still take effect, but only until the nodes apply another write whose low-water mark covers it. A copy
+that arrives later is rejected as stale. The low-water mark cannot advance past a write that is still in flight. While an earlier write
+holds the mark back, an uncertain write can therefore take effect even after a later write was acknowledged.
 """
 
 import secrets
@@ -22,9 +24,11 @@ from quorate.protocols.shared.sessions import NONCE_BYTES, RESULTS_MAX, Status, 
 OPEN_MS_MAX = 5_000
 """The minimum timeout for opening a session. Callers with a later deadline start another attempt."""
 REFRESHES_PER_TTL = 3
-"""The number of times that an idle session is refreshed per TTL, which allows for failed refreshes."""
+"""The number of times that an idle session is refreshed per TTL. Refreshing several times lets the session survive a failed refresh."""
 WINDOW = RESULTS_MAX - 256
-"""The maximum distance from the low-water mark to the newest sequence number. The nodes keep a result for each number in between."""
+"""The maximum distance from the session's low-water mark to its newest sequence number. The nodes store a result for each sequence number
+in that range.
+"""
 
 
 class Session:
@@ -88,14 +92,16 @@ class NoSession:
 
 
 def nonce() -> bytes:
-    """Returns the nonce that identifies an open request across its retries. It comes from the OS, so that forked processes get different
-    values.
+    """Returns a nonce that identifies a request to open a session, so that retries are recognized. The nonce comes from the operating
+    system, so forked processes get different values.
     """
     return secrets.token_bytes(NONCE_BYTES)
 
 
 class SessionKeeper:
-    """Opens and refreshes the session. `current` is the session for new writes, or None. The hot path reads that attribute directly."""
+    """Opens and refreshes the client's session. `current` is the session for new writes, or None if no session is open. The hot path reads
+    that attribute directly.
+    """
 
     def __init__(self, requests: Requests, *, exactly_once: bool, ttl_ms: int, make_nonce: Callable[[], bytes] = nonce) -> None:
         self.current: Session | NoSession | None = None if exactly_once else NoSession()
@@ -126,7 +132,7 @@ class SessionKeeper:
             self.current = None
 
     async def close(self, deadline_ms: int) -> None:
-        """Closes the session on the nodes if the deadline allows. Otherwise the session is left to expire."""
+        """Asks the cluster to close the session if the deadline has not passed. Otherwise the session is left to expire."""
         session, self.current = self.current, None
         if isinstance(session, Session) and self._requests.timing.now_ms() < deadline_ms:
             with suppress(QuorateError):
@@ -150,7 +156,7 @@ class SessionKeeper:
         self._network.tasks.start(self._refresh_periodically(session))
 
     async def _refresh_periodically(self, session: Session) -> None:
-        """Refreshes the session while it has no writes."""
+        """Refreshes the session periodically. A refresh is skipped if the session was used for a write during the interval."""
         interval_ms = max(1, session.ttl_ms // REFRESHES_PER_TTL)
         written = session.sequence
         while self.current is session:

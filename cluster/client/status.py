@@ -15,7 +15,7 @@ class MemberStatus:
     name: str = ""
     """The name of the member."""
     number: int = 0
-    """The member number, which is never reused."""
+    """The member's numeric ID, which is never reused."""
     voter: bool = True
     """True for a voter, and false for a learner."""
     promote: bool = False
@@ -69,21 +69,25 @@ class GroupStatus:
     members: tuple[MemberStatus, ...] = ()
     """The members of the group."""
     free_number: int | None = None
-    """A member number that has never been used, or `None` if all numbers have been used."""
+    """A numeric member ID that has never been used, or `None` if all IDs have been used."""
     refuses_writes: bool = False
     """True if the group rejects writes because a majority of its voters are low on disk space."""
     caught_up: bool | None = None
-    """True if the node has caught up with the group's leader, as `/ready` requires. It is `None` if the node does not report this."""
+    """True if the node has caught up with the group's leader, which is a condition of the `/ready` endpoint. It is `None` if the node does
+    not report this field.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFact:
-    """A human-readable status line about the queried node, such as its certificate expiry or its number of denied requests."""
+    """A human-readable status line about the queried node, such as the expiry date of its certificate or the number of requests that it has
+    denied.
+    """
 
     what: str = ""
-    """The label of the line."""
+    """The label of the status line."""
     how: str = ""
-    """The value of the line."""
+    """The value that is shown next to the label."""
     is_alarming: bool = False
     """True if the condition needs an operator's attention."""
 
@@ -95,7 +99,7 @@ class NodeStatus:
     node: str = ""
     """The name of the node."""
     number: int = 0
-    """The node's member number, or 0 if the node is not a member."""
+    """The node's numeric member ID, or 0 if the node is not a member."""
     cluster: str = ""
     """The name of the cluster."""
     storage: str = ""
@@ -125,7 +129,7 @@ class NodeStatus:
     groups: Mapping[str, GroupStatus] = field(default_factory=dict)
     """The status of each group that the node hosts, keyed by group name."""
     unknown_groups: tuple[str, ...] = ()
-    """The groups that peers have sent messages for but that this node does not host."""
+    """The groups that this node does not host, although it has received messages for them from its peers."""
     data_directory: str = ""
     """The path of the node's data directory."""
     is_low_on_disk: bool = False
@@ -139,11 +143,13 @@ class NodeStatus:
     store_bytes: int = 0
     """The memory used by the data and history of all groups."""
     quota_bytes: int = 0
-    """The effective storage quota, which is the smallest quota among this node and the voters. It is 0 if there is no quota."""
+    """The effective storage quota, which is the smallest quota that is configured on this node or on any voter. It is 0 if there is no
+    quota.
+    """
     quota_node: str = ""
-    """The name of the node that has the effective quota."""
+    """The name of the node whose quota determines `quota_bytes`."""
     is_over_quota: bool = False
-    """True while writes that add data are rejected because the quota is exceeded."""
+    """True while the storage quota is exceeded. Writes that add data are rejected during that time."""
     disk_size_bytes: int = 0
     """The size of the file system that holds the data directory."""
 
@@ -197,8 +203,8 @@ def decode_status(body: object) -> NodeStatus:
 
 
 def decode(kind: type[T], body: object) -> T:
-    """Decodes one of this module's records from a response. A nil is treated as a missing field. A value of the wrong type raises
-    ProtocolError.
+    """Decodes a response to `kind`, which is one of this module's dataclasses. A nil value is treated as a missing field. A value of the
+    wrong type raises ProtocolError.
     """
     given = _map(body)
     known: dict[str, Any] = {}
@@ -220,7 +226,9 @@ def decode(kind: type[T], body: object) -> T:
 
 @cache
 def _fields(kind: type) -> list[tuple[str, object, tuple[Any, ...]]]:
-    """Returns the name of each field, its generic type if it has one, and the types that its annotation names."""
+    """Returns a tuple for each field of a dataclass: the field's name, its generic type (or None), and the types that appear in its
+    annotation.
+    """
     return [(name, get_origin(hint), get_args(hint) or (hint,)) for name, hint in get_type_hints(kind).items()]
 
 

@@ -17,7 +17,9 @@ from quorate.errors import BadRequest, Overloaded, QuorateError, Unavailable, Un
 BUFFERED_MAX = 10_000
 """The maximum number of notifications that are buffered for a slow reader."""
 LEADER_CHECK_MS = 1_500
-"""After this long without a notification, the client checks that the node is still the leader, because a partitioned node sends nothing."""
+"""How long the client waits without a notification before it checks that the node is still the leader. The check is needed because a
+partitioned node sends nothing.
+"""
 
 
 class Subscription:
@@ -77,14 +79,16 @@ class Subscription:
         return self._buffer.popleft()
 
     async def _begin(self, deadline_ms: int) -> None:
-        """Subscribes, with retries. A subscription that may have started is cancelled before the next attempt."""
+        """Starts the subscription, with retries. A failed attempt might have started a subscription on the node, so it is cancelled before
+        the next attempt.
+        """
         attempt = 0
         while True:
             try:
                 self._connection = await self._requests.leader.wait(deadline_ms)
                 self._id = next(self._network.watch_ids)
                 self._failure = None
-                # Notifications may follow the reply in the same packet.
+                # Notifications can arrive in the same packet as the response.
                 self.reply = await self._requests.send(self._connection, self._method, (self._id, *self._params), deadline_ms)
                 return
             except QuorateError as error:

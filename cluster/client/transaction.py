@@ -116,7 +116,9 @@ class Subject:
 
 
 def value(key: Text) -> Subject:
-    """Selects the value of `key` for a comparison. If the key does not exist, only `differs` is true."""
+    """Selects the value of `key` for a comparison. If the key does not exist, a `differs` comparison is true and all other comparisons are
+    false.
+    """
     return Subject(key, Target.VALUE)
 
 

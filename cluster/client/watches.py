@@ -1,11 +1,11 @@
 """Client-side watches: asynchronous iterators that deliver each change exactly once and in order, across failovers.
 
-The position of a watch is the last complete `revision` plus the number of events `seen` in the next revision. The position advances only as
-events enter the buffer, so the watch can resume on any node without gaps or duplicates. If the required history has been compacted, the
-caller gets Compacted. Events are never skipped silently.
+The position of a watch consists of the last complete revision and the number of events received from the next revision. The position
+advances only as events enter the buffer, so the watch can resume on any node without gaps or duplicates. If the required history has been
+compacted, the caller gets Compacted. Events are never skipped silently.
 
-A partitioned node keeps its connections open but sends nothing. The client therefore polls the status of the nodes that serve its watches,
-and moves the watches away from a node that is not ready twice in a row.
+A partitioned node keeps its connections open but sends nothing. The client therefore polls the status of the nodes that serve its watches.
+If a node reports "not ready" twice in a row, the client moves its watches to another node.
 """
 
 import asyncio
@@ -32,9 +32,11 @@ the buffer has been read.
 BUFFER_BYTES_MAX = 16 << 20
 """The maximum size of the events that are buffered for a slow caller."""
 STATUS_POLL_MS = 1_500
-"""The interval for polling the nodes that serve watches. Watches leave a partitioned node after about two intervals."""
+"""The interval for polling the nodes that serve watches. The client moves its watches off a partitioned node after about two intervals."""
 UNREADY_COUNT_MAX = 2
-"""The number of consecutive "not ready" reports after which watches leave a node. A brief election should not move every watch."""
+"""The number of consecutive "not ready" reports after which the client moves its watches to another node. A single report is not enough,
+because a brief election should not move every watch.
+"""
 
 
 class Watch:
@@ -70,10 +72,10 @@ class Watch:
         self._seen = 0
         """The number of events received for revision `_partial`."""
         self._skip = 0
-        """The number of those events that the node will send again after a resubscription."""
+        """The number of already received events of revision `_partial` that the node will send again after a resubscription."""
         self._events: deque[WatchEvent] = deque()
         self._batches: deque[list[int]] = deque()
-        """The [number of unread events, size in bytes] of each batch in the buffer."""
+        """One entry for each batch in the buffer, holding the batch's number of unread events and its size in bytes."""
         self._bytes = 0
         """The total size of the batches in the buffer."""
         self._lost: Connection | None = None
@@ -213,14 +215,18 @@ class Watches:
         # The references are weak, so that a watch ends when its caller drops it without closing it.
         self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
         self.awaited: set[Watch] = set()
-        """Strong references to the watches that a task is waiting for. Without them, the garbage collector could destroy that task."""
+        """Strong references to the watches that tasks are waiting for. Without these references, the garbage collector could destroy a
+        waiting task.
+        """
         self._is_polling = False
         self._unready: dict[Connection, int] = {}
         self._network.on_notification.append(self._on_notification)
         self._network.on_lost.append(self._on_lost)
 
     async def subscribe(self, watch: Watch, request: bytes, *, avoid: Connection | None, deadline_ms: int | None) -> tuple[int, int]:
-        """Tries the nodes in turn until one accepts the watch. Returns the watch ID and the first revision that the watch will see."""
+        """Tries one node after another until a node accepts the watch. Returns the watch ID and the first revision that the
+        watch will see.
+        """
         attempt = 0
         while True:
             attempt_ms = self.timing.now_ms() + ATTEMPT_MS_MAX
@@ -260,7 +266,7 @@ class Watches:
     async def _begin(self, watch: Watch, connection: Connection, request: bytes, deadline_ms: int) -> tuple[int, int]:
         id = watch.id = next(self._network.watch_ids)
         watch.connection = connection
-        # Register the watch first, because events may follow the response in the same packet.
+        # Register the watch first, because events can arrive in the same packet as the response.
         self._active[connection, id] = watch
         try:
             first = await self._requests.send(connection, "watch", (self._requests.group, id, request), deadline_ms)
@@ -279,7 +285,7 @@ class Watches:
         match method, params:
             case "watch_events", [int(id), bytes(payload), *_]:
                 watch = self._active.get((connection, id))
-                if watch is not None:  # Otherwise the watch has been closed or belongs to another group.
+                if watch is not None:  # An unknown watch has been closed or belongs to another group.
                     watch._on_events(payload)
             case "watch_end", [int(id), error, *_]:
                 watch = self._active.get((connection, id))
@@ -326,5 +332,6 @@ class Watches:
         if self._unready[connection] >= UNREADY_COUNT_MAX and len(self._network.open_connections()) > 1:
             self._unready[connection] = 0
             self._network.avoid(connection)
-            self._requests.leader.refused(connection)  # Otherwise requests for the leader would return to this node.
+            # Forget this node as the leader, so that watches that require the leader do not return to it.
+            self._requests.leader.refused(connection)
             self._resume_elsewhere(connection)

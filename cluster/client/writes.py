@@ -17,8 +17,8 @@ from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired,
 from quorate.protocols.shared.sessions import Status
 
 WINDOW_POLL_MS = 5
-"""The interval for rechecking a full session. A session is full only when one write is stuck and thousands of later writes have
-completed.
+"""The interval for checking whether a full session can accept writes again. A session is full only when one write is stuck and thousands of
+later writes have completed.
 """
 LOCKED_BACKOFF_MS = Backoff(2, 50)
 """The upper bounds of the retry delays for a locked key. Each delay is random, so that writers of the same key do not retry together."""
@@ -39,7 +39,7 @@ class Writes:
         """Applies a command once and returns the state machine's result. An error's `definite` attribute is false if the command may have
         been applied.
         """
-        if len(command) > CLIENT_FRAME_MAX:  # Smaller commands that exceed the limit are rejected by the node.
+        if len(command) > CLIENT_FRAME_MAX:  # A command that fits in a frame but exceeds COMMAND_BYTES_MAX is rejected by the node.
             raise too_large(f"a command of {len(command)} bytes", COMMAND_BYTES_MAX)
         session = self._sessions.current
         connection = self._leader.connection
@@ -119,7 +119,7 @@ class _Write:
             self._end()
 
     def refusal(self, reply: object) -> QuorateError:
-        """Converts a response that has no result to an error."""
+        """Returns the error that corresponds to a response without a result."""
         status = reply[0] if type(reply) is bytes and reply else -1
         match status:
             case Status.EXPIRED:

@@ -28,11 +28,11 @@ from quorate.cluster.kv_api.limits import (
 from quorate.cluster.wire.stored_messages import StoredMessage
 
 _DELETED: list[PartialResult] = [(5, pack(count) + pack(False) + pack(())) for count in (0, 1)]
-"""The partial result of a plain delete, indexed by the number of deleted keys."""
+"""The precomputed `PartialResult` of a delete without options, indexed by the number of deleted keys (0 or 1)."""
 
 
 class Draft:
-    """The staged changes of one write, and the revision that they will have."""
+    """The uncommitted changes of one write, and the revision that they will have."""
 
     def __init__(self, store: Store, queues: Queues | None = None) -> None:
         self._queues = queues
@@ -44,14 +44,14 @@ class Draft:
         self._result_bytes = 0
 
     def run(self, operation: Sequence[object]) -> PartialResult:
-        """Stages one put, delete, delete_range, get or range operation."""
+        """Runs one put, delete, delete_range, get or range operation against the draft, without changing the store."""
         step = _STEPS.get((operation[0], len(operation)))
         if step is None:
             raise _invalid_operation()
         return step(self, *operation[1:])
 
     def record(self, key: bytes) -> bytes | None:
-        """Returns a key's record, taking the staged changes into account."""
+        """Returns a key's record, taking the draft's uncommitted changes into account."""
         return self.changes[key] if key in self.changes else self._store.records.get(key)
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
@@ -61,7 +61,7 @@ class Draft:
         self.changes[key] = make_record(value, self._revision, self.record(key), lease)
 
     def delete(self, key: bytes) -> bool:
-        """Stages a deletion and returns whether the key existed."""
+        """Adds a deletion to the draft. Returns True if the key existed."""
         if self.record(key) is None:
             return False
         self._store.locks.check_write(key)
@@ -166,7 +166,9 @@ def _invalid_operation() -> Refusal:
 
 
 def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
-    """Executes a transaction and returns the encoded TxnResult. `queues` is None while an older release may still replay the log."""
+    """Executes a transaction and returns the encoded TxnResult. `queues` is None as long as the log could still be replayed by an older
+    release.
+    """
     if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
         raise bad_request(StoredMessage.INVALID_TRANSACTION.format())
     count = len(comparisons) + len(then) + len(otherwise)

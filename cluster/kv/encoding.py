@@ -9,8 +9,8 @@ from quorate.cluster.kv_api.codes import OK
 from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 
 PartialResult = tuple[int, bytes]
-"""A result without its revision, which is known only at the end of a transaction. It holds the array size and the packed fields that follow
-the revision.
+"""An encoded result that lacks its revision, because the revision is known only at the end of a transaction. It is a pair: the size of the
+result array, and the packed fields that follow the revision.
 """
 
 NIL = b"\xc0"
@@ -45,8 +45,8 @@ def get_result(key: bytes, record: bytes | None) -> PartialResult:
 
 
 def range_result(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Overlay) -> PartialResult:
-    """Returns the partial result of a range read. `overlay` takes precedence over the store, and holds either historical records or the
-    pending writes of a transaction.
+    """Returns the `PartialResult` of a range read. `overlay` holds either historical records or the pending writes of a transaction, and
+    its entries take precedence over the store's records.
     """
     total = store.count(start, end, overlay)
     if not total:

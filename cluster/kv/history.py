@@ -19,7 +19,9 @@ SEGMENT_BYTES = 1_048_576
 """The size at which a segment is full."""
 
 EVENT_OVERHEAD = 160
-"""The approximate memory overhead of a change beyond its key and records. It keeps the size limit close to the actual memory use."""
+"""The approximate memory that a change uses in addition to its key and records. Counting this overhead keeps the computed size of the
+history close to its actual memory use.
+"""
 
 Event = tuple[int, bytes, bytes | None, bytes | None]
 """A change: (revision, key, new record or None if deleted, previous record or None). The records are in the store's packed format."""
@@ -39,7 +41,7 @@ class History:
     def __init__(self, compacted: int = 0) -> None:
         self.compacted = compacted
         self.tail: Segment = []
-        """The open segment, which is the last one in `_segments`. The store appends to it directly."""
+        """The segment that is still being filled, which is the last one in `_segments`. The store appends to it directly."""
         self.tail_bytes = 0
         self._segments: list[Segment] = [self.tail]
         self._firsts: list[int] = []
@@ -58,7 +60,7 @@ class History:
 
     @property
     def sealed_bytes(self) -> int:
-        """The size of the full segments, which a compaction can drop."""
+        """The total size of the full segments. Only full segments can be dropped by a compaction."""
         return self._full_bytes
 
     def revision_to_keep(self, size: int) -> int:
@@ -83,7 +85,9 @@ class History:
             self._drop_oldest()
 
     def compact(self, revision: int) -> None:
-        """Discards the changes that only reads before `revision` need. A segment is kept until all of its changes can be discarded."""
+        """Discards the changes that are needed only to read revisions before `revision`. A segment is kept until all of its changes can be
+        discarded.
+        """
         assert revision >= self.compacted, (revision, self.compacted)
         self.compacted = revision
         while self._firsts and self._segments[0][-1][0] <= revision:
@@ -95,7 +99,7 @@ class History:
             yield from segment
 
     def before(self, start: bytes, end: bytes, revision: int) -> dict[bytes, bytes | None]:
-        """Returns the record at `revision` of each key in [start, end) that has changed since then.
+        """Finds the keys in [start, end) that have changed since `revision`, and returns the record that each key had at that revision.
 
         The scan takes 0.2 to 0.4 microseconds per change. Reading an old revision is therefore expensive, but the history limits bound the
         cost.
@@ -112,7 +116,9 @@ class History:
         return found
 
     def previous(self, key: bytes, revision: int) -> tuple[bool, bytes | None]:
-        """Returns whether the key has changed since `revision` and, if so, its record at that revision. This may scan the whole history."""
+        """Returns a pair: whether the key has changed since `revision` and, if so, the key's record at that revision. In the worst case,
+        this method scans the whole history.
+        """
         for event in self.since(revision):
             if event[1] == key:
                 return True, event[3]
@@ -123,13 +129,13 @@ class History:
         return [*self._segments[:-1], self.tail.copy()]
 
     def free(self) -> Iterator[None]:
-        """Frees one segment per step. The history cannot be used afterwards."""
+        """Frees the segments one at a time, yielding after each. The history cannot be used afterwards."""
         while self._segments:
             self._segments.pop()
             yield
 
     def load(self, segment: Segment, *, last: bool) -> None:
-        """Appends a segment of a frozen history. The last segment stays open."""
+        """Appends a segment that was read from a snapshot. If `last` is true, the segment stays open for new changes."""
         self.tail[:] = segment
         self.tail_bytes = sum(map(event_size, segment))
         if not last:

@@ -9,7 +9,9 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
 CHUNK_KEYS_MAX = 1_024
-"""The size above which a chunk is split. Larger chunks need longer memory moves, and smaller ones need a longer list of chunks."""
+"""The number of keys above which a chunk is split. Larger chunks make insertions move more memory, and smaller chunks make the list of
+chunks longer.
+"""
 
 
 class KeyIndex:
@@ -20,7 +22,7 @@ class KeyIndex:
         self._lasts: list[bytes] = []
         """The last key of each chunk, for binary search."""
         self._shared = bytearray()
-        """For each chunk, 1 if a frozen view may still read it."""
+        """One flag per chunk, which is 1 if the chunk is shared with a view returned by `freeze`."""
         self._count = 0
 
     def __len__(self) -> int:
@@ -59,7 +61,7 @@ class KeyIndex:
             del self._chunks[at], self._lasts[at], self._shared[at]
 
     def extend(self, keys: list[bytes]) -> None:
-        """Appends sorted keys that are all greater than the last key. It is used to restore a snapshot."""
+        """Appends sorted keys that are all greater than the last key in the index. This method is used to restore a snapshot."""
         if not keys:
             return
         assert not self._lasts or self._lasts[-1] < keys[0], keys[0]
@@ -95,9 +97,9 @@ class KeyIndex:
         return self._chunks.copy()
 
     def free(self) -> Iterator[None]:
-        """Frees one chunk per step. The index cannot be used afterwards."""
+        """Frees the chunks one at a time, yielding after each. The index cannot be used afterwards."""
         while self._chunks:
-            # Drop each last key together with its chunk, because a single live key can pin a megabyte of allocator memory.
+            # Drop a chunk's entry in `_lasts` together with the chunk, because a single live key can pin a megabyte of allocator memory.
             del self._chunks[-1], self._lasts[-1]
             yield
 

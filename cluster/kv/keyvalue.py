@@ -49,11 +49,11 @@ from quorate.protocols.core import Entry, MemoryUse
 _PUT, _DELETE, _GET = codes.PUT, codes.DELETE, codes.GET
 
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
-"""The memory overhead of a key beyond its name and record, the overhead of a lease, and the extra overhead of a key that has a lease."""
+"""Memory overheads in bytes: per key (in addition to the key and its record), per lease, and per key that is attached to a lease."""
 
 
 class KeyValueMachine:
-    """The StateMachine for the operations in kv_api/commands.py. `deadlines` holds the serving leader's view of the leases."""
+    """The StateMachine for the operations in kv_api/commands.py. `deadlines` holds the lease expiry times, which only the leader tracks."""
 
     newest_version = max(codes.VERSIONS.values())
     older_version = OLDER_COMMANDS_VERSION
@@ -61,7 +61,9 @@ class KeyValueMachine:
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules
         self.on_prepared: Callable[[], None] | None = None
-        """A callback that runs whenever a branch is prepared, so that the node can ensure that the branch is eventually finished."""
+        """A callback that runs whenever a branch of a distributed transaction is prepared. The node uses it to ensure that the branch is
+        eventually committed or rolled back.
+        """
         self.version: int | None = None
         self._adopt(Store(rules))
 
@@ -142,15 +144,15 @@ class KeyValueMachine:
         return replaced.free()
 
     def begin_anew(self, index: int) -> None:
-        """Continues the revisions from `index` and compacts all earlier ones, so that a watch from the old cluster cannot resume on this
-        one.
+        """Sets the current revision to `index` and compacts all earlier revisions after a restore. This prevents a watch from the original
+        cluster from resuming on the restored cluster.
         """
         assert index >= self.store.revision, (index, self.store.revision)
         self.store.revision, self.store.history = index, History(index)
 
     def renumbering(self, index: int) -> "KeyValueMachine":
-        """Returns a machine that only converts a snapshot to the state that `begin_anew(index)` would produce. This is much faster than
-        restoring it.
+        """Returns a state machine whose only purpose is to rewrite a snapshot to the state that `begin_anew(index)` would produce.
+        Rewriting the snapshot is much faster than restoring it.
         """
         return _EncodedKeys(index)
 
@@ -195,8 +197,8 @@ class KeyValueMachine:
                 return swap(self.store, checked_key(key), expected, value, checked_number(lease, "a lease id"))
             case [codes.LEASE_GRANT, ttl_ms, id]:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"))
-            # `introduced_in` is 0 for a non-canonical encoding, which hides the version. The older release rejects such a command with an
-            # error result.
+            # `introduced_in` is 0 for a non-canonical encoding, from which the command version cannot be read. The previous release rejects
+            # such a command with an error result, so this release must reject it too.
             case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if introduced_in:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner)
             case [codes.LEASE_REVOKE, id]:
@@ -300,10 +302,11 @@ def _adds_data(operation: object) -> bool:
 
 
 def is_coordination(command: bytes) -> bool:
-    """Returns whether the command grants a lease, or is a transaction that deletes a single key or puts a key with a lease.
+    """Returns True if the command grants a lease, or if it is a transaction that deletes a single key or puts a key with a lease.
 
-    Locks, elections, service registrations and queue workers write nothing else. Range deletions are excluded, because queue producers
-    issue one for each job that has an ID and would use up the reserve that the workers need.
+    These are the only writes that locks, elections, service registrations and queue workers make, so they are allowed to use the reserved
+    part of the storage quota. Range deletions are excluded. Queue producers issue a range deletion for each job that has an ID, and would
+    use up the reserve that the workers need.
     """
     try:
         operation = unpackb(command)
@@ -332,7 +335,9 @@ def _packed(*fields: object) -> bytes:
 
 
 class _EncodedKeys(KeyValueMachine):
-    """Keeps its state encoded and only renumbers it to `index`, because decoding and re-encoding a million keys takes seconds."""
+    """A state machine that keeps a snapshot in encoded form and only changes its revision to `index`. Decoding and re-encoding a million
+    keys would take seconds.
+    """
 
     def __init__(self, index: int) -> None:
         super().__init__()

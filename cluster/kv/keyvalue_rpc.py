@@ -1,8 +1,8 @@
 """The key-value service of a node, which adds the RPC methods for lease keep-alives and watches.
 
 A lease is renewed first, and the renewal is confirmed after a read barrier. If another leader has expired the lease in the meantime, the
-barrier fails and the client gets no confirmation. Once an expiry has been proposed, the response waits until the log has decided the
-outcome.
+barrier fails and the client gets no confirmation. If the lease's expiry has already been proposed, the response to a keep-alive waits until
+that proposal has been applied or has failed.
 
 Watch events are sent as soon as they are applied. A client that does not read its events delays only its own watches.
 """
@@ -40,7 +40,7 @@ BLOCKED_POLL_S = 0.02
 PROGRESS_S = 1.0
 """The interval at which idle watches receive the current revision when the store changes slowly."""
 PROGRESS_WATCHES_MAX = 1_000
-"""A group with more watches than this reports progress less often, so that it sends about this many batches per PROGRESS_S."""
+"""The target number of progress notifications per PROGRESS_S. A group with more watches than this reports progress less often."""
 WATCHES_PER_USER_MAX = WATCHERS_MAX // 2
 """The maximum number of watches per user, so that one user cannot exhaust the node's limit."""
 GAUGES = {
@@ -51,7 +51,7 @@ GAUGES = {
 """The name and help text of each per-group metric."""
 
 TRIM_S = 5.0
-"""The timeout of a compaction that enforces the storage quota."""
+"""The timeout for a compaction that is proposed to keep the store within its quota."""
 
 
 class KeyValueService(Service):
@@ -159,7 +159,7 @@ class KeepAlives:
         self._clock = clock
         self._pending: list[tuple[ServerConnection, int, int]] = []
         replica.on_applied.append(self._retry)
-        # Otherwise pending keep-alives would wait for entries that this replica will never apply.
+        # Retry when the replica fails, or pending keep-alives would wait for entries that the replica will never apply.
         replica.on_failed.append(lambda reason: self._retry())
 
     def keep_alive(self, connection: ServerConnection, id: int, lease: int) -> None:
@@ -238,8 +238,8 @@ class GroupWatches:
             return sink.watcher.cursor + 1
 
         pending = client.pending[watch_id] = _PendingWatch(connection, client, watch_id)
-        # A watch that starts at the current revision needs a read barrier, because this node may lag behind the others. So does a watch
-        # that starts at a revision that is unknown here, because that revision may exist on other nodes.
+        # A watch that starts at the current revision needs a read barrier, because this node might lag behind the other nodes. A watch that
+        # starts at a revision that this node has not reached also needs the barrier, because the revision might exist on other nodes.
         is_known = 0 < from_revision <= self._machine.revision + 1
         try:
             self._replica.read_for(pending, id, begin, Consistency.LOCAL if is_known else Consistency.LINEARIZABLE)
@@ -297,8 +297,9 @@ class GroupWatches:
             self._report_progress()
 
     def tick(self) -> None:
-        """Reports progress to idle watches if it is due. This method is called every PROGRESS_S."""
-        # A log shipping failover reuses the revisions of lost writes. A watch that had advanced past them would skip their new changes.
+        """Sends the current revision to idle watches if a progress report is due. This method is called every PROGRESS_S."""
+        # With log shipping, a failover reuses the revisions of lost writes. A watch that had advanced past those revisions would miss the
+        # new changes that reuse them.
         if self._may_roll_back:
             return
         self._tick_count += 1

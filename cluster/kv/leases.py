@@ -1,12 +1,12 @@
-"""Leases. The keys attached to a lease are deleted together unless the owner keeps the lease alive.
+"""Leases. When a lease is not kept alive, it expires and all keys attached to it are deleted together.
 
 The state has two parts. `Leases` is replicated and changes only through log entries. It holds the leases with their TTLs and keys.
-`Deadlines` is local to the serving leader and holds the time at which each lease expires. The deadlines are reset in every term, so a
-leader change can only extend a lease, and a TTL is a lower bound.
+`Deadlines` is local to the leader and holds the time at which each lease expires. The deadlines are reset in every term, so a leader change
+can only extend a lease. A TTL is therefore a lower bound on the lifetime of a lease.
 
 The leader handles a keep-alive by calling `renew`, passing a read barrier, and then responding. The barrier proves that no other leader had
-expired the lease at the time of the renewal. Without it, a leader that had been paused could confirm a lease that its successor has
-expired. A proposed expiry cannot be withdrawn in the same term. `renew` returns PENDING until the entry is applied, and NOT_FOUND
+expired the lease at the time of the renewal. Without the barrier, a leader that had been paused could confirm a lease that its successor
+has expired. A proposed expiry cannot be withdrawn in the same term. `renew` returns PENDING until the expiry is applied, and NOT_FOUND
 afterwards.
 """
 
@@ -18,16 +18,22 @@ from heapq import heapify, heappop, heappush
 from quorate.cluster.kv_api.commands import encode, lease_expire
 
 EXPIRIES_PER_CALL = 256
-"""The maximum number of expiries proposed at once, because deleting their keys delays other commands. The rest follow 100 ms later."""
+"""The maximum number of lease expiries that are proposed at once, because deleting the leases' keys delays other commands. The remaining
+expiries are proposed 100 ms later.
+"""
 
 EXPIRED_KEYS_PER_CALL = 10_000
-"""No more expiries are added to a batch once its leases have this many keys, because requests wait while the keys are deleted."""
+"""The key count at which a batch of lease expiries is full. It is limited because other requests wait while the keys are deleted."""
 
 RETRY_MS = 2_000
-"""A proposed expiry that has not been applied after this time was rejected or lost, and is proposed again."""
+"""How long the leader waits for a proposed expiry to be applied. After this time, the expiry is assumed to be rejected or lost, and is
+proposed again.
+"""
 
 QUEUE_SLACK = 1_024
-"""Removed leases stay in the queue until their deadline. The queue is rebuilt when it exceeds twice the number of leases by this amount."""
+"""Removed leases stay in the deadline heap until their deadlines pass. The heap is rebuilt when its length exceeds `2 * lease count +
+QUEUE_SLACK`.
+"""
 
 
 class Lease:
@@ -38,7 +44,7 @@ class Lease:
     def __init__(self, id: int, ttl_ms: int, granted: int, owner: bytes = b"") -> None:
         self.id = id
         self.owner = owner
-        """The tag of the user who requested the lease. It is empty if access control was disabled."""
+        """An opaque identifier of the user who requested the lease. It is empty if access control was disabled at that time."""
         self.ttl_ms = ttl_ms
         self.granted = granted
         self.keys: set[bytes] = set()
@@ -97,7 +103,7 @@ class Renewal(Enum):
     NOT_FOUND = "not found"
     """The lease has expired, was revoked, or was never granted."""
     NOT_LEADING = "not leading"
-    """A later term has started on this node, so it cannot renew leases on behalf of the older term."""
+    """A later term has started on this node, so the node can no longer renew leases as the leader of the earlier term."""
 
 
 class Deadlines:
@@ -107,15 +113,15 @@ class Deadlines:
         self._leases = leases
         self._term = -1
         self._known: dict[int, tuple[int, int]] = {}
-        """Maps each lease ID to (granted, deadline)."""
+        """Maps each lease ID to a pair: the log index of the lease's grant, and its deadline."""
         self._queue: list[tuple[int, int, int]] = []
-        """A heap of (deadline or an earlier time, lease ID, granted). A renewal updates only `_known`, and the heap entry is updated when
-        it becomes due.
+        """A heap of (due time, lease ID, log index of the grant). The due time can be earlier than the lease's deadline, because a renewal
+        updates only `_known`. The heap entry is corrected when it becomes due.
         """
         self._proposed: set[int] = set()
 
     def renew(self, id: int, now_ms: int, term: int) -> Renewal:
-        """Resets a lease's TTL. The module docstring describes the steps that must follow."""
+        """Resets a lease's TTL. The caller must pass a read barrier before it confirms the renewal to the client."""
         if term < self._term:
             return Renewal.NOT_LEADING
         self._observe(now_ms, term)

@@ -1,12 +1,13 @@
 """The locks that prepared branches of distributed transactions hold in a store, and the outcomes of finished branches.
 
-This module maintains three invariants. For each, a test shows what fails without it:
+This module maintains three invariants. Each corresponds to a method of `Rules`, and a test shows what fails when that method is disabled:
 
 - A branch is prepared only if everything that it has read is unchanged (`validates_reads`).
-- Until a branch is finished, no one else can write what it has read, or write or prepare what it will write (`locks`).
-- A branch that has been rolled back can never be prepared, however late the command arrives (`remembers_rollbacks`).
+- Until a branch is finished, no other request can write the keys that the branch has read or will write, and no other branch that uses the
+  keys it will write can be prepared (`locks`).
+- A branch that has been rolled back can never be prepared, no matter how late the PREPARE command arrives (`remembers_rollbacks`).
 
-A command never waits for a lock. It is rejected if it conflicts with one. Plain reads ignore locks and see the state before the
+A command never waits for a lock. A command that conflicts with a lock is rejected. Plain reads ignore locks and see the state before the
 transaction.
 """
 
@@ -21,18 +22,18 @@ from quorate.cluster.kv_api.limits import Refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
 
 ENDED_MAX = 20_000
-"""The maximum number of remembered outcomes of prepared branches (about 4 MB). They serve retried FINISH commands. A PREPARE is applied
-only once, because its client sends it in a session.
+"""The maximum number of remembered outcomes of prepared branches (about 4 MB). The outcomes are used to respond to retried FINISH commands.
+PREPARE does not need them, because it is sent in a client session and is therefore applied only once.
 """
 ROLLBACKS_MAX = 100_000
 """The maximum number of remembered rollbacks of branches that were never prepared in this store (about 20 MB).
 
-Such rollbacks are rare. They occur when a caller crashes or gives up during a request. Above the limit, the oldest rollbacks are evicted,
-and branches of transactions that started no later than those can no longer be prepared. A PREPARE that arrives after its rollback is
-therefore always rejected.
+Such rollbacks are rare. They occur when a caller crashes or gives up during a request. Above the limit, the oldest rollbacks are evicted.
+From then on, the store refuses to prepare any transaction that started at or before the start time of an evicted one. A PREPARE that
+arrives after its rollback is therefore always rejected.
 """
 OLDEST_COUNT = 1_000
-"""The number of eviction candidates that are fetched in one batch."""
+"""The number of oldest outcomes that are looked up at once as candidates for eviction."""
 
 ITEM_BYTES = 400
 """The approximate memory overhead of one locked key or range."""
@@ -52,10 +53,12 @@ class Rules:
 
 
 class Branch(NamedTuple):
-    """A prepared branch."""
+    """A prepared branch, which is the part of a distributed transaction that uses this store."""
 
     began: int
-    """The start time of the transaction, by the coordinator's clock. In a conflict, the older transaction may retry for longer."""
+    """The start time of the transaction, by the coordinator's clock. When two transactions conflict, the older one is allowed to retry for
+    longer.
+    """
     reads: tuple[KeyRead, ...]
     ranges: tuple[RangeRead, ...]
     writes: tuple[Write, ...]
@@ -76,7 +79,7 @@ class Branch(NamedTuple):
 Holders = dict[str, None]
 """An ordered set of branch IDs, in order of arrival."""
 Lockable = TypeVar("Lockable", bytes, int)
-"""A key or a lease."""
+"""The type of a lockable item, which is either a key or a lease ID."""
 
 
 class Locks:
@@ -136,18 +139,22 @@ class Locks:
             raise self._locked(f"the key {key!r:.80}", holder)
 
     def check_read(self, key: bytes) -> None:
-        """Rejects a branch that has read a key that another branch will write."""
+        """Raises a Refusal if a prepared branch will write `key`. It is called for each key that a new branch has read."""
         if (holder := self._writers.get(key)) is not None:
             raise self._locked(f"the key {key!r:.80}", holder)
 
     def check_range(self, start: bytes, end: bytes) -> None:
-        """Rejects a branch that has read a range in which another branch will write, even if the key does not exist yet."""
+        """Raises a Refusal if a prepared branch will write a key in the range, even a key that does not exist yet. It is called for each
+        range that a new branch has read.
+        """
         for key, holder in self._writers.items():
             if _is_within(key, start, end):
                 raise self._locked(f"the key {key!r:.80}", holder)
 
     def check_lease(self, id: int, keys: Iterable[bytes]) -> None:
-        """Rejects ending a lease while a branch has locked one of its keys or will attach another key to it."""
+        """Raises a Refusal if the lease cannot be revoked or expired yet, because a prepared branch has locked one of its keys or will
+        attach a key to it.
+        """
         if not self.branches:
             return
         if id in self._leases:
@@ -162,7 +169,7 @@ class Locks:
         return None
 
     def _locked(self, subject: str, holder: str) -> Refusal:
-        # The subject becomes part of a stored message, and `redacted` in permissions.py parses it.
+        # `subject` becomes part of a stored error message, which `redacted` in permissions.py parses.
         message = StoredMessage.LOCKED.format(subject=subject, branch=holder)
         return Refusal(LOCKED, message, self.branches[holder].began)
 
@@ -174,8 +181,8 @@ class Outcomes:
 
     def __init__(self) -> None:
         self.ended: dict[str, tuple[int, int]] = {}
-        """For each branch that was prepared, the start time of its transaction and the commit revision or ROLLED_BACK. The
-        oldest is first.
+        """Maps the ID of each finished branch that had been prepared to a pair: the start time of its transaction, and its commit revision
+        or ROLLED_BACK. The oldest entry comes first.
         """
         self.rolled_back: dict[str, int] = {}
         """For each branch that was rolled back without being prepared, the start time of its transaction. The oldest rollback is first."""
@@ -184,7 +191,9 @@ class Outcomes:
         self.forgotten_rolled_back = 0
         """The latest start time among the branches that were evicted from `rolled_back`."""
         self._oldest: deque[str] = deque()
-        """The first keys of `ended`, fetched in a batch because a dict scans all deleted slots to find its first key."""
+        """The oldest keys of `ended`. They are fetched in batches, because a dict has to scan all of its deleted slots to find its first
+        key.
+        """
 
     def add(self, id: str, began: int, revision: int) -> None:
         """Records the outcome of a branch that was prepared."""
@@ -215,7 +224,7 @@ class Outcomes:
         return other
 
     def rows(self, slice_items: int) -> Iterator[tuple[object, ...]]:
-        """Yields the outcomes in slices that `extend` accepts. Yields nothing if there are no outcomes."""
+        """Yields the outcomes in batches, each of which can be passed to `extend`. Yields nothing if there are no outcomes."""
         forgotten = self.forgotten_ended, self.forgotten_rolled_back
         ended = ((id, began, revision) for id, (began, revision) in self.ended.items())
         rolled_back = iter(self.rolled_back.items())

@@ -26,14 +26,18 @@ if TYPE_CHECKING:  # See quorate.cluster.node.services.
 
 READ, WRITE = Verb.READ, Verb.WRITE
 TRANSACTION_PARTICIPANT = Permission(WRITE, "_transactions")
-"""The permission to participate in distributed transactions. A user who can write the coordinator's log controls every branch anyway."""
+"""The permission to participate in distributed transactions. It is write access to the coordinator's log, because a user with that access
+already controls every branch.
+"""
 LEASES_PER_USER_MAX = LEASES_MAX // 2
 """The maximum number of leases per user, so that one user cannot exhaust the group's limit."""
 
 _PLAIN_PUT = commands.encode(commands.put("", ""))[:3]
-"""The prefix of an encoded put that has no options and a key shorter than 256 bytes. It is followed by the key's length and the key."""
+"""The prefix of an encoded put that has no options and whose key is shorter than 256 bytes. The prefix is followed by the key's length and
+the key.
+"""
 _KEY_READ_PREFIXES = tuple(commands.encode(query)[:2] for query in (commands.get("key"), commands.range("a", "b")))
-"""The prefixes of the common queries, which do not need to be decoded a second time."""
+"""The prefixes of encoded get and range queries. `restricted` uses them to recognize these common queries without decoding them again."""
 _LOCKED = codes.refusal(codes.LOCKED, "")[:2]
 """The prefix of a result that reports a conflict with a prepared transaction."""
 _THE_KEY, _IS_LOCKED = "the key ", " is locked by "
@@ -54,7 +58,9 @@ def written_key(command: bytes) -> bytes | None:
 
 
 def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
-    """Rewrites a lease grant so that it records the owner. Leases have no owner until the upgrade is finished."""
+    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command, and while a rolling upgrade is
+    unfinished, because the previous release does not support owners.
+    """
     if not isinstance(machine := replica.machine, KeyValueMachine):
         return None
     with suppress(*MALFORMED):
@@ -69,8 +75,8 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
 def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
     """Wraps a lease query so that its result omits the keys that the caller is not allowed to read.
 
-    The caller's permissions were checked when the request arrived, but more keys can be attached before it is served. An administrator can
-    also attach any key to the caller's own lease.
+    The caller's permissions were checked when the request arrived, but more keys can be attached to the lease before the request is served.
+    An administrator can also attach any key to the caller's own lease.
     """
     if query[:2] in _KEY_READ_PREFIXES:
         return query
@@ -109,8 +115,8 @@ def redacted(group: str, result: bytes, caller: Caller) -> bytes:
 
 
 def permissions_to_use_lease(replica: "Replica", id: int) -> Iterator[Permission]:
-    """Yields the permissions required to renew a lease or attach a key to it. A lease without an owner requires write permission on all of
-    its keys.
+    """Yields the permissions required to renew a lease or attach a key to it. For a lease without an owner, the caller needs write
+    permission on all of the lease's keys.
     """
     lease = _lease(replica, id)
     if lease is not None and lease.owner:
@@ -120,7 +126,9 @@ def permissions_to_use_lease(replica: "Replica", id: int) -> Iterator[Permission
 
 
 def _operation_permissions(replica: "Replica", operation: object) -> Iterator[Permission]:
-    """Yields the permissions that an operation requires. Raises ValueError or TypeError if one of its rows is malformed."""
+    """Yields the permissions that an operation requires. Raises ValueError or TypeError if the operation contains a malformed comparison,
+    read or write.
+    """
     group = replica.group
     match operation:
         case [codes.TXN, list(comparisons), list(then), list(otherwise)]:
@@ -179,7 +187,8 @@ def _step_permissions(replica: "Replica", step: object) -> Iterator[Permission]:
         case [codes.DELETE_RANGE, bytes(start), bytes(end), _, int(flags)]:
             yield from _write_permissions(group, (start, end), flags)
         case _:
-            # Do not raise an error here. The transaction's other branch may run, and its permissions must still be checked.
+            # Do not raise an error here. This operation might be in the branch that does not run, and the permissions for the other branch
+            # must still be checked.
             yield from (Permission(READ, group), Permission(WRITE, group))
 
 
@@ -190,7 +199,7 @@ def _write_permissions(group: str, bounds: tuple[bytes, bytes], flags: int) -> I
 
 
 def _lease_key_permissions(lease: Lease | None, verb: Verb, group: str) -> Iterable[Permission]:
-    """Returns the permissions on a lease's keys that users other than its owner need.
+    """Returns the permissions that a user other than the lease's owner needs on the lease's keys.
 
     If another user's lease has no keys yet, any key could be attached to it, so permission on all keys is required.
     """
@@ -201,10 +210,11 @@ def _lease_key_permissions(lease: Lease | None, verb: Verb, group: str) -> Itera
 
 
 def _lease(replica: "Replica", id: int) -> Lease | None:
-    """Returns a lease, or None if it has ended.
+    """Returns the lease with this ID, or None if it has expired or was revoked.
 
-    For an ended lease, the state machine rejects the request or returns the result of its first attempt. A lease that could still be
-    granted before the request is applied cannot be checked, so such a request is rejected here.
+    If the lease no longer exists, the state machine either rejects the request or, for a retry, returns the result of the first attempt. A
+    lease that does not exist yet could be granted before the request is applied. Its permissions cannot be checked, so this function
+    rejects such a request.
     """
     if not isinstance(replica.machine, KeyValueMachine):
         return None

@@ -79,7 +79,8 @@ def outcome(store: Store, id: str, began: int, *, commit: bool) -> FinishResult:
         return _result(revision)
     if not commit:
         return _result(Outcomes.ROLLED_BACK)
-    # A commit is decided only for prepared branches, so a branch whose outcome may have been evicted has already been committed.
+    # The coordinator decides to commit only after every branch is prepared. If this branch is old enough for its outcome to have been
+    # evicted, it must therefore have been committed already.
     return FinishResult(BranchOutcome.COMMITTED if began <= outcomes.forgotten_ended else BranchOutcome.UNKNOWN, 0)
 
 

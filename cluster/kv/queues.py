@@ -1,7 +1,8 @@
-"""Reads a range as a queue, which consists of the keys that have a lease and a value, in creation order. Locks use such queues.
+"""Reads a key range as a wait queue, as used by distributed locks. The queue consists of the keys that have a lease and a non-empty value,
+in creation order.
 
 The result depends only on the records. The order of a recently read queue is cached, and is updated from the history when that is cheaper
-than rereading the keys. Joining the queue of a contended lock therefore does not read every waiter.
+than rereading the keys. Joining the queue of a contended lock therefore does not require reading every waiter's key.
 """
 
 from quorate.cluster.kv.encoding import EMPTY_RANGE, PartialResult, pack_pair, pack_pairs
@@ -10,8 +11,8 @@ from quorate.cluster.kv.store import Store, fields, pack
 VERSION = 2
 """The first command version that supports the QUEUE_ENDS flag."""
 KEYS_MIN, KEYS_MAX = 3, 2_000
-"""The flag is ignored for ranges outside these sizes. A smaller range is cheaper to list, and a larger one must be subject to the response
-limits.
+"""The smallest and largest key counts for which the QUEUE_ENDS flag is honoured. A smaller range is cheaper to list in full, and a larger
+range must be subject to the limits on response size.
 """
 CACHED_MAX = 64
 """The number of most recently read queues whose order is cached."""
@@ -26,11 +27,11 @@ class Queues:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._cache: dict[tuple[bytes, bytes], tuple[int, Order]] = {}
-        """Maps each range to a revision and the order at that revision."""
+        """Maps each range to a pair: a revision, and the queue's order at that revision."""
 
     def ends(self, start: bytes, end: bytes) -> PartialResult | None:
-        """Returns a range result with the first and last keys of the queue, and its length as the total. Returns None if the range should
-        be listed normally.
+        """Returns a range result that contains only the first and last keys of the queue. Its `total` is the length of the queue. Returns
+        None if the range should be listed normally.
         """
         store = self._store
         key_count = store.index.count(start, end)
@@ -52,8 +53,8 @@ class Queues:
         return {key: created for created, key in found if created}
 
     def _update(self, order: Order, start: bytes, end: bytes, revision: int, changes_max: int) -> bool:
-        """Updates `order` from the history. Returns False if there are more than `changes_max` changes, or if a key was not inserted at the
-        end.
+        """Updates `order` from the history. Returns False if the queue must be reread, either because there are more than `changes_max`
+        changes or because a key was inserted before the end of the queue.
         """
         for count, (_, key, record, _) in enumerate(self._store.history.since(revision)):
             if count >= changes_max:

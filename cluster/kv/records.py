@@ -1,7 +1,7 @@
 """The records of a store, in a dictionary that is sharded by key.
 
-A dictionary copies all of its entries when it grows, which blocks the node for 0.4 s at 3 million keys. Each shard grows independently and
-takes only 0.5 ms to copy.
+A dictionary copies all of its entries when it grows. With 3 million keys in a single dictionary, the copy would block the node for 0.4 s.
+Each shard grows independently and takes only 0.5 ms to copy.
 """
 
 from collections.abc import Iterator
@@ -13,7 +13,7 @@ SHARD_MASK = SHARD_COUNT - 1
 
 
 class Records:
-    """Maps keys to records. The hot path accesses `shards` directly, where a key is in shards[hash(key) & SHARD_MASK]."""
+    """Maps keys to records. The hot path bypasses the methods and looks up a key directly in `shards[hash(key) & SHARD_MASK]`."""
 
     __slots__ = ("shards",)
 

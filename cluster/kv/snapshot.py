@@ -1,12 +1,13 @@
 """The snapshot format of a store.
 
 A snapshot is a stream of msgpack arrays. It starts with [VERSION, revision, compacted], followed by the leases, the history segments, the
-keys with their records, and the state of distributed transactions. Each array is a slice of about 256 KiB. An end marker holds the number
-of keys. Equal stores produce identical bytes, because keys are sorted and everything else is in log order.
+keys with their records, and the state of distributed transactions. Each array, called a slice, holds about 256 KiB. An end marker holds the
+number of keys. Equal stores produce identical bytes, because keys are sorted and everything else is in log order.
 
-`encoder` freezes the state without copying it. The index is copy-on-write, so the view sees the keys as of that moment. From then on, the
-store saves a record for the view the first time that the record is replaced. The view reads all other records from the store. Freezing a
-million keys takes about a millisecond, whereas copying the dictionary would block all requests for 30 ms, or 100 ms on a busy machine.
+`encoder` creates a point-in-time view of the store without copying the state. The index is copy-on-write, so the view sees the keys as of
+that moment. When a record is first replaced after that moment, the store saves the original for the view. The view reads all other records
+from the store. Creating a view of a million keys takes about a millisecond, whereas copying the dictionary would block all requests for 30
+ms, or 100 ms on a busy machine.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -34,20 +35,26 @@ END = 5
 PREPARED = 6
 OUTCOMES = 7
 OWNED_LEASES = 8
-"""The slice type for leases with owners. It is written only if a lease has an owner, which cannot happen before the upgrade is finished."""
+"""The type tag of a snapshot array that holds leases with owners. It is written only if a lease has an owner, which cannot happen until the
+rolling upgrade from the previous release is finished.
+"""
 
 SLICE_BYTES = 262_144
-"""The target size of a slice. Together with SLICE_ITEMS, it keeps each encoding or restoring step well below 2 ms."""
+"""The target size of each array in a snapshot. Together with SLICE_ITEMS, this size keeps each encoding or restoring step well
+below 2 ms.
+"""
 
 SLICE_ITEMS = 1_000
 ITEM_WEIGHT = SLICE_BYTES // SLICE_ITEMS
 
 SLICE_BYTES_MAX = SLICE_BYTES + 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX)
-"""The size of the largest array that a reader accepts. A slice includes the item that takes it over SLICE_BYTES."""
+"""The size of the largest array that a reader accepts. It exceeds SLICE_BYTES, because an array is written only after its last item has
+crossed that size.
+"""
 
 
 class FrozenView:
-    """A point-in-time view of a store. It adds a small cost to every write until it is closed or garbage collected."""
+    """A point-in-time view of a store. Until the view is closed or garbage collected, it adds a small cost to every write."""
 
     def __init__(self, store: Store) -> None:
         self.head = (VERSION, store.revision, store.history.compacted)
@@ -63,8 +70,8 @@ class FrozenView:
         store.views.append(self._saved)
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields all keys in order with their records, and can be called only once. Each index chunk is read in one step of
-        about 0.2 ms.
+        """Yields all keys in order, together with their records. This method can be called only once. Each index chunk is read in one step
+        of about 0.2 ms.
         """
         saved, replaced, shards = self._saved, self._saved.records.shards, self._store.records.shards
         self._chunks.reverse()
@@ -107,7 +114,9 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
 
 
 def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
-    """Restores a snapshot into an empty store in steps. Raises ValueError if the snapshot is truncated, corrupt or of another version."""
+    """Restores a snapshot into an empty store, yielding after each step. Raises ValueError if the snapshot is truncated or corrupt, or has
+    an unsupported version.
+    """
     slices = _slices(chunks)
     store.revision, compacted = _revisions(next(slices, None))
     store.history = History(compacted)
@@ -194,7 +203,8 @@ def _keys(view: FrozenView) -> Iterator[bytes]:
     size = 0
     for key, record in view.pairs():
         items += (key, record)
-        # Slice by size so that every node produces the same bytes. The chunk boundaries of the index depend on each node's own history.
+        # Split the keys by size, so that every node produces the same bytes. The index chunks cannot be used for this, because their
+        # boundaries differ between nodes.
         size += len(record) + ITEM_WEIGHT
         if size >= SLICE_BYTES:
             yield pack((KEYS, items))
@@ -204,7 +214,7 @@ def _keys(view: FrozenView) -> Iterator[bytes]:
 
 
 def _transactions(view: FrozenView) -> Iterator[bytes]:
-    """Yields the slices for distributed transactions, or nothing if the store has no such state."""
+    """Yields the snapshot arrays that hold the state of distributed transactions. Yields nothing if the store has no such state."""
     for id, branch in view.branches:
         yield pack((PREPARED, id, branch))
     for rows in view.outcomes.rows(SLICE_ITEMS):
@@ -224,7 +234,7 @@ def _slices(chunks: Iterable[bytes]) -> Iterator[object]:
 
 
 def _load(store: Store, items: list[bytes]) -> None:
-    """Adds a slice of keys and records. Its keys must be greater than all keys loaded so far."""
+    """Adds one snapshot array of keys and records to the store. Its keys must be greater than all keys loaded so far."""
     keys, records = items[::2], items[1::2]
     store.index.extend(keys)
     store.byte_count += sum(map(len, items))

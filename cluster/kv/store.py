@@ -57,13 +57,15 @@ def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> b
 
 
 class SavedRecords:
-    """The original records of keys that were replaced or deleted after a view was frozen, and that the view has not read yet."""
+    """The original records of keys that were replaced or deleted after a `FrozenView` was created. Only records that the view has not read
+    yet are saved.
+    """
 
     __slots__ = ("read", "records")
 
     def __init__(self) -> None:
         self.read = b""
-        """The last key that the view has read. It starts empty, which sorts before every valid key."""
+        """The last key that the view has read. The initial value is empty, and sorts before every valid key."""
         self.records = Records()
 
     def keep(self, key: bytes, record: bytes) -> None:
@@ -72,7 +74,7 @@ class SavedRecords:
 
 
 class Store:
-    """The key-value state of one replica. Equal logs produce equal stores."""
+    """The key-value state of one replica. Replicas that have applied the same log have equal stores."""
 
     def __init__(self, rules: Rules | None = None) -> None:
         self.revision = 0
@@ -84,7 +86,7 @@ class Store:
         self.byte_count = 0
         """The total size of all keys and records."""
         self.views: list[SavedRecords] = []
-        """The saved records for each frozen view."""
+        """The saved records for each open `FrozenView`."""
 
     def put(self, key: bytes, value: bytes) -> int:
         """Writes one key without a lease and returns the new revision. This is an inlined version of `write` for the hot path."""
@@ -114,7 +116,9 @@ class Store:
         return revision
 
     def delete(self, key: bytes) -> int:
-        """Deletes one key and returns the number of deleted keys. It is inlined like `put`, because every lock release is a delete."""
+        """Deletes one key and returns the number of deleted keys (0 or 1). This is an inlined version of `write`, because deletes are
+        frequent: every lock release is a delete.
+        """
         old = self.records.pop(key)
         if old is None:
             return 0
@@ -136,7 +140,8 @@ class Store:
     def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> int:
         """Applies changes and returns the resulting revision.
 
-        Each change is a key and either a record built for the next revision or None to delete the key. A key can appear only once.
+        Each change is a pair of a key and a record. The record must have been built for the next revision, or be None to delete the key. A
+        key can appear only once.
         """
         revision = self.revision + 1
         history = self.history

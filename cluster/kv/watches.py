@@ -1,16 +1,18 @@
 """Server-side watches, which deliver every change to a range exactly once and in order, starting at a given revision.
 
-Events are never skipped silently. A watcher is a cursor into the store's history and does not buffer events. A synced watcher receives
-changes as they are applied. A watcher whose sink is full waits indefinitely and then catches up from the history. If that part of the
-history has been compacted, the watch ends with Compacted. A slow client therefore affects only its own watch.
+Events are never skipped silently. A watcher is a cursor into the store's history and does not buffer events. A watcher that has caught up
+is called synced, and receives changes as they are applied. A watcher whose sink is full is paused for as long as necessary, and then
+catches up from the history. If that part of the history has been compacted, the watch ends with Compacted. A slow client therefore affects
+only its own watch.
 
-This module uses no sockets and no clock. The caller invokes `advance` after applying each slice of the log, and again for as long as it
-returns True. A batch is the packed array [revision, events], and means that all changes up to `revision` have been delivered. An event is
-[revision, key, record or nil, previous record or nil]. Every node sends the events of a revision in the same order, so a client can resume
-in the middle of a revision by skipping the events that it has seen. `decoding.decode_batch` decodes a batch.
+This module uses no sockets and no clock. The caller invokes `advance` after applying each batch of log entries, and repeats the call as
+long as it returns True. Events are delivered in batches. A batch is the packed array [revision, events], and means that all changes up to
+`revision` have been delivered. An event is [revision, key, record or nil, previous record or nil]. Every node sends the events of a
+revision in the same order, so a client can resume in the middle of a revision by skipping the events that it has seen.
+`decoding.decode_batch` decodes a batch.
 
-A client resumes from the revision of its last batch. To keep that revision within the history while the watched keys are idle,
-`report_progress` sends an empty batch to every watcher that has not been sent the current revision.
+A client resumes from the revision of its last batch. If the watched keys do not change, that revision could be evicted from the history. To
+prevent this, `report_progress` sends an empty batch to every watcher that has not been sent the current revision.
 """
 
 from collections import deque
@@ -35,15 +37,15 @@ from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Compacted, QuorateError
 
 PROGRESS_PER_HISTORY = 4
-"""The number of progress reports per turnover of the history. With four, a client has three quarters of the history in which to
-reconnect.
+"""The number of progress reports that are sent while the history is completely replaced once. With four reports, a disconnected client can
+still resume until three quarters of the history has been replaced.
 """
 PROGRESS_BATCHES_MAX = 500
-"""The maximum number of empty batches per step, which takes about 1 ms."""
+"""The maximum number of empty batches that one call of `advance` sends. Sending this many takes about 1 ms."""
 
 
 class Sink(Protocol):
-    """The destination of a watcher's batches. It must not call back into the hub."""
+    """The destination of a watcher's event batches. A sink must not call back into the `WatchHub`."""
 
     def deliver(self, batch: bytes) -> bool:
         """Accepts a batch. Returns False to pause further deliveries until `Watcher.resume` is called."""
@@ -62,11 +64,11 @@ class Watcher:
         self.start = start
         self.end = end
         self.cursor = cursor
-        """All changes up to this revision have been delivered."""
+        """The revision up to which all changes have been delivered."""
         self.skip = 0
-        """The number of events already delivered from the next revision that changes the watched range."""
+        """The number of events that have already been delivered from a partially delivered revision after `cursor`."""
         self.reported = cursor
-        """The revision of the last batch, from which the client would resume."""
+        """The revision of the last batch that was sent. The client would resume from this revision."""
         self.sink = sink
         self.with_previous = with_previous
         self.synced = False
@@ -95,15 +97,17 @@ class WatchHub:
     def __init__(self, machine: KeyValueMachine) -> None:
         self._machine = machine
         self._seen = machine.revision
-        """Synced watchers have received all changes up to this revision."""
+        """The revision up to which all caught-up watchers have received every change."""
         self._watchers: dict[Watcher, None] = {}
-        """An ordered set, so that a simulation sends batches in the same order in every run."""
+        """All watchers, as an ordered set, so that a simulation sends batches in the same order in every run."""
         self._index = _WatcherIndex()
         self._behind: deque[Watcher] = deque()
-        """The watchers that can catch up from the history. Each appears at most once."""
+        """The lagging watchers that are ready to catch up from the history. Each watcher appears at most once."""
         self._progress_requests: dict[Watcher, None] = {}
         self._progress_revision = 0
-        """Every synced watcher has been sent this revision or a later one, or is in `_idle`."""
+        """The revision of the last progress report. Every caught-up watcher either has been sent at least this revision, or is waiting for
+        it in `_idle`.
+        """
         self._idle: dict[Watcher, None] = {}
         self._unreported_count = self._unreported_bytes = 0
         """The number and size of the events added to the history since `_progress_revision`."""
@@ -158,7 +162,8 @@ class WatchHub:
         )
 
     def report_progress(self) -> None:
-        """Schedules the current revision to be sent to every watcher that has not received it, once that watcher has caught up.
+        """Schedules a progress report for every watcher that has not been sent the current revision. A lagging watcher receives the report
+        once it has caught up.
 
         The caller must call `advance` soon afterwards.
         """
@@ -167,7 +172,7 @@ class WatchHub:
         self._idle.update((watcher, None) for watcher in self._watchers if watcher.synced and watcher.reported < revision)
 
     def _fan_out(self) -> None:
-        """Delivers new changes to the synced watchers."""
+        """Delivers new changes to the watchers that have caught up."""
         history, revision = self._machine.history, self._machine.revision
         seen, self._seen = self._seen, revision
         if revision < seen:
@@ -192,8 +197,8 @@ class WatchHub:
                 self._fall_behind(watcher)
 
     def _end_after_rollback(self, revision: int) -> None:
-        """Ends the watchers that are ahead of the state after a log shipping rollback, because their revisions will be reused for other
-        changes.
+        """Ends the watchers that have seen changes that a log shipping failover has rolled back. The revisions of those changes will be
+        reused for other changes.
         """
         self._progress_revision = min(self._progress_revision, revision)
         for watcher in [watcher for watcher in self._watchers if watcher.cursor > revision]:
@@ -201,7 +206,9 @@ class WatchHub:
             watcher.sink.end(_rolled_back(revision))
 
     def _catch_up(self) -> None:
-        """Reads the history for each lagging watcher in turn, until WATCH_SCAN_MAX changes have been scanned in total."""
+        """Delivers changes from the history to one lagging watcher after another, until WATCH_SCAN_MAX changes have been
+        scanned in total.
+        """
         scanned = 0
         for _ in range(len(self._behind)):
             if scanned >= WATCH_SCAN_MAX:
@@ -300,7 +307,9 @@ class WatchHub:
 
 
 class _WatcherIndex:
-    """An index of the synced watchers. Single keys and prefixes are found by lookup, and other ranges are scanned linearly."""
+    """An index of the watchers that have caught up. Watchers of a single key or a prefix are found by lookup, and watchers of other ranges
+    are scanned linearly.
+    """
 
     def __init__(self) -> None:
         self._prefixes: dict[int, dict[bytes, dict[Watcher, None]]] = {}

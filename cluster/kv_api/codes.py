@@ -35,8 +35,8 @@ PREPARED = 21
 
 VERSIONS = {PUT: 0, DELETE: 0, DELETE_RANGE: 0, SWAP: 0, TXN: 0, LEASE_GRANT: 0, LEASE_REVOKE: 0, LEASE_EXPIRE: 0, COMPACT: 0}
 VERSIONS |= {PREPARE: 1, FINISH: 1, LEASE_GRANT_TO: 2}
-"""The version (COMMANDS_VERSION) that introduced each command. Version 0 predates versioning. The state machine executes a command only if
-the log is marked with at least that version.
+"""Maps each command to the command version (see COMMANDS_VERSION) that introduced it. Version 0 predates versioning. The state machine
+executes a command only if the log has been upgraded to at least that version.
 """
 
 OK = 0
@@ -65,14 +65,14 @@ DESCENDING = 4
 QUEUE_ENDS = 8
 """A range flag that the lock clients of older releases send in a transaction, before any write.
 
-Among the keys that have a lease and a value, the result contains the oldest and the newest, and `total` is the number of such keys. The
-node may return a plain range result instead, and always does so before version 2.
+Only the keys that have a lease and a value are considered. The result contains the oldest and the newest of those keys, and `total` is
+their count. The node is allowed to return a plain range result instead, and always does so before command version 2.
 """
 
 
 def version_of(command: bytes) -> int | None:
-    """Returns the version that introduced a command, or None for an unknown command. Malformed input has version 0, so that it gets an
-    error result.
+    """Returns the command version that introduced a command, or None for an unknown command. Returns 0 for malformed input, so that the
+    state machine rejects the input with an error result.
     """
     # `commands.encode` starts every operation with a fixarray header and an operation code below 128.
     if len(command) > 1 and 0x90 < command[0] < 0xA0 and command[1] < 0x80:

@@ -25,7 +25,9 @@ Text = str | bytes
 """The type of keys and values. Text is encoded as UTF-8."""
 
 _pack: Callable[[object], bytes] = Packer(autoreset=True, use_bin_type=True).pack
-"""A shared Packer. It never calls back into Python, so calls cannot interleave."""
+"""The `pack` method of a shared Packer. Sharing is thread-safe, because the Packer never calls back into Python and calls therefore cannot
+interleave.
+"""
 
 
 def encode(operation: object) -> bytes:
@@ -152,9 +154,10 @@ def range(
 
 
 def compare_and_swap(key: Text, expected: Text | int | None, value: Text | None, *, lease: int = 0) -> Operation:
-    """Returns a command that sets the key to `value`, or deletes it if `value` is None, provided that the key matches `expected`.
+    """Returns a command that sets the key to `value`, or deletes the key if `value` is None, provided that the key matches `expected`.
 
-    `expected` is a value, a mod revision (an int), or None or 0 if the key must not exist. The result is a SwapResult.
+    `expected` is either the expected value or, as an int, the expected mod revision. None or 0 means that the key must not exist. The
+    result is a SwapResult.
     """
     wanted = expected if expected is None or isinstance(expected, int) else to_bytes(expected)
     return codes.SWAP, to_bytes(key), wanted, None if value is None else to_bytes(value), lease
@@ -174,7 +177,9 @@ class Target(IntEnum):
 
 
 class Relation(IntEnum):
-    """A comparison operator. A missing value is unequal to every value, and is neither less nor greater than any."""
+    """A comparison operator. The value of a missing key is unequal to every operand, and is neither less than nor greater than
+    any operand.
+    """
 
     EQUAL = 0
     NOT_EQUAL = 1
@@ -227,10 +232,11 @@ def lease_revoke(id: int) -> Operation:
 
 
 def lease_expire(id: int, granted: int, term: int) -> Operation:
-    """Returns the command with which the leader of `term` expires the lease that log entry `granted` created.
+    """Returns a command that expires a lease. `granted` is the log index of the lease's grant, and `term` is the term of the proposing
+    leader.
 
-    Only StateMachine.due proposes this command. It has no effect in another term or on a later lease with the same ID. The result is a
-    LeaseRevoked.
+    Only StateMachine.due proposes this command. The command has no effect in another term or on a later lease with the same ID. The result
+    is a LeaseRevoked.
     """
     return codes.LEASE_EXPIRE, id, granted, term
 
@@ -256,7 +262,8 @@ Write = tuple[bytes, bytes | None, int]
 
 
 def prepare(id: str, began: int, reads: list[KeyRead], ranges: list[RangeRead], writes: list[Write]) -> Operation:
-    """Returns a command that validates the reads of a branch and then locks its reads and writes until `finish`.
+    """Returns a command that validates the reads of a transaction branch, and then locks the keys that the branch reads and writes until
+    `finish` is applied.
 
     `id` identifies the branch. `began` is the start time of its transaction, and the older transaction has priority in a conflict. The
     command fails with KeyLocked or KeyChanged on a conflict, and with Refused if the branch was rolled back. The result has no fields.
@@ -288,7 +295,7 @@ def compact(revision: int) -> Operation:
 
 
 def stats() -> Operation:
-    """Returns a query for the size and revisions of the store. The result is a Stats."""
+    """Returns a query for the size and revisions of the store. The result is a `Stats` record."""
     return (codes.STATS,)
 
 

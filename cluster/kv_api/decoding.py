@@ -58,7 +58,9 @@ def _pair(pair: Pair | None) -> KeyValue | None:
 
 
 def _pairs(pairs: tuple[Pair, ...]) -> tuple[KeyValue, ...]:
-    """Decodes many pairs. It bypasses the constructor, which dominates the cost of a large range. A missing lease defaults to 0."""
+    """Decodes many key-value pairs. It bypasses the `KeyValue` constructor, which would dominate the cost of a large range. A missing lease
+    defaults to 0.
+    """
     return tuple([_new_tuple(KeyValue, (pair[0], *pair[1], 0)[:6]) for pair in pairs]) if pairs else ()
 
 

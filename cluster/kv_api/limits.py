@@ -15,19 +15,19 @@ from quorate.cluster.kv_api.codes import BAD_REQUEST, TOO_LARGE, refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
 
 KEY_BYTES_MAX = 4_096
-"""The maximum size of a key. Every index entry, event and comparison copies or scans a key."""
+"""The maximum size of a key. It is limited because every index entry, event and comparison copies or scans a key."""
 
 VALUE_BYTES_MAX = 1_048_576
 """The maximum size of a value. The store is for coordination data, and one value must never delay heartbeats on a slow link."""
 
 TXN_OPERATIONS_MAX = 512
-"""The maximum number of comparisons and operations in a transaction, counting both branches. A transaction runs without interruption on
-every replica.
+"""The maximum number of comparisons and operations in a transaction, counting both branches. It is limited because a transaction blocks
+every replica while it runs.
 """
 
 DELETED_KEYS_MAX = 10_000
-"""The maximum number of keys that one command can delete. At about 3 microseconds per key, this delays heartbeats by 30 ms. Larger ranges
-must be deleted in batches.
+"""The maximum number of keys that one command can delete. At about 3 microseconds per key, deleting this many keys delays heartbeats by 30
+ms. Larger ranges must be deleted in batches.
 """
 
 PREPARED_ITEMS_MAX = TXN_OPERATIONS_MAX
@@ -63,19 +63,25 @@ CHOSEN_LEASE_ID_MAX = (1 << 63) - 1
 """The largest lease ID. It fits in a signed 64-bit integer, for clients in other languages."""
 
 RANGE_ITEMS_MAX = 5_000
-"""The maximum number of items in a range response, which takes 2 to 5 ms to build. `more` is true if items were omitted."""
+"""The maximum number of items in a range response. A full response takes 2 to 5 ms to build. The response's `more` field is true if items
+were omitted.
+"""
 
 RANGE_BYTES_MAX = 1_048_576
-"""The maximum size of a range response, so that one response never fills a client's window. A single larger item is still returned."""
+"""The maximum size of a range response, so that one response never fills the send buffer of a client connection. A single item that exceeds
+this size is still returned.
+"""
 
 HISTORY_EVENTS_MAX = 100_000
-"""The maximum number of events kept for historical reads and resuming watches. They cover seconds at full load and hours in normal use."""
+"""The maximum number of events that are kept for historical reads and for resuming watches. This many events cover seconds of writes at
+full load, and hours in normal use.
+"""
 
 HISTORY_BYTES_MAX = 64 * 1_048_576
 """The maximum size of the history, which is kept in memory and in every snapshot."""
 
 WATCHERS_MAX = 100_000
-"""The maximum number of watchers on one node. Each uses about one kilobyte."""
+"""The maximum number of watchers on one node. Each watcher uses about one kilobyte."""
 
 WATCH_EVENTS_MAX = 1_000
 """The maximum number of events in a watch batch. A revision is split across batches only if it has more events than this."""
@@ -84,7 +90,7 @@ WATCH_BYTES_MAX = 1_048_576
 """The maximum size of a watch batch. A single larger event is still delivered."""
 
 WATCH_SCAN_MAX = 20_000
-"""The maximum number of history events that one step reads for lagging watchers, which takes about 2 ms."""
+"""The maximum number of history events that are read for lagging watchers in one step. Reading this many takes about 2 ms."""
 
 INTEGER_MAX = (1 << 63) - 1
 """The largest revision, limit or ID. These are signed 64-bit integers, for clients in other languages."""
@@ -133,8 +139,8 @@ def checked_value(value: object) -> bytes:
 
 
 def checked_bound(bound: object) -> bytes:
-    """Validates the start or end of a range. A bound can be empty, or one byte longer than the longest key so that a range can end just
-    after that key.
+    """Validates the start or end of a range. A bound can be empty. It can also be one byte longer than the longest key, so that a range can
+    end just after that key.
     """
     if type(bound) is not bytes or len(bound) > KEY_BYTES_MAX + 1:
         raise bad_request(StoredMessage.INVALID_BOUND.format(limit=KEY_BYTES_MAX + 1))
@@ -142,7 +148,9 @@ def checked_bound(bound: object) -> bytes:
 
 
 def checked_number(number: object, name: str) -> int:
-    """Validates a non-negative integer. `name` becomes part of a stored message, so callers must not change its wording."""
+    """Validates a non-negative integer. `name` appears in an error message that is stored in replicated state, so callers must never change
+    the wording of `name`.
+    """
     if type(number) is not int or not 0 <= number <= INTEGER_MAX:
         raise bad_request(StoredMessage.INVALID_NUMBER.format(name=name))
     return number

@@ -15,7 +15,7 @@ class LeaseExists(QuorateError):
 
 
 class LimitReached(QuorateError):
-    """The store has reached its limit for this kind of object. Remove some of them first."""
+    """The store has reached its limit for this kind of object. Remove some existing objects before adding more."""
 
 
 class KeyLocked(Refused):
@@ -23,7 +23,7 @@ class KeyLocked(Refused):
 
     @property
     def began(self) -> int:
-        """The start time of the transaction that holds the lock, as recorded by its branch."""
+        """The start time of the transaction that holds the lock, by the clock of that transaction's coordinator."""
         value = self.details.get("began")
         return value if isinstance(value, int) else 0
 
@@ -71,7 +71,7 @@ class DeleteResult(NamedTuple):
     deleted: int
     """The number of deleted keys."""
     more: bool
-    """True if keys remain in the range because of `limit`."""
+    """True if `limit` was reached and some keys in the range were not deleted."""
     previous: tuple[KeyValue, ...] = ()
     """The deleted key-value pairs, if they were requested."""
 
@@ -159,7 +159,7 @@ class LeaseList(NamedTuple):
 
 
 class BranchOutcome(IntEnum):
-    """The final outcome of a branch in one store."""
+    """The final outcome of a distributed transaction's branch in one store."""
 
     COMMITTED = 1
     ROLLED_BACK = 2
@@ -168,8 +168,8 @@ class BranchOutcome(IntEnum):
 
 
 class FinishResult(NamedTuple):
-    """The result of finishing a branch. `revision` is the commit revision, or 0 if there was no commit or its revision is no
-    longer known.
+    """The result of committing or rolling back a branch. `revision` is the commit revision. It is 0 if the branch was not committed or if
+    the revision is no longer known.
     """
 
     outcome: BranchOutcome
