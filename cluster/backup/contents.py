@@ -1,7 +1,7 @@
 """Determines what a backup contains and what is missing from it.
 
-The state of the default group lists the groups that services have created. A backup therefore shows which of those groups it omits,
-regardless of the release that wrote it.
+The state of the default group lists every group that a service has created. Comparing that list with the groups in a backup reveals the
+missing groups, whichever release wrote the backup.
 """
 
 from dataclasses import dataclass, field

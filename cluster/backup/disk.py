@@ -1,7 +1,7 @@
 """Takes a backup from the disk of a stopped node, for use when a majority of the nodes has been lost permanently.
 
-The disk is never modified. A log does not record which entries were committed, so all of them are applied, as if this node had become the
-leader. With Multi-Paxos and Fast Paxos, a log may have gaps. Entries after the first gap cannot be applied and are omitted.
+The disk is never modified. A log does not record which entries were committed, so all entries are applied, as if this node had become the
+leader. With Multi-Paxos and Fast Paxos, a log can have gaps. Entries after the first gap cannot be applied and are omitted.
 """
 
 import importlib.metadata
@@ -56,9 +56,10 @@ def take_from_disk(
     with_users: bool = True,
     before_secrets: Callable[[], None] = lambda: None,
 ) -> DiskBackupResult:
-    """Writes a backup of all groups. `config` specifies their state machines, which default to the key-value store.
+    """Writes a backup of all groups in the data directory at `path`.
 
-    `before_secrets` is called before the first write if the backup will contain users.
+    `config` specifies the state machine of each group. Without `config`, groups are assumed to be key-value stores. If the backup will
+    contain user accounts, `before_secrets` is called before anything is written.
     """
     machines = groups_of_services()
     files = ReadOnlyFiles()
@@ -98,10 +99,11 @@ def take_from_disk(
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
-    """Applies the group's snapshot and log. Returns the term and index of the last applied entry, which merging.py uses to compare copies.
+    """Applies the group's snapshot and log to `machine`, and returns the term and index of the last applied entry.
 
-    With Paxos, a node that is catching up votes for old values in the newest ballot, and would appear to be ahead of a node that has all of
-    them. A ballot therefore counts as the term only from the first value that was originally proposed in it.
+    merging.py uses the term and index to find the most recent copy of a group. With Paxos, a node that is catching up votes for old values
+    in the newest ballot, so it would appear to be ahead of a node that already has all values. To prevent this, a ballot is reported as the
+    term only once the log contains a value that was first proposed in that ballot.
     """
     term = index = 0
     if recovered.snapshot is not None:

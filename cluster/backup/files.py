@@ -13,9 +13,9 @@ from quorate.cluster.storage.files import RealFiles
 
 @contextmanager
 def new_file(path: Path) -> Iterator[BinaryIO]:
-    """Yields a temporary file in the directory of `path` that only the current user can access.
+    """Yields a temporary file that is created next to `path` and is accessible only to the current user.
 
-    If the block succeeds, the file is stored durably as `path`. Otherwise it is deleted.
+    If the `with` block succeeds, the file is synced and renamed to `path`. Otherwise the file is deleted.
     """
     _refuse_existing(path)
     descriptor, partial = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".partial", dir=path.parent)  # mode 0600

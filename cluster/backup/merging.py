@@ -1,8 +1,9 @@
-"""Merges the backups of several surviving nodes. Each group has its own log, so a different node may be furthest ahead in each group.
+"""Merges the backups of several surviving nodes. Each group has its own log, so the most up-to-date node can differ from group to group.
 
-Each group is copied in full from the backup with the highest term and, among those, the highest index, as in an election (Raft 5.4.1). A
-longer log from an earlier term loses. Its tail usually consists of entries that a deposed leader could not commit, but a later leader may
-have committed them, and no surviving disk shows which is the case. The merge therefore reports every choice that drops entries.
+Each group is copied in full from the backup with the highest term. Ties are broken by the highest index, as in an election (Raft 5.4.1). A
+longer log from an earlier term is therefore discarded. The extra entries of such a log are usually ones that a deposed leader could not
+commit. However, a later leader might have committed them, and the surviving disks cannot show whether that happened. The merge therefore
+reports every choice that drops entries.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -33,13 +34,14 @@ class MergeChoice:
 
     taken: GroupCopy
     diverging: tuple[GroupCopy, ...]
-    """Other copies that are known to contain entries which the chosen copy lacks."""
+    """The other copies of the group that are known to contain entries missing from the chosen copy."""
 
 
 def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> dict[str, MergeChoice]:
-    """Writes one backup that contains every group found in `files`, each of which is read twice. Returns the choice for each group.
+    """Writes one backup that contains every group found in `files`, and returns the copy that was chosen for each group.
 
-    Raises DamagedBackup or UnrelatedBackups before anything is written.
+    Each file is read twice. If a file is corrupt or belongs to another cluster, `DamagedBackup` or `UnrelatedBackups` is raised before
+    anything is written.
     """
     headers: dict[str, BackupHeader] = {}
     copies: dict[str, list[GroupCopy]] = {}
@@ -67,7 +69,10 @@ def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> di
 
 
 def _check_related(headers: Mapping[str, BackupHeader], name: str) -> None:
-    """Rejects a backup of another cluster. Terms and indexes are not comparable, even if one cluster was restored from the other."""
+    """Raises `UnrelatedBackups` if the backup `name` comes from a different cluster than the first backup.
+
+    The terms and indexes of two clusters are not comparable, even if one cluster was restored from the other.
+    """
     first = next(iter(headers))
     one, other = headers[first], headers[name]
     for what, ours, theirs in (

@@ -2,12 +2,12 @@
 
 These rules keep the new cluster from being mistaken for the old one:
 
-- Its disks get new storage ids, so it has a different cluster id. Nodes with different cluster ids reject each other, even if the cluster
-  names match.
-- Its log indexes, and therefore its revisions, lease ids and fencing tokens, start above those of every earlier cluster. The members agree
-  on the starting index when they first start (node/restored.py). Watches of earlier revisions fail with Compacted, and sessions are
-  dropped.
-- A storage id identifies the backup that the node was restored from, and the cluster bootstraps only from nodes that were restored from the
+- The new cluster's disks get new storage ids, which gives the cluster a new cluster id. Nodes with different cluster ids reject each other,
+  even if the cluster names match.
+- The new cluster's log indexes start above those of every earlier cluster. The same therefore holds for its revisions, lease ids and
+  fencing tokens. The members agree on the starting index when they first start (node/restored.py). Watches of earlier revisions fail with
+  `Compacted`, and client sessions are dropped.
+- Each storage id identifies the backup that the node was restored from. The cluster bootstraps only if all nodes were restored from the
   same backup (peers/bootstrap.py).
 """
 
@@ -58,16 +58,20 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
 
 
 def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: BackupContents, *, with_users: bool) -> str:
-    """Writes every group of the new cluster. Returns an identifier that is equal on all nodes that start with the same state."""
+    """Writes every group of the new cluster to `restored`, and returns a fingerprint of the resulting state.
+
+    Nodes that start with the same state get the same fingerprint.
+    """
     missing = _configured_groups(config)
     for group in backup.groups():
         _check_configured(group, config)
         missing.discard(group.group)
-        # The state is renumbered again at the first start. This pass detects an unreadable state while the directory is still empty.
+        # The state is renumbered again when the node first starts. Doing it here as well detects an unreadable state while the directory is
+        # still empty.
         state = renumbered_state(backup, group, group.index, contents.add)
         if with_users or group.group != ACCESS_GROUP:
             restored.write_group(replace(group, term=0), state)
-    # A group that was added after the backup has also issued revisions, so it must not start at index 0.
+    # A group that was added after the backup was taken may have issued revisions in the old cluster, so it must not start at index 0.
     added = [GroupHeader(name, config.for_group(name).machine, 0, 0) for name in sorted(missing)]
     for group in added:
         restored.write_group(group, GroupMachine(make_machine(group.machine)).freeze()())

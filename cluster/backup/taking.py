@@ -1,7 +1,7 @@
-"""Takes a backup of a running cluster by reading the state of each group in turn from one node.
+"""Takes a backup of a running cluster by reading the state of all groups from one node, one group after another.
 
-Each group is captured at a single point in time after the backup began. If the node fails in the meantime, the backup fails too. It cannot
-resume from another node, which may split the state into different chunks.
+Each group is captured at a single point in time after the backup began. If the node fails during the backup, the backup fails too. A backup
+cannot resume from another node, because that node might split the state into different chunks.
 """
 
 import asyncio
@@ -18,16 +18,16 @@ from quorate.cluster.storage.backups import BackupHeader, BackupWriter, GroupHea
 from quorate.errors import Forbidden, NotLeader, ProtocolError, QuorateError, Unavailable, Uncertain
 
 PROBE_TIMEOUT_S = 1.0
-"""How long to wait for a follower to respond before trying the next one."""
+"""How long to wait for a follower to respond before trying the next follower."""
 REPORT_TIMEOUT_S = 3.0
-"""The timeout for reporting a completed backup to a member. A member that is down delays the command by this long."""
+"""The timeout for reporting a completed backup to a member. If a member is down, the backup command takes this much longer."""
 FREEZE_TIMEOUT_S = 15.0
-"""The timeout for freezing a group's state. It is longer than the time for which a node waits for its leader."""
+"""The timeout of the request that freezes a group's state on a node. It must exceed the node's own timeout for reaching the leader."""
 ELECTION_RETRY_S = 0.25
 """The delay before a retry. A node refuses a backup request immediately while the group has no leader."""
 
 Write = Callable[[bytes], Awaitable[None]]
-"""A function that writes the given bytes and waits until there is room for more."""
+"""A function that writes the given bytes and waits until the destination can accept more data."""
 
 
 async def take(
@@ -40,11 +40,12 @@ async def take(
     before_secrets: Callable[[], None] = lambda: None,
     timeout: float,
 ) -> BackupContents:
-    """Writes a backup of all groups, read from `node` or, by default, from a follower that has caught up.
+    """Writes a backup of all groups. The data is read from `node` or, by default, from a follower that has caught up.
 
-    `timeout` is in seconds, and applies to each chunk and to the wait for each group's leader. Users and roles are included if `with_users`
-    is true, or if it is None and the caller may read them. If they may be included, `before_secrets` is called before the first write. The
-    result does not contain the numbers of users and roles.
+    `timeout` is in seconds. It applies separately to each chunk and to the wait for each group's leader.
+
+    Users and roles are included if `with_users` is True, or if it is None and the caller has permission to read them. Whenever the backup
+    might include them, `before_secrets` is called before anything is written. The user and role counts in the result are not filled in.
     """
     status = await client.status(node or await _choose_source(client))
     if status.unknown_groups:
@@ -75,7 +76,7 @@ async def take(
         while isinstance(piece := await client.ask(status.node, "backup_piece", timeout=timeout, keep_connection=True), bytes):
             if group == DEFAULT_GROUP and group not in contents.groups:
                 contents.created_groups.update(created_groups_in(piece))
-                # The backup fails if the node still does not host one of these groups when it is requested.
+                # If the node still does not host one of these groups by the time that group is requested, the backup fails.
                 groups += [name for name in BUILT_IN_GROUPS if name in contents.created_groups and name not in groups]
                 if ACCESS_GROUP in groups and with_users is not False:
                     before_secrets()
@@ -85,7 +86,8 @@ async def take(
         ended = backup.end()
         if piece != {"size": ended.size, "digest": ended.digest}:
             raise ProtocolError(
-                f"{status.node}: group {group} was received as {ended}, but the node reported {piece!r:.200}; retry the backup"
+                f"the data received from {status.node} for group {group} ({ended}) does not match the size and digest that the "
+                f"node reported ({piece!r:.200}); retry the backup"
             )
     backup.finish()
     await flush()
@@ -93,7 +95,7 @@ async def take(
 
 
 async def report_done(client: Client, node: str | None) -> None:
-    """Notifies all reachable members that a backup has completed, so that they can show its age.
+    """Notifies all reachable members that a backup has completed, so that they can report the age of the last backup.
 
     The list of members is read from `node` or, by default, from the leader.
     """
@@ -107,7 +109,10 @@ async def report_done(client: Client, node: str | None) -> None:
 
 
 async def _choose_source(client: Client) -> str:
-    """Returns a reachable follower that has caught up, to keep the load off the leader. Falls back to the leader."""
+    """Returns the name of a reachable follower that has caught up, or the name of the leader if there is no such follower.
+
+    Followers are preferred in order to keep the load off the leader.
+    """
     leading: NodeStatus = await client.status()
     if leading.engine in UNSAFE:
         return leading.node  # The other nodes do not know which entries are committed.
@@ -129,7 +134,9 @@ async def _freeze(client: Client, node: str, group: str, timeout: float) -> Grou
             return _header(group, await client.ask(node, "backup", group, timeout=max(timeout, FREEZE_TIMEOUT_S), keep_connection=True))
         except (NotLeader, Uncertain) as error:  # Uncertain means that the node's read barrier timed out, which has no side effects.
             if loop.time() >= deadline:
-                raise Unavailable(f"no leader of group {group} confirmed the state of {node} within {timeout:g} s: {error}") from error
+                raise Unavailable(
+                    f"no leader of group {group} confirmed within {timeout:g} s that {node} is up to date: {error}"
+                ) from error
         await asyncio.sleep(ELECTION_RETRY_S)
 
 

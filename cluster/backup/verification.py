@@ -31,7 +31,10 @@ class VerifiedBackup:
 
 
 def verify(read: Callable[[int], bytes], name: str) -> VerifiedBackup:
-    """Reads the entire backup, and raises DamagedBackup if it is corrupt. Uses as much memory as a node needs for the largest group."""
+    """Reads the entire backup, and raises `DamagedBackup` if it is corrupt.
+
+    Verification uses as much memory as a node needs to hold the largest group.
+    """
     backup, contents = BackupReader(read, name), BackupContents()
     return VerifiedBackup(backup.header, tuple(_verify_group(backup, group, contents) for group in backup.groups()), contents)
 

@@ -28,17 +28,23 @@ def listener_problems(listeners: Mapping[str, str]) -> Iterator[str]:
 
 
 def destination_problems(destinations: Mapping[str, str]) -> Iterator[str]:
-    """Yields a message for each address that cannot be dialed or is a duplicate. `destinations` maps setting names to addresses."""
+    """Yields a message for each address that is unusable as a destination or appears twice.
+
+    `destinations` maps setting names to addresses.
+    """
     names: dict[tuple[object, int], str] = {}
     for name, address in destinations.items():
         if problem := address_problem(address):
             yield f"{name}: {problem}"
         elif (other := names.setdefault((_host(address), split_address(address)[1]), name)) != name:
-            yield f"{name}: {address} is also the address of {other}; each must have a unique address"
+            yield f"{name}: {address} is also the address of {other}; the two addresses must differ"
 
 
 def address_problem(address: str, *, listening: bool = False) -> str:
-    """Returns the reason why the address cannot be dialed or listened on, or an empty string if it is valid."""
+    """Returns a message that explains why the address is invalid, or an empty string if the address is valid.
+
+    The address is checked as a listen address if `listening` is True, and as a destination otherwise.
+    """
     try:
         is_bare_ipv6 = "[" not in address and address.rpartition(":")[2].isdecimal() and isinstance(_host(address), IPv6Address)
         addresses.address(join_address(*split_address(address)) if is_bare_ipv6 else address, listening=listening)
@@ -70,7 +76,7 @@ def addresses_of(members: Mapping[str, MemberConfig]) -> dict[str, str]:
 
 
 def reachability_problems(config: NodeConfig) -> Iterator[str]:
-    """Yields a message for each setting that prevents this node from reaching a member, or members and clients from reaching it."""
+    """Yields a message for each setting that would make a member unreachable from this node, or this node unreachable to others."""
     destinations = addresses_of(config.members)
     for port, listener, advertised in (("peer", config.peer, config.peer_address), ("client", config.client, config.client_address)):
         listed = destinations.get(f"members.{config.node}.{port}")
@@ -81,7 +87,7 @@ def reachability_problems(config: NodeConfig) -> Iterator[str]:
             yield f"members.{config.node}.{port} is {listed}, but {config.node} advertises {advertised}; the two addresses must match"
         if listed in (None, advertised) and is_loopback(listener.listen) and not is_loopback(advertised):
             yield f"{port}.listen = {listener.listen} is reachable only from this machine, but the advertised address is {advertised}"
-    if list(config.members) == [config.node]:  # No peer dials the only member, so it may use any free port.
+    if list(config.members) == [config.node]:  # The only member of a cluster has no peers that dial it, so it can use port 0.
         destinations = {name: address for name, address in destinations.items() if split_address(address)[1]}
     yield from destination_problems(destinations)
     http = listeners_of(config).get("http.listen")
@@ -113,7 +119,10 @@ def _host(address: str) -> IPv4Address | IPv6Address | str:
 
 
 def _overlap(first: str, second: str) -> bool:
-    """Returns whether two listeners on the same port conflict. A wildcard covers all addresses of its IP version and all host names."""
+    """Returns True if two listen addresses with the same port conflict.
+
+    A wildcard address conflicts with every address of the same IP version, and with every host name.
+    """
     hosts = _host(first), _host(second)
     wildcards = [host for host in hosts if not isinstance(host, str) and host.is_unspecified]
     return hosts[0] == hosts[1] or any(all(isinstance(host, str | type(wildcard)) for host in hosts) for wildcard in wildcards)

@@ -1,8 +1,9 @@
-"""Prevents a node whose `data` path is relative or begins with `~` from starting empty while its data is in another directory.
+"""Prevents a node from starting with an empty data directory when its data is really in another directory.
 
-Such a path depends on the working directory. Before a node starts in a directory without data, it checks where the same settings resolved
-to previously, as recorded in the user's state directory. It also searches the usual working directories. If it finds its data, it refuses
-to start. Otherwise it starts, and warns that it is creating a new directory.
+This can happen if the `data` setting is a relative path or begins with `~`, because the result then depends on the working directory or the
+user. Before a node starts in a directory without data, it looks for its data in two places: the directory that the same settings resolved
+to last time, as recorded in the user's state directory, and the usual working directories. If the node finds its data there, it refuses to
+start. Otherwise it starts, and warns that it is creating a new directory.
 """
 
 import json
@@ -21,7 +22,10 @@ IDENTITY = "identity.json"
 
 
 def data_path(written: str | os.PathLike[str]) -> Path:
-    """Expands `~`, unless the data is under a directory literally named `~`. Raises ValueError if there is no such home directory."""
+    """Returns the path with `~` expanded, unless the data is already in a directory that is literally named `~`.
+
+    Raises `ValueError` if the home directory cannot be determined.
+    """
     return expand_path(written, marker=IDENTITY)
 
 
@@ -39,7 +43,10 @@ def unexpanded_problem(directory: Path) -> str:
 
 
 def location_warning(directory: Path) -> str:
-    """Returns the warning to log before a node opens a directory returned by `data_path`, or an empty string if there is none."""
+    """Returns the warning to log before a node opens `directory`, or an empty string if no warning is needed.
+
+    `directory` must be a result of `data_path`.
+    """
     if directory.is_absolute():
         return ""
     if not has_data(directory):
@@ -56,7 +63,10 @@ def location_warning(directory: Path) -> str:
 
 
 class DataLocation:
-    """The `data` setting as it was originally `written`, and the `file` that contains it, if known."""
+    """Checks and records the directory that the `data` setting resolves to.
+
+    `written` is the setting before expansion. `file` is the configuration file that contains the setting, if known.
+    """
 
     def __init__(self, config: NodeConfig, written: str, file: Path | None) -> None:
         self._config = config
@@ -69,14 +79,14 @@ class DataLocation:
         return self._written.is_absolute()
 
     def warning(self) -> str:
-        """Returns the warning to log before the node opens its directory, or an empty string if there is none."""
+        """Returns the warning to log before the node opens its data directory, or an empty string if no warning is needed."""
         data = self._config.data
         if self.is_absolute or not data.is_absolute() or has_data(data):
             return location_warning(data)
         return f"creating the new, empty data directory {data}, because `~` is the home directory of the user who runs the node"
 
     def data_elsewhere(self) -> Path | None:
-        """Returns the directory that contains this node's data, if the setting resolves to a different one."""
+        """Returns another directory that contains this node's data, if the configured directory has no data. Returns None otherwise."""
         if self.is_absolute or has_data(self._config.data):
             return None
         return next(filter(self._is_own, self._candidates()), None)
@@ -86,8 +96,8 @@ class DataLocation:
         if found := self.data_elsewhere():
             raise ConfigError(
                 f"data: {str(self._written)!r} resolves to {self._config.data.absolute()}, which has no data, but "
-                f"{self._config.node} has data in {found}; set data = {json.dumps(str(found))}, or specify the other absolute "
-                "path to start without that data"
+                f"{self._config.node} has data in {found}; set data = {json.dumps(str(found))}, or specify the empty directory "
+                "by its absolute path to start without that data"
             )
 
     def record(self) -> None:

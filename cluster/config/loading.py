@@ -23,8 +23,9 @@ from quorate.cluster.security.tls.credentials import VARIABLES
 from quorate.inputs.values import folded, merged
 
 COMMAND_VARIABLES = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
-"""Variables that are not node settings. They select the cluster for the `quorate` command, or it sets them for commands run
-under a lock.
+"""The QUORATE_* variables that are not node settings.
+
+Some of them tell the `quorate` command which cluster to use. The `quorate` command sets the others for programs that it runs under a lock.
 """
 SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*|\w+_PORT=\w+://.*")
 """Matches the variables that Kubernetes sets in every container for a service whose name begins with "quorate"."""
@@ -36,29 +37,30 @@ class LoadedConfig(NamedTuple):
     config: NodeConfig
     location: DataLocation
     soft_errors: list[str]
-    """A message for each questionable setting. These settings are rejected unless the node has data, which proves that it has run with
-    them.
+    """A message for each questionable setting.
+
+    Such settings are rejected on a new node. They are tolerated on a node that has data, because that node has already run with them.
     """
 
 
 class _EnvironmentSource(EnvSettingsSource):
-    """Accepts `a,b` for a list, as well as JSON."""
+    """An environment variable source that accepts lists in comma-separated form (`a,b`) as well as in JSON."""
 
     def decode_complex_value(self, field_name: str, field: object, value: str) -> object:
         return json.loads(value, parse_float=WrittenFloat) if value.lstrip().startswith(("[", "{", '"')) or value == "null" else value
 
 
 def load(path: Path | None, flags: Mapping[str, object] | None = None, services: Mapping[str, type[BaseModel]] | None = None) -> NodeConfig:
-    """Loads the file, then the environment, then `flags`, which are nested as in the file. `services` has the settings model of each
-    service.
+    """Loads the settings from the file at `path`, then from the environment, and then from `flags`.
 
-    Raises a ConfigError that lists every invalid field.
+    `flags` has the same nested structure as the file. `services` maps the name of each service to its settings model. Raises a
+    `ConfigError` that lists every invalid field.
     """
     return load_with_origin(path, flags, services).config
 
 
 def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, services: Mapping[str, type[BaseModel]] | None) -> LoadedConfig:
-    """Loads the settings like `load`, for a caller that will then open or create the data directory."""
+    """Loads the settings like `load`, and also returns the details needed to open or create the data directory safely."""
     where = str(path) if path else "the environment and flags"
     model, converter = _model_with(services or {}), Converter(missing="required, but not set in the file, the environment or the flags")
     settings: dict[str, Any] = {}
@@ -84,7 +86,7 @@ def _model_with(services: Mapping[str, type[BaseModel]]) -> type[NodeConfig]:
     known: type[ServicesConfig] = create_model("KnownServices", __base__=ServicesConfig, **sections)
 
     class WithServices(ExplicitConfig):
-        services: known = Field(default={}, validate_default=True)  # type: ignore[valid-type]  # created above
+        services: known = Field(default={}, validate_default=True)  # type: ignore[valid-type]  # The type is created at run time.
 
     return WithServices
 
@@ -101,7 +103,7 @@ def _read_file(path: Path | None) -> Mapping[str, object]:
 def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
     try:
         given = _EnvironmentSource(model)()
-        # A service's values may need their quotes.
+        # Quotes can be a meaningful part of a service's setting, so they are kept there.
         return {name: value if name == "services" else _unquoted(value) for name, value in given.items()}
     except RecursionError:
         raise ConfigError(f"{ENVIRONMENT_PREFIX}*: a JSON value is nested too deeply") from None
@@ -112,7 +114,7 @@ def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
 
 
 def _unquoted(value: object) -> object:
-    """Removes the quotes that Docker's `--env-file` leaves around a value, unless a file really has that name."""
+    """Removes the quotes that Docker's `--env-file` leaves around a value, unless the quoted value is the name of an existing file."""
     if isinstance(value, dict):
         return {name: _unquoted(each) for name, each in value.items()}
     quoted = isinstance(value, str) and not os.path.exists(value) and re.fullmatch(r"""(["'])(.+)\1""", value.strip())
@@ -120,7 +122,10 @@ def _unquoted(value: object) -> object:
 
 
 def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:
-    """Yields a warning, with the closest match, for each QUORATE_* variable that is not a setting. A mistyped variable has no effect."""
+    """Yields a warning for each QUORATE_* variable that is not a setting, because a mistyped variable would otherwise be silently ignored.
+
+    Each warning suggests the most similar valid name.
+    """
     known = [*_variables(NodeConfig, ENVIRONMENT_PREFIX), *COMMAND_VARIABLES, *VARIABLES.values()]
     for given, value in environment.items():
         name = given.upper()

@@ -1,7 +1,8 @@
-"""Converts settings as people write them into the values that a pydantic model declares.
+"""Converts settings from the form in which people write them into the types that a pydantic model declares.
 
-The conversion is driven by the type and name of each field, so it covers every setting, including those of services, without a list.
-Choices are case-insensitive, a number whose name ends in a unit may be given in any unit, and `~` in a path is expanded.
+The conversion is driven by the type and name of each field. It therefore covers every setting, including the settings of services, and
+needs no list of settings. Choices are case-insensitive, and `~` in a path is expanded. If the name of a numeric setting ends in a unit,
+such as `_ms`, the value can be written in any compatible unit.
 """
 
 import os
@@ -23,7 +24,7 @@ from quorate.units import BYTES, INTEGER_MAX, parse_duration, parse_number, pars
 
 TIME_UNITS = {"us": "us", "ms": "ms", "s": "s", "seconds": "s", "minutes": "min", "hours": "h", "days": "d"}
 SIZE_UNITS = {"bytes": "B", "kib": "KiB", "mib": "MiB", "gib": "GiB"}
-"""The unit for each suffix of a setting's name."""
+"""The units that the suffixes of setting names stand for."""
 _STRING_OR_SPACE = re.compile(
     r'''"""(?:[^\\]|\\.)*?(?:"""|\Z) | \'{3}.*?(?:\'{3}|\Z) | "(?:[^"\\\n]|\\.)*+"? | '[^'\n]*'? | \#[^\n]* | \xa0''',
     re.DOTALL | re.VERBOSE,
@@ -62,7 +63,7 @@ def read_toml(path: Path) -> dict[str, object]:
 
 
 def _with_plain_spaces(text: str) -> str:
-    """Replaces non-breaking spaces, which are common in text copied from web pages, except in strings and comments."""
+    """Replaces non-breaking spaces with plain spaces outside strings and comments. Text copied from web pages often contains them."""
     if "\xa0" not in text:
         return text
     return _STRING_OR_SPACE.sub(lambda found: " " if found[0] == "\xa0" else found[0], text)
@@ -95,7 +96,10 @@ def load_values(model: type[Model], given: Mapping[str, object]) -> Model:
 
 
 class Converter:
-    """Converts the settings from one or more sources. Later sources override earlier ones, and unparsable values are left to pydantic."""
+    """Converts the settings from one or more sources.
+
+    Later sources override earlier ones. Values that cannot be parsed are passed on unchanged, for pydantic to validate.
+    """
 
     def __init__(self, *, missing: str = "Field required") -> None:
         self._missing = missing
@@ -104,7 +108,9 @@ class Converter:
 
     @property
     def soft_errors(self) -> list[str]:
-        """A message for each unparsable value that pydantic nevertheless accepts as a number or a path, such as `true` or `1.000`."""
+        """A message for each value that failed to parse here but that pydantic accepts as a number or a path, for example `true` or
+        `1.000`.
+        """
         return [f"{_dotted(location)}: {problem}" for location, (value, problem) in self._problems.items() if _passes_pydantic(value)]
 
     def convert(self, model: type[BaseModel], given: Mapping[str, object], location: Location = ()) -> dict[str, object]:
@@ -116,7 +122,7 @@ class Converter:
         for written, value in given.items():
             name = spellings.get(values.folded(written), written)
             if name != written and (name in given or name in result or written in fields):
-                name = written  # Pydantic reports the second spelling, so that neither one silently overrides the other.
+                name = written  # The setting appears under two spellings. Keeping both makes pydantic report the duplicate.
             if name not in fields or (_has_raw_validator(model, fields[name]) and not isinstance(value, Mapping)):
                 result[name] = value
                 continue
@@ -130,7 +136,7 @@ class Converter:
         return result
 
     def explain(self, error: ValidationError, model: type[BaseModel]) -> str:
-        """Returns a message that lists each invalid setting, what is wrong with it, and what it accepts."""
+        """Returns a message that lists each invalid setting with its problem and its valid values."""
         return "; ".join(self._explain(problem, model) for problem in error.errors())
 
     def _value(self, annotation: object, value: object, location: Location) -> object:
@@ -187,7 +193,10 @@ def _scalar(kind: object, value: object, location: Location) -> object:
 
 
 def trimmed_path(text: str) -> str:
-    """Removes surrounding spaces and the CR of a Windows environment file, unless a file really has that name."""
+    """Strips surrounding whitespace from a path, unless a file exists under the unstripped name.
+
+    This also removes the carriage return that an environment file written on Windows leaves behind.
+    """
     return text if os.path.exists(text) else text.strip()
 
 
@@ -210,7 +219,10 @@ def _choices(kind: object) -> list[str]:
 
 
 def _passes_pydantic(value: object) -> bool:
-    """Returns False for text such as "auto", which passes validation only if a service's validator accepts it deliberately."""
+    """Returns True if pydantic's built-in validation would accept the value as a number or a path.
+
+    The result is False for text such as "auto", which passes validation only if a service's own validator accepts it deliberately.
+    """
     try:
         float(value)  # type: ignore[arg-type]
     except OverflowError:
@@ -221,7 +233,7 @@ def _passes_pydantic(value: object) -> bool:
 
 
 def _unwrap(annotation: object) -> object:
-    """Removes `Annotated` and `| None`."""
+    """Returns the type annotation without any `Annotated` wrapper or `| None` alternative."""
     origin, arguments = get_origin(annotation), [each for each in get_args(annotation) if each is not NoneType]
     if origin is Annotated or (origin in (Union, UnionType) and len(arguments) == 1):
         return _unwrap(arguments[0])
@@ -233,7 +245,7 @@ def _dotted(location: Location) -> str:
 
 
 def _accepted(location: Location, model: type[BaseModel]) -> str:
-    """Returns the part of an error message that lists the valid settings in the section of an unknown one."""
+    """Returns an error message suffix that lists the valid settings of the section containing the unknown setting at `location`."""
     kind: object = model
     for name in location[:-1]:
         if isinstance(kind, type) and issubclass(kind, BaseModel):

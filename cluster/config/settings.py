@@ -18,12 +18,14 @@ from quorate.protocols.engines import ENGINES
 
 ENVIRONMENT_PREFIX = "QUORATE_"
 GROUPS_MAX = 10_000
-"""The maximum number of groups besides the default group. Each needs a protocol core, an in-memory log and a state machine, and every tick
-visits all of them.
+"""The maximum number of groups besides the default group.
+
+Each group needs a protocol core, an in-memory log and a state machine, and every tick visits every group.
 """
 TICK_MS = 10
-"""The length of one logical tick of every core. It is short enough for a failover in tens of milliseconds, and long enough to have
-negligible cost.
+"""The length of one logical clock tick of the protocol cores.
+
+A tick is short enough to allow a failover in tens of milliseconds, and long enough for the timer's cost to be negligible.
 """
 
 if TYPE_CHECKING:
@@ -41,7 +43,7 @@ UNSAFE = {
     "logship": "logship is log shipping, not consensus: it LOSES ACKNOWLEDGED WRITES when a replica is promoted manually, and may have "
     "two primaries at once. It exists only for comparison. Do not use it for data that you need."
 }
-"""The engines that can lose acknowledged writes, with the warning that is shown when each is started."""
+"""The engines that can lose acknowledged writes, each mapped to the warning that a node shows when it starts with that engine."""
 
 
 class ConfigError(QuorateError):
@@ -114,7 +116,7 @@ class MemberConfig(Section):
 
 def _checked_numbers(members: dict[str, MemberConfig]) -> dict[str, MemberConfig]:
     if len({member.number for member in members.values()}) != len(members):
-        raise ValueError("every member must have a unique number")
+        raise ValueError(f"every member must have a unique number, got {sorted(member.number for member in members.values())}")
     return members
 
 
@@ -169,7 +171,7 @@ class HttpConfig(Section):
     listen: Address = "127.0.0.1:0"
     enabled: bool = True
     hosts: tuple[Host, ...] = Field(default=(), description="additional host names to accept, such as those of a load balancer")
-    show_keys: Literal["auto", "always", "never"] = Field(default="auto", description="when the dashboard shows keys and locks")
+    show_keys: Literal["auto", "always", "never"] = Field(default="auto", description="controls when the dashboard shows keys and locks")
 
 
 class TlsConfig(Section):
@@ -215,15 +217,21 @@ class TimingConfig(Section):
     heartbeat_ms: int = Field(default=100, ge=10, le=10_000)
     lease_ms: int = Field(default=150, ge=20, le=30_000)
     coalesced: bool = Field(
-        default=True, description="send the heartbeats of all groups to a peer in one frame; disable to measure the savings"
+        default=True, description="send the heartbeats of all groups to a peer in one frame; disable this only to measure its benefit"
     )
 
     @model_validator(mode="after")
     def _check_order(self) -> "TimingConfig":
         if self.heartbeat_ms * 3 > self.election_timeout_ms:
-            raise ValueError("election_timeout_ms must be at least three times heartbeat_ms, or one lost heartbeat starts an election")
+            raise ValueError(
+                "election_timeout_ms must be at least three times heartbeat_ms, so that one lost heartbeat does not start an election, "
+                f"got {self.election_timeout_ms} and {self.heartbeat_ms}"
+            )
         if not self.heartbeat_ms < self.lease_ms <= self.election_timeout_ms // 2:
-            raise ValueError("lease_ms must be greater than heartbeat_ms and at most half of election_timeout_ms")
+            raise ValueError(
+                "lease_ms must be greater than heartbeat_ms and at most half of election_timeout_ms, "
+                f"got lease_ms = {self.lease_ms}, heartbeat_ms = {self.heartbeat_ms} and election_timeout_ms = {self.election_timeout_ms}"
+            )
         return self
 
 
@@ -231,8 +239,10 @@ class LogConfig(Section):
     """The settings of the write-ahead log and snapshots."""
 
     segment_mib: int = Field(default=64, ge=1, le=1024)
-    snapshot_mib: int = Field(default=32, ge=1, le=4096, description="the amount of log after which a snapshot is taken")
-    keep_mib: int = Field(default=8, ge=0, le=1024, description="the amount of log retained before a snapshot for lagging followers")
+    snapshot_mib: int = Field(default=32, ge=1, le=4096, description="the amount of log growth that triggers a snapshot")
+    keep_mib: int = Field(
+        default=8, ge=0, le=1024, description="the amount of log that is retained after a snapshot so that lagging followers can catch up"
+    )
 
 
 class StoreConfig(Section):
@@ -250,7 +260,10 @@ class DiskConfig(Section):
     """The disk space settings. See disk_reserve.py."""
 
     reserve_mib: int = Field(
-        default=256, ge=0, le=1_048_576, description="the free space below which the node is low on disk; 0 disables the check"
+        default=256,
+        ge=0,
+        le=1_048_576,
+        description="the node is considered low on disk if it has less free space than this; 0 disables the check",
     )
 
 
@@ -293,13 +306,14 @@ class FaultConfig(Section):
 class ServicesConfig(Section):
     """The settings of services, with one section per service name.
 
-    `load` adds the sections in a subclass. This base class has none, so each service uses its defaults.
+    `load` creates a subclass that has a section for each installed service. This base class has no sections, so each service uses its
+    defaults.
     """
 
     @model_validator(mode="before")
     @classmethod
     def _add_missing_sections(cls, given: object) -> object:
-        """Adds an empty section for each omitted one, so that a missing required setting is reported by its name."""
+        """Adds an empty section for each service whose section was omitted, so that a missing required setting is reported by name."""
         return {**{name: {} for name in cls.model_fields}, **given} if isinstance(given, dict) else given
 
 
@@ -343,10 +357,10 @@ class NodeConfig(BaseSettings):
         default=-1,
         ge=-1,
         le=1000,
-        description="the election priority: -1 disables priorities, 0 is never elected, and higher values are preferred",
+        description="the election priority; higher values are preferred, a node with 0 is never elected, and -1 disables priorities",
     )
     target_priority: int = Field(
-        default=-1, ge=-1, le=1000, description="the highest priority in the cluster, which must be the same on all nodes"
+        default=-1, ge=-1, le=1000, description="the highest priority of any node in the cluster; set it to the same value on all nodes"
     )
     timing: TimingConfig = TimingConfig()
     logship: LogshipConfig = LogshipConfig()
@@ -391,7 +405,7 @@ class NodeConfig(BaseSettings):
         if not isinstance(value, list):
             return value
         if not all(isinstance(name, str) for name in value):
-            raise ValueError("a list of groups must contain only names, as strings")
+            raise ValueError(f"a list of groups must contain only strings, got {value!r:.80}")
         twice = sorted(name for name, count in Counter(value).items() if count > 1)
         if twice:
             raise ValueError(f"duplicate group names: {', '.join(twice)}")

@@ -13,9 +13,9 @@ from quorate.units import format_size
 DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN = 1 << 30, 0.2
 QUOTA_FRACTION_MAX = 0.8
 SYNC_US_MAX = 100_000
-"""A sync that takes this long delays every write, and a slightly longer one causes elections."""
+"""The sync latency above which a disk is reported as slow. Such a sync delays every write, and a slightly slower sync causes elections."""
 RATE_MINUTES, RATE_COUNT_MAX = 5, 30
-"""An alarm is raised if more than this many handshakes fail, or requests are refused, within this many minutes."""
+"""An alarm is raised if there are more than `RATE_COUNT_MAX` failed handshakes or denied requests within `RATE_MINUTES` minutes."""
 NAMES_SHOWN = 5
 
 
@@ -58,11 +58,11 @@ RUNBOOKS_BY_UNREADY_REASON = {
     "to be promoted": Runbook.BEHIND,
     "entries behind": Runbook.BEHIND,
 }
-"""Maps phrases in the reason returned by /ready to runbooks. The last phrases come from nodes that run an older release."""
+"""Maps phrases in the reason returned by /ready to runbooks. Some of the phrases are used only by nodes that run an older release."""
 
 
 class Alarm(NamedTuple):
-    """An active alarm. It is critical if writes are being refused, or will be after the next failure."""
+    """An active alarm. An alarm is critical if the cluster is refusing writes, or if one more failure would make it refuse writes."""
 
     runbook: Runbook
     text: str
@@ -77,13 +77,16 @@ class GroupSummary(NamedTuple):
     """The name of the leader, or an empty string if the group has none."""
     term: int
     spare: int | None
-    """The number of additional voters that can fail. It is negative if the leader cannot commit, and None if there is no leader."""
+    """The number of additional voter failures that the group can tolerate.
+
+    The value is negative if the leader cannot commit, and None if there is no leader.
+    """
     voter_count: int
     commit: int
     lag: int
     """The largest number of unapplied entries on any node."""
     behind: Mapping[str, int]
-    """The voters that are too far behind to count, with their lag."""
+    """The lag in entries of each voter that is too far behind to count toward fault tolerance."""
     failed: Sequence[str]
     """The nodes whose replica has stopped."""
     key_count: int
@@ -97,13 +100,13 @@ class GroupSummary(NamedTuple):
     def is_at_risk(self) -> bool:
         """True if the next failure would make the group unavailable.
 
-        A group with a single voter is excluded, because that is a deliberate choice and no runbook could clear the alarm.
+        The value is False for a group with a single voter. Such a group is a deliberate choice, and no runbook could clear the alarm.
         """
         return self.spare == 0 and self.voter_count > 1
 
 
 def group_alarms(groups: Sequence[GroupSummary]) -> Iterator[Alarm]:
-    """Yields one alarm for all groups with the same problem."""
+    """Yields the alarms about groups. Groups that have the same problem share one alarm."""
     if names := [group.name for group in groups if not group.is_available]:
         yield Alarm(Runbook.NO_LEADER, f"No leader with a quorum in {_groups(names)}.", is_critical=True)
     if names := [group.name for group in groups if group.is_at_risk]:
@@ -121,7 +124,7 @@ def group_alarms(groups: Sequence[GroupSummary]) -> Iterator[Alarm]:
 
 
 def node_alarms(statuses: Sequence[NodeStatus], unreachable: Mapping[str, str]) -> Iterator[Alarm]:
-    """Yields the alarms about individual nodes. `unreachable` has the reason for each node that returned no status."""
+    """Yields the alarms about individual nodes. `unreachable` maps each node that returned no status to the reason for the failure."""
     for name, problem in unreachable.items():
         yield Alarm(Runbook.NODE_DOWN, f"{name} is not responding ({problem}).")
     for status in statuses:

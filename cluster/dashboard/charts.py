@@ -10,11 +10,14 @@ from quorate.cluster.node.monitoring.activity import SLOT_COUNT, SLOT_MS, Activi
 from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS
 
 LATE_SLOTS_MAX = 2
-"""The maximum number of slots to wait for a late node. The charts end at the last slot that all running nodes have recorded."""
+"""The maximum number of time slots by which a node that reports late can hold back the charts.
+
+Within this limit, the charts end at the last time slot that all running nodes have recorded.
+"""
 
 
 class Series(NamedTuple):
-    """One line of a chart, with one value for each slot."""
+    """One line of a chart, with one value for each time slot."""
 
     name: str
     color: int
@@ -23,7 +26,7 @@ class Series(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A run of slots, given as indexes into a series, in which some nodes have no data while others were running."""
+    """A period in which some nodes recorded no data while other nodes were running. Its bounds are indexes into a `Series`."""
 
     nodes: list[str]
     first_index: int
@@ -31,7 +34,7 @@ class Outage(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """One chart. `unit` selects the value format in dashboard.js, and `limit` is drawn as a line unless it is 0."""
+    """One chart of the dashboard. `unit` selects the value format in dashboard.js. A nonzero `limit` is drawn as a horizontal line."""
 
     title: str
     caption: str
@@ -46,7 +49,7 @@ class Chart(NamedTuple):
 
 
 class Histories:
-    """The data points that each node has reported. They are kept for ten minutes, even if the node stops or restarts."""
+    """The data points that each node has reported. The points are kept for ten minutes, even if the node stops or restarts."""
 
     def __init__(self) -> None:
         self._points: dict[str, dict[int, Point]] = {}
@@ -109,9 +112,10 @@ class Histories:
 
 
 def _outages(by_node: Sequence[Series]) -> Iterator[Outage]:
-    """Yields the outages to highlight, because the lines of healthy nodes overlap and would hide a gap.
+    """Yields the outages to highlight on the charts.
 
-    A gap of a single slot is ignored, because it only indicates a late timer.
+    Without highlighting, the overlapping lines of healthy nodes would hide a gap in one node's line. A gap of a single time slot is
+    ignored, because it only indicates a late timer.
     """
     missing = [[each.name for each in by_node if each.values[index] is None] for index in range(SLOT_COUNT)]
     for nodes, run in groupby(range(SLOT_COUNT), missing.__getitem__):
@@ -121,7 +125,10 @@ def _outages(by_node: Sequence[Series]) -> Iterator[Outage]:
 
 
 def quantile_ms(buckets: Iterable[Sequence[int]], fraction: float) -> float | None:
-    """Interpolates within the bucket that contains the quantile, as Prometheus does. Returns None if there were no requests."""
+    """Returns a latency quantile in milliseconds, or None if there were no requests.
+
+    The value is interpolated within the histogram bucket that contains the quantile, as in Prometheus.
+    """
     counts: Counter[int] = Counter()
     for index, count in buckets:
         counts[min(index, len(LATENCY_NS_BOUNDS) - 1)] += count

@@ -1,6 +1,7 @@
 """The read-only key browser, which lists the keys and folders under a prefix and shows the value of a key.
 
-A folder is a common prefix that ends with "/". A listing skips over the keys in each folder, so its cost does not depend on their number.
+A folder is a common prefix that ends with "/". A listing skips over the keys in each folder, so the cost of a listing does not depend on
+how many keys the folders contain.
 """
 
 import re
@@ -23,16 +24,18 @@ from quorate.errors import Forbidden
 SEPARATOR = b"/"
 ROWS_MAX = 50
 CRUMBS_MAX = 16
-"""The maximum number of breadcrumbs. A key may consist of 4,096 separators, and each breadcrumb's link repeats the key."""
+"""The maximum number of breadcrumbs. A limit is needed because a key can contain 4,096 separators, and every breadcrumb links
+to a prefix.
+"""
 PREVIEW_BYTES_MAX = 80
 TEXT_BYTES_MAX, HEX_BYTES_MAX = 65_536, 4_096
-"""The maximum number of bytes of a value that its page shows. The download contains the entire value."""
+"""The maximum number of bytes of a value to display as text and as a hexadecimal dump. A download always contains the entire value."""
 HEX_LINE_BYTES = 16
 CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 class KeyRow(NamedTuple):
-    """A key without its value, or a folder if `item` is None."""
+    """One row of a key listing. The row describes a key without its value, or a folder if `item` is None."""
 
     path: bytes
     item: KeyValue | None = None
@@ -59,14 +62,18 @@ class ValuePreview(NamedTuple):
 
 
 class StartingPoint(NamedTuple):
-    """A range that the user may read, with a link if it is a prefix or one key."""
+    """A key range that the user has permission to read. `link` is set only if the range is a prefix or a single key."""
 
     description: str
     link: str
 
 
 async def browse(node: HostingNode, query: Query) -> web.Response:
-    """Shows the key given by the `key` parameter, or lists `prefix` starting at the name `start`."""
+    """Serves the key browser.
+
+    If the query has a `key` parameter, the page shows that key. Otherwise it lists the entries under `prefix`, beginning with the name in
+    `start`.
+    """
     reader = KeyReader(node, query)
     key, prefix = query.get("key"), query.get("prefix", b"")
     readable = reader.readable()
@@ -104,7 +111,7 @@ async def download(node: HostingNode, query: Query) -> web.Response:
 
 
 async def list_prefix(reader: KeyReader, prefix: bytes, start: bytes) -> tuple[list[KeyRow], bytes | None]:
-    """Returns one page of rows, and the `start` of the next page if there is one."""
+    """Returns a pair: one page of rows, and the `start` value for the next page. The second item is None on the last page."""
     position, end = prefix + start, commands.prefix(prefix)[1]
     rows: list[KeyRow] = []
     while items := (await reader.range(position, end, limit=1)).items:
@@ -126,7 +133,10 @@ async def _get(reader: KeyReader, key: bytes) -> KeyValue | None:
 
 
 def _text(value: bytes, bytes_max: int) -> str | None:
-    """Returns the beginning of a value as text, or None if it is not UTF-8 or has control characters other than tabs and line breaks."""
+    """Returns the beginning of a value as text, or None if the value is binary.
+
+    A value counts as binary if it is not valid UTF-8 or contains control characters other than tabs and line breaks.
+    """
     try:
         text = getincrementaldecoder("utf-8")().decode(value[:bytes_max], final=len(value) <= bytes_max)
     except UnicodeDecodeError:

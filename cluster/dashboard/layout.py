@@ -1,7 +1,7 @@
 """The parts that all dashboard pages share: the layout, the security headers, query parameters and error pages.
 
-Pages are rendered on the node for each request, with all values escaped. They are never cached, because they differ between users. This
-module is also imported for /metrics, so Jinja is loaded only when a page is requested.
+Pages are rendered on the node for each request, with all values escaped. Pages are never cached, because they differ between users. Serving
+/metrics also imports this module, so the import of Jinja is deferred until a page is requested.
 """
 
 import asyncio
@@ -29,7 +29,8 @@ LOGIN = "/dashboard/login"
 TABS = {OVERVIEW: "Overview", GROUPS: "Groups", LOCKS: "Locks", KEYS: "Keys", RUNBOOKS: "Runbooks"}
 HEADERS = {
     "Cache-Control": "no-store",
-    "Content-Security-Policy": "frame-ancestors 'none'",  # The rest of the policy is in the page, where this directive has no effect.
+    # Browsers ignore this directive in a <meta> tag, which is where the rest of the policy is set.
+    "Content-Security-Policy": "frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
@@ -64,7 +65,10 @@ def respond(page: str, *, status: int = 200) -> web.Response:
 
 
 def render(template: str, *, tab: str, node: str, package: str = PACKAGE, problem: str = "", **values: object) -> str:
-    """Renders a template from `package` for the current caller. If `problem` is set, the page shows it and does not refresh itself."""
+    """Renders a template from `package` for the current caller.
+
+    If `problem` is set, the page displays that error message and does not refresh automatically.
+    """
     from markupsafe import Markup
 
     from quorate.cluster.http import templating

@@ -1,6 +1,7 @@
-"""The cluster-wide overview and groups pages. Like `quorate status`, they query every node for its status.
+"""Renders the cluster-wide overview page and the groups page. Like `quorate status`, these pages query every node for its status.
 
-The responses are the same for all operators and contain no keys, so they can be shared between users. The rendered pages cannot.
+The nodes' responses are the same for all operators and contain no keys, so they can be cached across users. The rendered pages are specific
+to each user.
 """
 
 import json
@@ -25,9 +26,9 @@ from quorate.errors import QuorateError
 from quorate.units import format_duration, format_size
 
 BACKUP_AGE_MS_MAX = 26 * 3_600_000
-"""A daily backup is overdue after this time."""
+"""The age at which the last backup is reported as overdue, assuming daily backups."""
 FIRST_BACKUP_MS = 600_000
-"""A new cluster has this long to take its first backup, as in deploy/alerts.yaml."""
+"""How long a new cluster can run without a backup before an alarm is raised. The value matches deploy/alerts.yaml."""
 OVERVIEW_GROUPS_MAX, PAGE_GROUPS_MAX = 6, 100
 
 
@@ -115,7 +116,10 @@ def _group(whole: View, name: str) -> GroupSummary:
 def render(
     view: View, facts: Iterable[StatusLine], *, node: str, unix_ms: int, notice: str = "", details: ClusterDetails | None = None
 ) -> str:
-    """Renders the overview as `node` sees it at `unix_ms`. `notice` explains why the node knows of no other nodes, if that is the case."""
+    """Renders the overview page as seen by `node` at the time `unix_ms`.
+
+    If the node does not know any other nodes, `notice` explains why.
+    """
     details = details or details_of(view, {}, Histories(), unix_ms)
     left, leader = spare(view), view.leader
     reported = (StatusLine(fact.what, fact.how, fact.is_alarming) for each in view.nodes if each.reported for fact in each.reported.facts)
@@ -144,7 +148,7 @@ def render(
 
 
 def render_groups(view: View, details: ClusterDetails, query: layout.Query, *, node: str, notice: str) -> str:
-    """Renders the groups whose names contain the `name` parameter, starting at the offset `start`."""
+    """Renders the list of groups whose names contain the `name` query parameter. The `start` parameter is the offset into that list."""
     name, start = query.get("name", b"").decode("utf-8", "replace").strip(), query.get("start", b"")[:9]
     first = int(start) if start.isdigit() else 0
     matching = [group for group in details.groups if name.lower() in group.name.lower()]

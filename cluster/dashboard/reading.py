@@ -1,7 +1,7 @@
 """Reads keys from this node's replica on behalf of the caller of an HTTP request.
 
-Reads never use the node's own credentials. A range is read only after the group's service and access control have authorized the query,
-exactly as they would on the client port.
+Reads never use the node's own credentials. Before a range is read, the query is authorized by the group's service and by access control,
+exactly as it would be on the client port.
 """
 
 import asyncio
@@ -18,12 +18,12 @@ from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import BadRequest, Forbidden, QuorateError
 
 BARRIER_S = 1.0
-"""The timeout of the read barrier. When it expires, the page shows the local replica and warns that it may be out of date."""
+"""The timeout of the read barrier. After a timeout, the page shows the local replica's data with a warning that it might be stale."""
 READ_S = 5.0
 
 
 class KeyReader:
-    """Reads from the group named by the `group` parameter or, by default, from the first group that the caller may read."""
+    """Reads keys from the group named in the `group` query parameter. The default is the first group that the caller is allowed to read."""
 
     def __init__(self, node: HostingNode, query: Query) -> None:
         assert isinstance(node, ServingNode), node
@@ -32,7 +32,7 @@ class KeyReader:
             raise Forbidden(self._caller.keys_hidden_reason)
         with_keys = [replica.group for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
         self.groups = [group for group in with_keys if self._caller.may(Permission(Verb.READ, group, None))]
-        """The groups in which the caller may read at least one key."""
+        """The groups in which the caller is allowed to read at least one key."""
         self.group = query.get("group", b"").decode("utf-8", "replace") or next(iter(self.groups), DEFAULT_GROUP)
         self._replica = node.replica(self.group)
         if self.group not in with_keys:
@@ -46,7 +46,9 @@ class KeyReader:
         return self._caller.readable(self.group)
 
     async def admit(self, start: bytes, end: bytes) -> None:
-        """Checks the permission to read a range, and waits for this node to catch up. Raises Forbidden if the permission is missing."""
+        """Checks that the caller is allowed to read a range, and waits for this node to catch up. Raises `Forbidden` if access
+        is denied.
+        """
         self._caller.check(self._service.needs_to_query(self._replica, commands.encode(commands.range(start, end))))
         if not self._admitted:
             try:
@@ -56,7 +58,7 @@ class KeyReader:
         self._admitted.append((start, end))
 
     async def range(self, start: bytes, end: bytes, *, limit: int = 0, count_only: bool = False) -> RangeResult:
-        """Reads part of a range that has been authorized."""
+        """Reads keys from a range that `admit` has already authorized."""
         assert any(first <= start and (not last or b"" < end <= last) for first, last in self._admitted), (start, end)
         await asyncio.sleep(0)  # A page makes many reads, so let client requests run between them.
         query = commands.encode(commands.range(start, end, limit=limit, count_only=count_only))

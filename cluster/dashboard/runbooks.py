@@ -1,4 +1,7 @@
-"""Serves docs/operations/runbooks.md as a page. templates/runbooks.md is a symbolic link to that file, or a copy of it in a wheel."""
+"""Serves docs/operations/runbooks.md as a dashboard page.
+
+In the source tree, templates/runbooks.md is a symbolic link to that file. In a wheel, it is a copy.
+"""
 
 import posixpath
 import re
@@ -21,15 +24,16 @@ def render(node: str) -> str:
 
 @cache
 def _converted() -> tuple[Markup, dict[str, str]]:
-    """Returns the HTML and the title of each runbook by anchor. Links to other manual pages are replaced with their file names, because the
-    node does not serve those pages.
+    """Returns a pair: the runbooks as HTML, and a mapping from each runbook's anchor to its title.
+
+    Links to other pages of the manual are replaced with file names, because the node does not serve those pages.
     """
     markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
     tokens = markdown.parse(LINK_TO_OTHER_PAGE.sub(_as_file_name, templating.source("runbooks.md", layout.PACKAGE)))
     sections = {}
     for token, following in pairwise(tokens):
         if token.type == "heading_open":
-            anchor = re.sub(r"[^\w -]", "", following.content).lower().replace(" ", "-")  # the same anchor as on GitHub
+            anchor = re.sub(r"[^\w -]", "", following.content).lower().replace(" ", "-")  # GitHub derives anchors in the same way.
             token.attrSet("id", anchor)
             if token.tag == "h3":
                 sections[anchor] = following.content

@@ -1,4 +1,7 @@
-"""The routes of the dashboard. A page's modules are imported when it is first opened, so that other nodes never load them."""
+"""The routes of the dashboard.
+
+A page's modules are imported when the page is first opened, so a node whose dashboard is never used does not load them.
+"""
 
 import asyncio
 from collections.abc import Iterable
@@ -21,7 +24,10 @@ if TYPE_CHECKING:
     from quorate.cluster.overview.view import View
 
 CACHE_S, CACHE_S_PER_GROUP = 1.0, 0.005
-"""How long the nodes' responses are cached and shared between users. The cost of a status request grows with the number of groups."""
+"""How long the nodes' status responses are cached across users, as a base time plus a time per group.
+
+The time increases with the number of groups because the cost of a status request does too.
+"""
 
 
 class _CachedStatus(NamedTuple):
@@ -54,13 +60,17 @@ class DashboardService(Service):
         ]
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """Admits any user. Each page checks further permissions itself, so that its error page can link to the pages that the
-        user may see.
+        """Returns a requirement that every user meets.
+
+        Each page checks further permissions itself, so that its error page can link to the pages that the user is allowed to see.
         """
         return ANY_USER
 
     async def _overview(self, query: "Query") -> "Response":
-        """Serves the overview. This is the landing page, so a browser whose user may not see it is redirected to the key browser."""
+        """Serves the overview page.
+
+        This is the landing page, so a browser is redirected to the key browser if the user lacks permission to see the overview.
+        """
         from aiohttp import web
 
         from quorate.cluster.dashboard import layout, page
@@ -84,7 +94,10 @@ class DashboardService(Service):
         return layout.respond(runbooks.render(self.node.name))
 
     async def _log_in(self, query: "Query") -> "Response":
-        """Rejects the user `instead_of`, which is the only way to make a browser forget a password and prompt for another."""
+        """Lets the user switch accounts, by responding with status 401 to the user named in the `instead_of` query parameter.
+
+        A 401 response is the only way to make a browser forget a password and prompt for new credentials.
+        """
         from aiohttp import web
 
         from quorate.cluster.dashboard import layout

@@ -1,1 +1,1 @@
-"""The HTTP port of a node, which serves health, readiness and metrics, and the templates that all HTML pages share."""
+"""The HTTP port of a node, which serves health, readiness and metrics. This package also holds the templates that all HTML pages share."""

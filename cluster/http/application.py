@@ -1,4 +1,7 @@
-"""The aiohttp application on a node's HTTP port. It serves the probes, /metrics and the routes of services, all checked by the guard."""
+"""The aiohttp application on a node's HTTP port.
+
+It serves the health and readiness probes, /metrics and the routes of services. `HttpGuard` checks every request.
+"""
 
 from collections.abc import Awaitable, Callable, Iterable
 
@@ -12,7 +15,10 @@ from quorate.errors import BadRequest, Forbidden, QuorateError, TooLarge
 
 CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
 REFRESH = "X-Quorate-Refresh"
-"""The header that a page sends when it refreshes itself. An authentication challenge would block that request behind a login dialog."""
+"""The header that marks a page's automatic refresh request.
+
+Such a request never gets an authentication challenge, because the browser would hold the request until the user had closed a login dialog.
+"""
 
 
 def make_application(
@@ -29,8 +35,9 @@ def make_application(
 
     @web.middleware
     async def guarded(request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:
-        """Checks the request and converts errors to JSON. Status 400 means that the request is invalid, and 503 that a retry may succeed
-        later or on another node.
+        """Checks the request with the guard, runs the handler, and converts errors to JSON responses.
+
+        Status 400 means that the request is invalid. Status 503 means that a retry might succeed later or on another node.
         """
         try:
             resource = request.match_info.route.resource

@@ -1,7 +1,7 @@
-"""Identifies the caller of the current HTTP request, for routes whose required permissions depend on their parameters.
+"""Identifies the caller of the current HTTP request, for routes whose required permissions depend on the request's parameters.
 
-`check` performs the same access check as the client port, including audit logging. The other methods only predict its result, so that a
-page can offer only the actions that will succeed.
+`HttpCaller.check` performs the same access check as the client port, including audit logging. The other methods only predict the result of
+that check, so that a page can hide actions that would be denied.
 """
 
 from collections.abc import Iterable
@@ -23,7 +23,7 @@ class HttpCaller:
     has_secret: bool = False
     """True if the user logged in with a password or token rather than a certificate."""
     keys_hidden_reason: str = ""
-    """The reason why keys must not be shown over this connection regardless of permissions, or an empty string if they may be shown."""
+    """The reason why keys must be hidden on this connection regardless of permissions. It is an empty string if keys can be shown."""
     is_navigation: bool = False
     """True if a browser will display the response as a page."""
 
@@ -44,7 +44,10 @@ class HttpCaller:
         return principal is not None and principal.permissions.allow(need)
 
     def readable(self, group: str) -> list[tuple[bytes, bytes]]:
-        """Returns the disjoint ranges [start, end) that the caller may read, in order. An empty end means that the range is unbounded."""
+        """Returns the key ranges [start, end) that the caller is allowed to read, sorted and disjoint.
+
+        An empty `end` means that the range has no upper bound.
+        """
         if self.may(Permission(Verb.READ, group)):
             return [(b"", b"")]
         principal = self.access.principal(self.request.user) if self.access is not None and not self.keys_hidden_reason else None

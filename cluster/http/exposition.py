@@ -1,6 +1,7 @@
-"""Renders samples in the Prometheus text format.
+"""Renders metric samples in the Prometheus text format.
 
-Metrics are plain integers on the objects that update them. They are read only during a scrape, so they add no cost to the hot path.
+Metrics are stored as plain integers on the objects that update them. The integers are read only during a scrape, so exporting them adds no
+cost to the hot path.
 """
 
 from collections.abc import Callable, Iterable, Iterator

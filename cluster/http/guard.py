@@ -1,9 +1,10 @@
-"""Decides which HTTP requests are served. A request must use a known host name, must not be cross-site, and must come from an authorized
-user.
+"""Decides which HTTP requests are served.
 
-A browser sends requests on behalf of any page that it displays. The `Origin` header identifies that page's site. The `Host` header has the
-name that the page used, which an attacker may have pointed at this node (DNS rebinding). Other sites cannot send `application/json` without
-a CORS preflight request.
+A request must use a known host name, must not be cross-site, and must come from an authorized user.
+
+These checks matter because a browser sends requests on behalf of any page that it displays. The `Origin` header identifies that page's
+site. The `Host` header contains the host name that the page used, and an attacker could have pointed that name at this node (DNS
+rebinding). Other sites cannot send `application/json` without a CORS preflight request.
 """
 
 import re
@@ -26,8 +27,9 @@ if TYPE_CHECKING:
     from aiohttp import web
 
 PROBES = ("/health", "/ready")
-"""The paths that are served to anyone, under any host name, with or without TLS. Process supervisors and load balancers have no
-credentials.
+"""The paths that are served to anyone, under any host name, with or without TLS.
+
+They are open because process supervisors and load balancers have no credentials.
 """
 METRICS = "/metrics"
 LOCAL = "localhost"
@@ -40,7 +42,7 @@ _HOST = re.compile(r"(?:\[(?P<six>[0-9A-Fa-f:.]+)\]|(?P<name>[A-Za-z0-9._-]+))(?
 
 
 class NotAllowed(Exception):
-    """Rejects an HTTP request with the given status code and message."""
+    """Raised to reject an HTTP request with the given status code and message."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -52,7 +54,7 @@ class HttpGuard:
     """Checks HTTP requests before they are served. The defaults describe a node without TLS or users."""
 
     configured_hosts: Collection[str] = ()
-    """The host names from the settings. Pages from these hosts may also send cross-origin requests."""
+    """The host names listed in the `http.hosts` setting. Pages from these hosts are also allowed to send cross-origin requests."""
     own_hosts: Callable[[], Collection[str]] = tuple
     """Returns the names and addresses of this cluster's nodes."""
     tls: NodeTls | None = None
@@ -68,9 +70,10 @@ class HttpGuard:
         return self.access is not None and self.access.is_required
 
     async def check(self, request: "web.Request", path: str | None) -> HttpCaller | None:
-        """Raises NotAllowed or a QuorateError unless the request may be served. Returns the caller if the route belongs to a service.
+        """Checks that the request is allowed, and raises `NotAllowed` or a `QuorateError` if it is not.
 
-        `path` is the route's path as it was declared, or None if no route matches.
+        `path` is the path pattern of the matching route, or None if no route matches. Returns the caller if the route belongs to a service,
+        and None otherwise.
         """
         if path in PROBES:
             return None
@@ -90,9 +93,10 @@ class HttpGuard:
         )
 
     def _keys_hidden_reason(self, request: "web.Request") -> str:
-        """Returns the reason why this caller must not see keys regardless of its permissions, or an empty string if it may.
+        """Returns the reason why keys must be hidden from this request regardless of permissions, or an empty string if keys can be shown.
 
-        The HTTP port is often reachable from more machines than the client port, for example through firewall rules that a node cannot see.
+        The HTTP port is often reachable from more machines than the client port, for example because of firewall rules that the node cannot
+        see.
         """
         if self.show_keys == "never":
             return 'keys and locks are not shown on this port, because http.show_keys is "never"'
@@ -120,8 +124,9 @@ class HttpGuard:
             raise NotAllowed(415, "the request body must be JSON, with the header Content-Type: application/json")
 
     def _refused(self, request: "web.Request", reason: str) -> NotAllowed:
-        """Audits a request that is rejected before authentication, and returns the error. The path is untrusted input and is
-        not recorded.
+        """Writes an audit record for a request that is rejected before authentication, and returns the error to raise.
+
+        The request's path is untrusted input and is not recorded.
         """
         if self.access is not None:
             self.access.audit.refused(Request("", request.remote or "", "HTTP"), reason)
@@ -145,12 +150,19 @@ class HttpGuard:
 
 
 def is_navigation(request: "web.Request") -> bool:
-    """Returns whether a browser will display the response as a page. Browsers send this header only over HTTPS and to localhost."""
+    """Returns True if a browser will display the response as a page.
+
+    The check uses the `Sec-Fetch-Mode` header, which browsers send only over HTTPS and to localhost.
+    """
     return request.headers.get("Sec-Fetch-Mode") == "navigate"
 
 
 def _parse_authorization(authorization: str) -> tuple[str, str]:
-    """Returns a user and password (RFC 7617), an empty user and a token (RFC 6750), or two empty strings if the header has neither."""
+    """Parses an `Authorization` header into a pair of user name and secret.
+
+    For Basic authentication (RFC 7617), the secret is the password. For a bearer token (RFC 6750), the user name is empty and the secret is
+    the token. For any other header, both strings are empty.
+    """
     scheme, _, given = authorization.partition(" ")
     if scheme.lower() != "basic":
         return "", given.strip() if scheme.lower() == "bearer" else ""

@@ -1,11 +1,11 @@
 """The HTTP server of a node, which serves /health (liveness), /ready (readiness) and /metrics (Prometheus).
 
-/health is meant for process supervisors, and returns 503 only if nothing but a restart can help. /ready is meant for load balancers, and
-succeeds once the node has caught up with the leader of every group.
+/health is meant for process supervisors. It returns 503 only if the node needs a restart. /ready is meant for load balancers. It succeeds
+once the node has caught up with the leader of every group.
 
-Importing aiohttp takes about a third of the CPU time of a node's startup. The server therefore handles plain GET requests for the two
-probes itself until any other request arrives. That request waits while a thread imports application.py, which then serves every new
-connection.
+Importing aiohttp takes about a third of the CPU time of a node's startup, so the import is deferred. At first, this module handles simple
+GET requests for /health and /ready without aiohttp. The first request of any other kind waits while a thread imports application.py. From
+then on, the aiohttp application serves every new connection.
 """
 
 import asyncio
@@ -30,18 +30,25 @@ if TYPE_CHECKING:
 PATHS = (*PROBES, METRICS)
 NOT_LOADED = "the HTTP routes cannot be loaded"
 IDLE_S_MAX = 75.0
-"""The idle timeout of a connection, which anyone can open. Load balancers commonly keep theirs open for 60 s, and should close
-them first.
+"""The time after which an idle connection is closed. A limit is needed because anyone can open a connection.
+
+Load balancers commonly keep idle connections open for 60 s. This timeout is longer, so that the load balancer closes the connection first.
 """
 LINE_BYTES_MAX = 16_384
-"""The maximum length of a request line. The key browser's URLs contain a key of up to 4 KiB, with three characters per byte."""
+"""The maximum length of an HTTP request line.
+
+The key browser's URLs contain a key of up to 4 KiB, and percent-encoding uses up to three characters per byte.
+"""
 PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r\n]+\r\n)*(?P<end>\r\n)?")
-"""Matches a probe request that has been received up to the end of any of its lines."""
+"""Matches a complete or partial GET request for /health or /ready, provided that the data ends at a line break."""
 PLAIN_PROBE_BYTES_MAX = 4_096
-"""The maximum size of a plain probe, several times what a load balancer sends. Longer requests go to aiohttp, which has its own limits."""
+"""The maximum size of a probe request that is handled without aiohttp. It is several times the size of a load balancer's request.
+
+Longer requests are passed to aiohttp, which has its own limits.
+"""
 
 Probe = Callable[[], tuple[bool, str]]
-"""A function that returns the result of /health or /ready and a reason, which may be empty."""
+"""A function that evaluates /health or /ready. It returns a pair: True if the check passed, and a reason that can be empty."""
 
 
 class AdminServer:
@@ -58,9 +65,12 @@ class AdminServer:
         refusal: Callable[[int], str] = lambda descriptor: "",
         guard: HttpGuard | None = None,
     ) -> None:
-        """`routes` returns additional routes, and is called after `modules` have been imported.
+        """Creates the server.
 
-        `refusal` takes a socket's file descriptor and returns the reason for refusing the connection, or an empty string to accept it.
+        `routes` returns additional routes. It is called after `modules` have been imported.
+
+        `refusal` takes a socket's file descriptor. It returns the reason for refusing the connection, or an empty string to accept the
+        connection.
         """
         self._refusal = refusal
         self._guard = guard or HttpGuard()
@@ -94,7 +104,9 @@ class AdminServer:
             await self._runner.cleanup()
 
     async def start_application(self) -> None:
-        """Builds the aiohttp application immediately. Any imports that are still missing block the event loop."""
+        """Builds the aiohttp application immediately. Modules that have not been imported yet are imported here, which blocks the event
+        loop.
+        """
         self._import_modules()
         from aiohttp.web import AppRunner
 
@@ -117,7 +129,10 @@ class AdminServer:
             self._loading = asyncio.create_task(self._load())
 
     async def _load(self) -> None:
-        """Starts the application for the waiting connections. If that fails, they get status 503 and the next request tries again."""
+        """Starts the aiohttp application and hands the waiting connections over to it.
+
+        If the application fails to start, the waiting connections receive status 503, and the next request triggers another attempt.
+        """
         try:
             await asyncio.to_thread(self._import_modules)
             await self.start_application()

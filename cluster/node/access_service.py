@@ -1,4 +1,7 @@
-"""The service whose group stores users and roles. Only administrators can read or write the group, regardless of what roles grant."""
+"""The service whose group stores users and roles.
+
+Only administrators can read or write the group, regardless of the permissions that roles grant.
+"""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, ClassVar
@@ -8,7 +11,7 @@ from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts, describe
 from quorate.cluster.wire.permissions import ADMINISTRATOR, Permission, Verb, audited
 
-if TYPE_CHECKING:  # see quorate.cluster.node.services
+if TYPE_CHECKING:  # See quorate.cluster.node.services for the reason.
     from quorate.cluster.replica.replica import Replica
 
 

@@ -1,8 +1,11 @@
 """Records the current addresses of the members in the groups that this node leads.
 
-The default group takes a member's addresses from its hello message, and the other groups take them from the default group. A leader uses
-each hello only once, so `quorate member move` can be run before the node is restarted at its new address. Peer links do not wait for any of
-this (peers.py). The recorded addresses are for clients, and for nodes that have not heard from the member.
+The default group takes a member's addresses from the `Hello` message that the member sends when it connects. All other groups copy the
+addresses from the default group. A leader uses each `Hello` only once, so `quorate member move` can be run before the node is restarted at
+its new address.
+
+Peer connections do not wait for addresses to be recorded (peers.py). The recorded addresses are used by clients, and by nodes that have not
+yet heard from the member.
 """
 
 import asyncio
@@ -20,12 +23,18 @@ from quorate.logs import logger
 from quorate.protocols.core import MoveMember, NodeId
 
 SCAN_DELAY_S = 0.2
-"""The delay before each scan of all groups. It lets one scan cover a thousand elections, and spaces out retries of a refused change."""
+"""The delay before each scan of all groups for outdated addresses.
+
+The delay lets a single scan handle a burst of a thousand elections. It also spaces out the retries of a refused change.
+"""
 CHANGE_TIMEOUT_S = 5.0
 
 
 class AddressRecorder:
-    """Updates the recorded addresses after each hello, election and membership change, and retries until they are all current."""
+    """Updates the members' recorded addresses after each peer handshake, election and membership change.
+
+    It retries until all addresses are current.
+    """
 
     def __init__(self, node: HostingNode, network: PeerNetwork) -> None:
         self._node = node
@@ -68,15 +77,15 @@ class AddressRecorder:
             if (hello.address, hello.client_address) != member.addresses:
                 with suppress(ValueError):  # No address was announced, or its port is 0.
                     yield MoveMember(member.name, checked_dialable(hello.address), checked_dialable(hello.client_address))
-            elif default.serving:  # Until then, the leader may not know the latest configuration.
+            elif default.serving:  # A leader that is not serving yet might not know the latest configuration.
                 self._taken[member.name] = hello.storage, hello.incarnation
 
 
 def announces_addresses(config: NodeConfig, directory: DataDirectory) -> bool:
-    """Returns whether this node's advertised addresses should replace the recorded ones.
+    """Returns True if this node's advertised addresses should replace the addresses recorded in the membership.
 
-    They should not if they have always differed from its entry under `members`, because such a node is behind a proxy or NAT and has not
-    moved.
+    The result is False if the advertised addresses have always differed from the node's entry under `members`. Such a node is behind a
+    proxy or NAT and has not moved.
     """
     advertised = config.peer_address, config.client_address
     has_moved = directory.record_addresses(" ".join(advertised))

@@ -1,9 +1,11 @@
-"""Keeps the membership of each service group that this node leads in line with the default group.
+"""Keeps the membership of each service group that this node leads consistent with the membership of the default group.
 
-The default group, as of a read barrier, is authoritative. The two are compared periodically and changes are made one at a time, so work
-left unfinished by an interrupted command or a crashed leader is completed later. `quorate member` changes one group at a time, and the
-default group last. A difference is therefore left alone until it has lasted longer than such a command takes. A member that has just joined
-the default group cannot be the result of an unfinished command, so it is added immediately.
+The default group's membership, read after a read barrier, is authoritative. The leader compares the two memberships periodically and makes
+one change at a time. Work left unfinished by an interrupted command or a crashed leader is therefore completed later.
+
+`quorate member` changes one group at a time, and changes the default group last. To avoid undoing that work, the leader corrects a
+difference only after the difference has lasted longer than such a command takes. The exception is a member that has just joined the default
+group. The command that added this member must have finished, so the member is added immediately.
 """
 
 import asyncio
@@ -19,21 +21,28 @@ from quorate.protocols.core import AddLearner, Configuration, MembershipChange, 
 
 COMPARE_S = 5.0
 CHECKS_PER_COMPARISON = 10
-"""How often the default group is checked for a new member between two comparisons. Such a member is not ready until it is added."""
+"""The number of times that the default group is checked for a new member between two membership comparisons.
+
+The checks are frequent because a new member is not ready until it has been added to every service group.
+"""
 BARRIER_S = 2.0
 CHANGE_TIMEOUT_S = 5.0
 STABLE_COMPARISONS_MIN = 3
 """The number of consecutive comparisons that must show the same difference before it is corrected."""
 CHANGES_MAX = 16
-"""The maximum number of consecutive change attempts. Any remaining changes wait for later comparisons."""
+"""The maximum number of membership changes to attempt in a row. Any remaining changes are made after later comparisons."""
 FAILED_BARRIERS_MAX = 6
-"""The number of consecutive failed barriers after which this node transfers leadership, because it may have been removed from
-the cluster.
+"""The number of consecutive failed read barriers after which this node transfers leadership of a service group.
+
+Repeated failures suggest that the node has been removed from the cluster.
 """
 
 
 class MemberAlignment(Service):
-    """The service that aligns memberships. It is built into every node and has no entry point."""
+    """The service that keeps the members of service groups consistent with the default group.
+
+    It is built into every node and is not registered through an entry point.
+    """
 
     name = "member alignment"
 
@@ -65,13 +74,16 @@ class MemberAlignment(Service):
 
 
 def _lacks_new_member(replica: Replica, default: Replica, before: Configuration) -> bool:
-    """Returns whether the default group has gained a member or a replacement disk since `before` that the replica's group lacks."""
+    """Returns True if the default group has a new member or replacement disk that the group of `replica` does not have yet.
+
+    A member or disk is new if it is not in the earlier configuration `before`.
+    """
     known = {(member.name, member.storage) for member in (*before.members, *replica.core.configuration.members)}
     return any((member.name, member.storage) not in known for member in default.applier.configuration.members)
 
 
 async def _align(replica: Replica, default: Configuration) -> None:
-    """Makes all outstanding changes back to back, because a node that is waiting for one of them is not ready."""
+    """Makes all outstanding membership changes without pausing between them, because a node is not ready while it waits for a change."""
     for _ in range(CHANGES_MAX):
         if (change := next_change(replica.core.configuration, default)) is None:
             return
@@ -86,8 +98,9 @@ async def _align(replica: Replica, default: Configuration) -> None:
 
 
 def next_change(members: Configuration, default: Configuration) -> MembershipChange | None:
-    """Returns the next change that brings `members` in line with the default group, or None if they match. See addresses.py for
-    addresses.
+    """Returns the next change that brings `members` closer to the default group's membership, or None if the memberships match.
+
+    Differences in addresses are handled in addresses.py.
     """
     assert default.members, "the default group has no members after a successful barrier"
     for wanted in default.members:
@@ -98,7 +111,7 @@ def next_change(members: Configuration, default: Configuration) -> MembershipCha
                 continue
             return AddLearner(replace(wanted, number=number, voter=False, promote=wanted.voter or wanted.promote))
         if known.storage != wanted.storage or (known.voter and not wanted.voter):
-            return RemoveMember(known.name)  # It is then added again with the right disk and role.
+            return RemoveMember(known.name)  # A later change adds the member again with the correct disk and role.
         if wanted.voter and not known.voter and not known.promote:
             return PromoteLearner(known.name)
     return next((RemoveMember(member.name) for member in members.members if default.get(member.name) is None), None)

@@ -1,6 +1,7 @@
-"""Builds an engine's protocol core from a node's configuration. Each engine has an adapter function that returns its factory and options.
+"""Builds an engine's protocol core from a node's configuration.
 
-Only the engine that a node runs is imported, because importing all of them would slow down every start.
+Each engine has an adapter function that returns the engine's core factory and options. Only the engine that the node runs is imported,
+because importing all engines would slow down every start.
 """
 
 from collections.abc import Mapping
@@ -16,11 +17,11 @@ from quorate.protocols.engines import ENGINES
 from quorate.protocols.shared.options import LogOptions
 
 ENVELOPED_BYTES_MAX = COMMAND_BYTES_MAX + 64
-"""The size of the largest command, including its session envelope."""
+"""The maximum size of a command, including the header that identifies the client session."""
 
 
 def load(engine: str) -> None:
-    """Imports an engine, which registers its messages with the codec. A node must do this before it reads its log."""
+    """Imports an engine, and thereby registers the engine's messages with the codec. A node must call this before it reads its log."""
     import_module(f"quorate.protocols.{engine}")
 
 
@@ -37,7 +38,7 @@ def options_of(config: NodeConfig) -> LogOptions:
 
 
 def make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
-    """Creates the core of one group from the state recovered from the log, which may be empty."""
+    """Creates the protocol core of one group from the state that was recovered from the log. That state can be empty."""
     factory, options = _ADAPTERS[config.engine](config)
     options = replace(options, storage=recovered.storage)
     return factory(config.node, initial, options, rng, incarnation, recovered.promise, recovered.snapshot, recovered.entries)
@@ -94,7 +95,7 @@ def _kraft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     shared = _lease_options(config)
     return kraft, KRaftOptions(
         **shared,
-        # A fetch that the leader should have responded to one heartbeat ago is considered lost.
+        # A fetch is considered lost once the leader's response is one heartbeat interval overdue.
         fetch_retry_ticks=2 * shared["heartbeat_ticks"],
         starts_quickly=True,
         priority=config.priority,

@@ -1,6 +1,6 @@
-"""Everything that a node needs from its machine, apart from the event loop.
+"""The interface to everything that a node needs from its machine, apart from the event loop.
 
-All of it is injected through `Environment`, so that a simulation can substitute its own clock, disk and randomness.
+These dependencies are injected through `Environment`, so that a simulation can substitute its own clock, disk and randomness.
 """
 
 import gc
@@ -43,7 +43,7 @@ class Environment:
     clock: Clock = field(default_factory=BootClock)
     unix_ms: Callable[[], int] = unix_ms
     work_s: Callable[[], float] = perf_counter
-    """A timer in seconds that is used to split long work into slices."""
+    """Returns a timer reading in seconds. The node uses it to split long-running work into time slices."""
     files: Files = field(default_factory=RealFiles)
     free_bytes: Callable[[Path], int | None] = _free_bytes
     """Returns the free space on a directory's file system, or None if the directory no longer exists."""
@@ -54,13 +54,19 @@ class Environment:
     in_background: Callable[[Callable[[], None]], None] = start_thread
     """Runs slow disk work outside the event loop."""
     steps_journal: Callable[[Journal], None] | None = None
-    """Replaces the log's threads if set. It is called for each queued write, and must step the journal."""
+    """An optional callback that replaces the journal's background threads.
+
+    If it is set, it is called for each queued write and must advance the journal itself.
+    """
     make_core: MakeCore = make_core
     timer_ticks: int = 1
-    """The number of ticks between timer events. Requests never wait for the timer, but heartbeats and elections between peers do."""
+    """The number of ticks between timer events. Client requests never wait for the timer, but heartbeats and elections do."""
     has_ports: bool = True
     """True if the node listens on its peer, client and HTTP ports. Otherwise it serves only the sockets passed to `Ports.attach`."""
     records_activity: bool = True
-    """True if a node with ports measures its requests and keeps the dashboard's history. This requires the real clock and a timer."""
+    """True if the node measures its requests and keeps a history for the dashboard.
+
+    This applies only if `has_ports` is True, and requires the real clock and a timer.
+    """
     on_hosting: Callable[[], None] = _freeze_memory
-    """Called once the node is hosting its groups, at which point everything that it has loaded is long-lived."""
+    """Called once the node is hosting its groups. All objects that the node has loaded by then are long-lived."""

@@ -1,8 +1,9 @@
-"""Hosts the groups of a node, which share one log, one scheduler and one connection to each peer.
+"""Hosts the groups of a node. The groups share one log, one scheduler and one connection to each peer.
 
-Every group starts with the cluster's bootstrap members, or with the members that it was created with (service_groups.py). From then on it
-has its own members, terms and state machine. The default group determines who belongs to the cluster, and therefore who may connect
-(handshake.py). Every group rejects messages from disks that it does not recognize.
+A group starts with the cluster's bootstrap members, or with the members that were specified when the group was created (service_groups.py).
+From then on, each group has its own members, terms and state machine. The default group determines which nodes belong to the cluster, and
+therefore which nodes are allowed to connect (handshake.py). Every group rejects messages from a peer whose storage id it does not
+recognize.
 """
 
 import asyncio
@@ -48,14 +49,18 @@ class GroupHost:
         groups: dict[str, Replica],
         on_members: Callable[[Configuration], None],
     ) -> None:
-        """`start` runs a coroutine in the node's task group. `on_members` is called with each new configuration of the default group."""
+        """Creates the host.
+
+        `start` runs a coroutine in the node's task group. `on_members` is called with each new configuration of the default group.
+        """
         self._config = config
         self._environment = environment
         self._directory = directory
         self._journal = journal
         self._held_back: dict[str, int] = {}
-        """The bytes of log that each group was pinning when that last triggered a snapshot. An entry is kept while the amount keeps
-        growing.
+        """For each group that pins old log segments, the number of pinned bytes that last triggered a snapshot.
+
+        A group stays in this mapping for as long as its pinned amount keeps growing.
         """
         journal.on_held_back = self._on_held_back
         self._clock = clock
@@ -139,9 +144,9 @@ class GroupHost:
     def _on_held_back(self, sizes: dict[str, int]) -> None:
         """Triggers snapshots of groups that pin old log segments.
 
-        All groups share the log, so a group that rarely writes keeps everything that the others write on disk. It takes a snapshot once the
-        pinned log is larger than the snapshots would be. If its engine does not compact the log in response, it takes another one when the
-        amount has doubled.
+        All groups share the log, so a group that rarely writes prevents the deletion of segments filled by other groups. Such a group takes
+        a snapshot once the pinned log is larger than the snapshots would be. If the group's engine does not compact the log after that
+        snapshot, the group takes another snapshot when the pinned amount has doubled.
         """
         replicas = [self._groups[group] for group in sizes if group in self._groups]
         least = max(self._config.log.snapshot_mib << 20, sum(replica.snapshots.size for replica in replicas))
@@ -152,7 +157,7 @@ class GroupHost:
                 replica.snapshots.take_soon()
 
     def _begin(self, made: list[Replica]) -> None:
-        """Starts the replicas together, because one hello message covers all groups."""
+        """Starts the given replicas together, because a single `Hello` message to each peer covers all groups."""
         self._groups.update((replica.group, replica) for replica in made)
         if len(made) > 1:
             self._network.on_groups_loaded()
@@ -219,7 +224,8 @@ class GroupHost:
                 peer=sender,
                 remedy="install the service that provides the group on this node too, and restart the node"
                 if group.startswith(OWN_GROUP)
-                else "add the group under `groups` in this node's configuration and restart the node, or remove it from the peer's",
+                else "add the group under `groups` in this node's configuration and restart the node, or remove the group from the "
+                "peer's configuration",
             )
 
     def on_lost(self, peer: NodeId) -> None:
@@ -227,7 +233,7 @@ class GroupHost:
             replica.driver.unreachable(peer)
 
     def _on_log_failed(self, problem: LogFailed) -> None:
-        """Stops all replicas. They share the log, so none of them can make anything durable."""
+        """Stops all replicas after the shared log has failed, because no replica can persist anything without the log."""
         for replica in self._groups.values():
             replica.fail(problem)
 

@@ -1,6 +1,6 @@
-"""Runs a service's leader-only work as one task per group, which is started and cancelled as leadership changes.
+"""Runs a service's leader-only work as one task per group. The task is started and cancelled as leadership changes.
 
-On each node, only one task per service and group runs at a time. A cancelled task that is still cleaning up delays the next one.
+On each node, only one task per service and group runs at a time. A new task waits until the cancelled task has finished cleaning up.
 """
 
 import asyncio
@@ -10,7 +10,9 @@ from quorate.cluster.replica.replica import Replica
 from quorate.logs import logger
 
 BARRIER_S = 5.0
-"""How long a new leader may take to apply the entries committed earlier. The barrier is retried if it takes longer."""
+"""The timeout of the read barrier with which a new leader waits to apply previously committed entries. The barrier is retried
+on timeout.
+"""
 RESTART_S = 1.0
 """The delay before a failed task is restarted, so that a task that fails immediately does not keep the node busy."""
 FAILED = "a service's leader task failed and will be restarted"
@@ -28,12 +30,15 @@ class LeaderTask:
         self._log = logger().bind(service=service.name, group=replica.group)
 
     def begin(self) -> None:
-        """Follows leadership changes until the replica stops."""
+        """Starts and cancels the task as leadership changes, from now until the replica stops."""
         self._replica.on_leadership.append(self._on_leadership)
         self._on_leadership()
 
     def _on_leadership(self) -> None:
-        """Restarts or cancels the task. A new term of the same leader also restarts it, because another node may have led in between."""
+        """Cancels the running task, and starts a new task if this node is the leader.
+
+        The task is also restarted when this node is re-elected in a new term, because another node might have been the leader in between.
+        """
         if self._task is not None:
             self._task.cancel()
         self._task = self._node.start(self._lead()) if self._replica.is_leader else None

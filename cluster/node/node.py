@@ -1,9 +1,12 @@
-"""The life cycle of a node, which opens its data, finds its cluster, hosts its groups and shuts down gracefully. See wiring.py for its
-parts.
+"""The life cycle of a node, which opens its data, finds its cluster, hosts its groups and shuts down gracefully.
 
-Startup order: data directory, HTTP (so that /health responds), peers, bootstrap or recovery, state, clients.
+The node's components are created in wiring.py.
 
-Shutdown order (SIGTERM, SIGINT): transfer leadership, stop the replicas, flush the log and mark it clean, exit with status 0.
+At startup, the node opens the data directory, the HTTP port (so that /health responds) and the peer port. It then bootstraps or recovers,
+loads its state, and serves clients.
+
+On SIGTERM or SIGINT, the node transfers leadership, stops its replicas, flushes the log and marks it as cleanly closed, and exits with
+status 0.
 """
 
 import asyncio
@@ -31,7 +34,7 @@ from quorate.protocols.core import Configuration, Recovered
 
 
 class Node(WiredNode):
-    """A node, which runs from `run` until `stop`."""
+    """A cluster node. `run` starts the node, and `stop` shuts it down."""
 
     def __init__(self, config: NodeConfig, environment: Environment | None = None) -> None:
         super().__init__(config, environment or Environment())
@@ -63,7 +66,7 @@ class Node(WiredNode):
 
     @property
     def is_serving(self) -> bool:
-        """True if the node hosts its groups and is ready. It is safe to read before `run`."""
+        """True if the node hosts its groups and is ready. This property can be read before `run` is called."""
         return bool(self.groups) and self.ready()[0]
 
     async def run(self) -> int:

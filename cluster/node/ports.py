@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from aiohttp.web import RouteDef
 
 CONNECTIONS_MAX = 10_000
-"""The maximum number of client connections, regardless of the limit on open files, because each connection uses memory."""
+"""The maximum number of client connections. It applies regardless of the open file limit, because each connection also uses memory."""
 
 
 class Ports:
@@ -45,7 +45,7 @@ class Ports:
         outbox: Outbox,
     ) -> None:
         self.methods: Mapping[str, Method] = {}
-        """The methods that clients may call. They are set before the first client connects."""
+        """The RPC methods that clients can call. They are set before the first client connects."""
         self.connections: dict[ServerConnection, None] = {}
         self.limit = ConnectionLimit(group_count=1 + len(config.groups))
         self.meters = RequestMeters(boot_ns)
@@ -62,7 +62,8 @@ class Ports:
     async def listen(self, network: PeerNetwork, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> None:
         config = self._config
         admin = self._admin = self._admin_server(health, ready, samples)
-        # Routes that do not declare their imports are built now, because those imports would later block a serving node.
+        # If a service has routes but declares no `http_modules`, build the application now. Its imports would otherwise block the event
+        # loop later, while the node is serving requests.
         if any(type(service).routes is not Service.routes and not service.http_modules for service in self._services):
             await admin.start_application()
         if reason := exposure(config):
@@ -160,7 +161,7 @@ class Ports:
 
 @contextmanager
 def _reporting_setting(section: str, address: str) -> Iterator[None]:
-    """Converts an OSError about an address into an error that names the corresponding setting."""
+    """Converts an `OSError` from listening on `address` into an `Unavailable` error that names the corresponding setting."""
     try:
         yield
     except OSError as error:

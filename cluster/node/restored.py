@@ -1,12 +1,14 @@
-"""Handles the first start of a node that was restored from a backup. Each group's log starts after a snapshot of its state in the backup.
+"""Handles the first start of a node that was restored from a backup.
 
-Revisions, lease ids and fencing tokens derive from the log index, and must exceed those of every earlier cluster, including clusters that
-were restored after the backup was taken. The backup has no record of those clusters, so the logs start at the Unix time in microseconds.
-Each member records the time of its first start in its storage id, and the initial configuration contains all storage ids. All members
-therefore compute the same index, even if their clocks differ.
+Each group's state in the backup is installed as a snapshot, and the group's log starts after that snapshot.
 
-The initial configuration is durable before anything is installed, and the node does not participate until all groups are installed. After a
-crash, the installation is repeated with the same result.
+Revisions, lease ids and fencing tokens are derived from the log index. They must exceed those of every earlier cluster, including other
+clusters that were restored after the backup was taken. The backup has no record of such clusters, so the logs start at an index equal to
+the Unix time in microseconds. Each member records the time of its first start in its storage id, and the initial configuration contains all
+storage ids. All members therefore compute the same index, even if their clocks differ.
+
+The initial configuration is stored durably before anything is installed, and the node does not participate until all groups are installed.
+After a crash, the installation is repeated with the same result.
 """
 
 import asyncio
@@ -24,26 +26,31 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration, Snapshot, StateMachine
 
 ENTRIES_PER_MS_MAX = 1_000
-"""No group sustains a million log entries per second, so its index never overtakes the clock."""
+"""An upper bound on the rate at which a log grows.
+
+No group sustains a million entries per second, so a log index never overtakes the Unix time in microseconds.
+"""
 
 STEP = 1 << 40
-"""The offset from the backup's index when the clocks are unusable. It equals a year of writes at 35,000 per second."""
+"""The amount that is added to the backup's index when the clocks are unusable. It covers a year of writes at 35,000 per second."""
 
 START_INDEX_MAX = (1 << 53) - STEP
-"""Indexes must stay below 2^53, where caller-chosen lease ids begin and float64 loses precision. The clock reaches this in the
-year 2255.
+"""The highest index at which a restored log can start.
+
+Indexes must stay below 2^53, because caller-chosen lease ids begin there and float64 loses precision above it. The Unix time in
+microseconds reaches this limit in the year 2255.
 """
 
 
 @runtime_checkable
 class _RenumbersBytes(Protocol):
-    """A state machine that can renumber its encoded state without building it."""
+    """A state machine that can renumber its encoded state without loading the state into memory."""
 
     def renumbering(self, index: int) -> StateMachine: ...
 
 
 async def install_restored(directory: DataDirectory, journal: Journal, members: Configuration) -> bool:
-    """Installs the backup that `quorate restore` left in the data directory. Returns False if there is none."""
+    """Installs the backup that `quorate restore` left in the data directory. Returns False if the directory contains no backup."""
     if not directory.files.exists(directory.restored_path):
         return False
     for group, snapshot in (await asyncio.to_thread(_write_snapshots, directory, members)).items():
@@ -56,8 +63,9 @@ async def install_restored(directory: DataDirectory, journal: Journal, members: 
 
 
 def formed_unix_ms(members: Configuration) -> int | None:
-    """Returns the median time of the members' first starts, which a minority of wrong clocks cannot skew, or None if no times were
-    recorded.
+    """Returns the median time of the members' first starts, or None if no times were recorded.
+
+    The median is used because a minority of wrong clocks cannot skew it.
     """
     times = [unix_ms for member in members.members if (unix_ms := first_start_unix_ms(member.storage)) is not None]
     return median_high(times) if times else None
@@ -66,7 +74,7 @@ def formed_unix_ms(members: Configuration) -> int | None:
 def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -> int:
     """Returns the index after which the log of a restored group starts."""
     by_clock = formed_unix_ms * ENTRIES_PER_MS_MAX
-    # This exceeds the clock only if the cluster that was backed up had itself been restored with clocks that were ahead.
+    # `reachable` exceeds `by_clock` only if the backed-up cluster had itself been restored while its clocks were ahead.
     reachable = backup_index + (formed_unix_ms - taken_unix_ms) * ENTRIES_PER_MS_MAX
     if formed_unix_ms > taken_unix_ms and max(by_clock, reachable) <= START_INDEX_MAX:
         return max(by_clock, reachable)
@@ -81,9 +89,10 @@ def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -
 def renumbered_state(
     backup: BackupReader, group: GroupHeader, index: int, on_loaded: Callable[[str, GroupMachine], None] = lambda group, machine: None
 ) -> Iterator[bytes]:
-    """Returns the encoded state of the backup's current group for a new cluster whose log starts after `index`. Raises DamagedBackup.
+    """Returns the encoded state of the group that `backup` is positioned at, adapted for a new cluster whose log starts after `index`.
 
-    `on_loaded` is called with the state before the old cluster's data is reset.
+    `on_loaded` is called with the loaded state machine before the data that is specific to the old cluster is reset. Raises `DamagedBackup`
+    if the data is corrupt.
     """
     inner = make_machine(group.machine)
     machine = GroupMachine(inner.renumbering(index) if isinstance(inner, _RenumbersBytes) else inner)
@@ -94,7 +103,7 @@ def renumbered_state(
 
 
 def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> None:
-    """Loads the state of the backup's current group into `machine`. Raises DamagedBackup if the data is corrupt."""
+    """Loads the state of the group that `backup` is positioned at into `machine`. Raises `DamagedBackup` if the data is corrupt."""
     state = backup.state()
     try:
         # `state` is wrapped, because a state machine that stops reading early closes the generator that it was given.
@@ -113,8 +122,8 @@ def _write_snapshots(directory: DataDirectory, members: Configuration) -> dict[s
         backup = BackupReader(file.read, directory.restored_path)
         for group in backup.groups():
             if formed is None:
-                # An older release prepared these directories. Its files contain the final index, and some members may still run that
-                # release.
+                # An older release prepared these data directories. The files that it wrote already contain the final index, and some
+                # members might still run that release.
                 index, state = group.index, backup.state()
             else:
                 index = start_index(group.index, taken_unix_ms=backup.header.taken_unix_ms, formed_unix_ms=formed)

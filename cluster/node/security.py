@@ -23,9 +23,9 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.core import Member
 
 BARRIER_S, BARRIER_RETRY_S = 5.0, 0.1
-"""The timeout for this node's users and roles to catch up, and the delay between attempts."""
+"""The timeout for bringing this node's copy of the users and roles up to date, and the delay between attempts."""
 EXPIRY_ALARM_S = 14 * 86_400
-"""A certificate that expires within this time raises an alarm on the dashboard, as it does in deploy/alerts.yaml."""
+"""The dashboard raises an alarm if a certificate expires within this time. The value matches deploy/alerts.yaml."""
 REMEDIES = (
     'set tls.mode and access.mode to "required" (docs/operations/security.md), listen on 127.0.0.1, '
     "or set insecure = true if only trusted machines can reach it"
@@ -33,7 +33,10 @@ REMEDIES = (
 
 
 def exposure(config: NodeConfig) -> str:
-    """Returns a warning with remedies if the node is open to untrusted machines, or an empty string if it is not or `insecure` is set."""
+    """Returns a warning with remedies if untrusted machines could access the node.
+
+    Returns an empty string if the node is protected or `insecure` is set.
+    """
     for section, listener in (("client", config.client), ("peer", config.peer)):
         if not (is_loopback(listener.listen) or config.access.mode == "required" or config.insecure):
             return f"anyone who can reach {section}.listen = {listener.listen} can read and change everything: {REMEDIES}"
@@ -50,7 +53,8 @@ def check_start(config: NodeConfig) -> None:
 class NodeSecurity:
     """The TLS and access control of one node.
 
-    `tls` is None if TLS is off, and `access` is None if access is open. `connections_max` is the limit for all clients together.
+    `tls` is None if TLS is off. `access` is None if `access.mode` is "open". `connections_max` is the maximum total number of client
+    connections.
     """
 
     def __init__(self, node: HostingNode, config: NodeConfig, connections_max: int) -> None:
@@ -174,7 +178,10 @@ class NodeSecurity:
 
 
 def _peer_hosts(config: NodeConfig, members: Sequence[Member], node: str | None) -> list[str]:
-    """Returns the hosts of one node, or of all nodes, according to the cluster and the settings. A caller's own claims are not trusted."""
+    """Returns the peer host names of `node`, or of all nodes if `node` is None.
+
+    The names come from the cluster membership and the settings. Addresses that a connecting peer reports about itself are not trusted.
+    """
     known = [
         *((member.name, member.peer_address) for member in members),
         *((name, member.peer) for name, member in config.members.items()),

@@ -1,7 +1,8 @@
-"""Hosts the groups that services provide. An entry in the default group's log creates each one and lists its initial members.
+"""Hosts the groups that services provide.
 
-A node durably records a group's initial members before it participates in the group. After a restart it can therefore host the group
-immediately, without waiting for the default group. A failure in a service group never stops the node or any other group.
+Each service group is created by an entry in the default group's log, and that entry lists the new group's initial members. A node durably
+records those members before it participates in the group. After a restart, the node can therefore host the group immediately, without
+waiting for the default group. A failure in a service group never stops the node or any other group.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from quorate.protocols.core import Configuration, StateMachine
 
 
 class ServiceGroups:
-    """Hosts each group of the installed services as soon as it is created."""
+    """Hosts each group of the installed services as soon as the group is created."""
 
     def __init__(
         self,
@@ -28,7 +29,10 @@ class ServiceGroups:
         make: Callable[[str, Configuration], Awaitable[Replica]],
         begin: Callable[[list[Replica]], None],
     ) -> None:
-        """`make` creates or recovers the replica of a group with the given initial members. `begin` starts replicas."""
+        """Initializes the host of service groups.
+
+        `make` creates or recovers the replica of a group with the given initial members. `begin` starts a list of replicas.
+        """
         self.names = tuple(group for group in config.groups if group.startswith(OWN_GROUP))
         self._wanted = tuple(group for group in self.names if group != ACCESS_GROUP or config.access.mode != "open")
         """The groups that this node creates if it leads the default group."""
@@ -45,10 +49,13 @@ class ServiceGroups:
         self._is_serving = False
         self._log = logger()
         self._context = copy_context()
-        """The node's context, which determines where the replicas' log lines go."""
+        """The node's `contextvars` context, which determines where the replicas' log messages go."""
 
     def default_machine(self, inner: StateMachine, members: Callable[[], Configuration]) -> GroupMachine:
-        """Returns the state machine of the default group, which creates the other groups. `members` returns its current members."""
+        """Returns the state machine of the default group, which is responsible for creating the service groups.
+
+        `members` returns the current members of the default group.
+        """
         self._machine = GroupMachine(inner, self._wanted, members, self._on_group_created)
         return self._machine
 
@@ -58,9 +65,11 @@ class ServiceGroups:
 
     @property
     def expected(self) -> list[str]:
-        """The groups that this node will host: those that have been created, and those that every leader creates.
+        """The service groups that this node is expected to host. These are the groups that already exist and the groups that every leader
+        creates.
 
-        Whether other groups are created depends on the leader's settings and services, so waiting for them could block a rolling restart.
+        Whether other groups are created depends on the leader's settings and services, so waiting for those groups could block a rolling
+        restart.
         """
         created_groups = self._machine.created_groups if self._machine is not None else {}
         return [group for group in self.names if (group in created_groups or group in OLDER_OWN_GROUPS) and group not in self._unhosted]

@@ -1,8 +1,8 @@
 """Defines services, which are built on replicated logs and are reached through the nodes that host them.
 
-A service is a class that is registered under the `quorate.services` entry point. The key-value store is a service too, and the runtime does
-not import any service directly. The class provides everything that is needed without a node: settings, a state machine and commands. Each
-node creates one instance of it, which handles requests and reports its status.
+A service is a class that is registered under the `quorate.services` entry point. Even the key-value store is a service, and the runtime
+does not import any service directly. The class itself provides everything that does not require a running node: settings, a state machine
+and CLI commands. Each node creates one instance of the class, and that instance handles requests and reports the service's status.
 """
 
 import asyncio
@@ -31,10 +31,13 @@ if TYPE_CHECKING:  # The `quorate` command imports this module, and these import
 
 ENTRY_POINTS = "quorate.services"
 MACHINES = "quorate.machines"
-"""The entry point group for standalone state machines. Each entry point is a function that creates a new machine."""
+"""The entry point group for standalone state machines. Each entry point is a function that creates a new state machine."""
 KEYVALUE = EntryPoint("keyvalue", "quorate.cluster.kv.keyvalue_rpc:KeyValueService", ENTRY_POINTS)
 ACCESS = EntryPoint("access", "quorate.cluster.node.access_service:AccessService", ENTRY_POINTS)
-"""The built-in entry points, as declared in pyproject.toml. The metadata of a checkout that was installed earlier may not list them."""
+"""The built-in entry points, as declared in pyproject.toml.
+
+They are repeated here because the package metadata of an older editable installation might not list them.
+"""
 
 
 class HostingNode(ABC):
@@ -85,7 +88,7 @@ class HostingNode(ABC):
 
     @property
     def credentials(self) -> Credentials:
-        """The credentials that this node uses as a client of the other nodes. They carry all permissions."""
+        """The credentials that this node uses as a client of the other nodes. These credentials have all permissions."""
         return Credentials()
 
     def facts(self) -> "Iterable[StatusLine]":
@@ -137,11 +140,11 @@ class NoSettings(BaseModel):
 class Service:
     """The base class for services that run on Quorate's nodes.
 
-    A subclass sets `name` and overrides only the hooks that it needs. Its package registers it under the `quorate.services` entry point,
-    and each node then creates one instance of it.
+    A subclass sets `name` and overrides only the hooks that it needs. Register the subclass under the `quorate.services` entry point of its
+    package. Each node then creates one instance of the subclass.
 
     Args:
-        node: The hosting node, which is stored as `self.node`. It does not host any groups yet.
+        node: The hosting node, which is stored as `self.node`. The node does not host any groups yet when the service is created.
         settings: An instance of the service's `Settings` model.
 
     Example:
@@ -163,8 +166,10 @@ class Service:
     """
 
     name: ClassVar[str]
-    """The name of the service. It is also the name of its entry point, of its configuration section, and of its state machine in a group's
-    settings.
+    """The name of the service.
+
+    The service's entry point and configuration section must have the same name. A group selects the service's state machine by using this
+    name in its `machine` setting.
     """
     Settings: ClassVar[type[BaseModel]] = NoSettings
     """The pydantic model for the `[services.NAME]` section of a node's configuration. The corresponding environment variables are
@@ -172,15 +177,16 @@ class Service:
     """
 
     groups: ClassVar[Sequence[str]] = ()
-    """The groups with this service's state machine that every node hosts automatically. Their names must begin with `_`.
+    """The names of groups that use this service's state machine and that every node hosts automatically. Each name must begin with `_`.
 
-    These groups count towards `/ready` unless they have stopped. An engine that can lose acknowledged writes does not host them.
+    `/ready` takes these groups into account unless they have stopped. The groups are not hosted if the cluster runs an engine that can lose
+    acknowledged writes.
     """
     http_modules: ClassVar[Sequence[str]] = ()
-    """The modules that only `routes`, `samples` or `facts` need.
+    """The names of modules that are needed only by `routes`, `samples` or `facts`, and that can therefore be imported lazily.
 
-    A thread imports them at the first HTTP request that is not a probe, and `routes` is called afterwards. If a service has routes but
-    lists no modules, the routes are built when the node starts.
+    A thread imports these modules when the first HTTP request other than `/health` or `/ready` arrives, and `routes` is called afterwards.
+    If a service has routes but lists no modules, the routes are built when the node starts.
     """
 
     @classmethod
@@ -215,7 +221,7 @@ class Service:
     def methods(self) -> Mapping[str, Method]:
         """Returns the RPC methods that clients can call on the node's client port, keyed by name.
 
-        A handler can also send notifications over its connection.
+        In addition to responding, a method's handler can send notifications over the client's connection.
         """
         return {}
 
@@ -233,7 +239,8 @@ class Service:
     async def trim_history(self, replica: "Replica", keep_bytes: int) -> None:
         """Proposes commands that reduce the `history_bytes` of a group's state machine.
 
-        The storage quota calls this method on the leader, one call at a time, and calls it again if too much history remains.
+        The node calls this method on the group's leader to enforce the storage quota. Calls for the same group never overlap. The method is
+        called again if too much history remains.
 
         Args:
             replica: The replica of the group.
@@ -241,7 +248,9 @@ class Service:
         """
 
     def may_use_quota_reserve(self, command: bytes) -> bool:
-        """Returns whether a command that adds data may exceed the storage quota slightly, because removing data depends on it.
+        """Returns True if a command that adds data is allowed to exceed the storage quota slightly.
+
+        Return True for commands that applications need in order to remove data, for example acquiring a lock.
 
         Args:
             command: The encoded command.
@@ -276,7 +285,7 @@ class Service:
             command: The encoded command.
 
         Returns:
-            The key, if the command needs only the permission to write it and there is nothing to `claim`. Otherwise None.
+            The key, if the command requires only write permission for that key and `claim` would not modify the command. Otherwise None.
         """
         return None
 
@@ -291,7 +300,7 @@ class Service:
 
     @staticmethod
     def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
-        """Restricts a query to the keys that the caller may read.
+        """Restricts a query to the keys that the caller is allowed to read.
 
         Args:
             replica: The replica of the group.
@@ -299,13 +308,13 @@ class Service:
             caller: The caller, whose `may_read` method checks a key.
 
         Returns:
-            The query to run, or a function that computes its result without the keys that the caller may not read.
+            Either the query to run, or a function that computes the query's result and omits the keys that the caller cannot read.
         """
         return query
 
     @staticmethod
     def redacted(group: str, result: bytes, caller: Caller) -> bytes:
-        """Returns the result of a command without the keys that the caller may not read.
+        """Returns the result of a command with all keys removed that the caller is not allowed to read.
 
         Args:
             group: The name of the group.
@@ -315,7 +324,7 @@ class Service:
         return result
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
-        """Tags a command with its user if it creates something that has an owner.
+        """Adds the calling user's tag to a command that creates an owned resource, for example a lease.
 
         Args:
             replica: The replica of the group.
@@ -332,11 +341,14 @@ class Service:
         return ()
 
     def facts(self) -> Iterable[StatusLine]:
-        """Returns status lines for the dashboard. Every operator sees them, so they must not contain keys that the viewer may not read."""
+        """Returns status lines for the dashboard.
+
+        Every operator sees these lines, so they must not contain keys that require read permission.
+        """
         return ()
 
     def status(self, replica: "Replica") -> Mapping[str, object]:
-        """Returns additional fields for a group's status. The values must be plain types.
+        """Returns additional fields for a group's status. The values must be built-in types such as strings, numbers and lists.
 
         Args:
             replica: The replica of the group.
@@ -346,8 +358,8 @@ class Service:
     async def lead(self, replica: "Replica") -> None:
         """Performs the service's leader-only work for a group.
 
-        This method is called for each group that this node leads, once all previously committed entries have been applied locally. It is
-        cancelled when the node loses leadership. It is restarted if it raises an exception, but not if it returns.
+        This method is called for each group that this node leads, once all previously committed entries have been applied locally. The call
+        is cancelled when the node loses leadership. The method is called again if it raises an exception, but not if it returns normally.
 
         Args:
             replica: The replica of the group.
@@ -387,12 +399,12 @@ def _load(point: EntryPoint) -> type[Service]:
     if not isinstance(found, type) or not issubclass(found, Service):
         raise BadRequest(f"{where} is not a subclass of quorate.services.Service")
     if found.name != point.name:
-        raise BadRequest(f"{where} has the name {found.name!r}; its entry point must have the same name")
+        raise BadRequest(f"{where} has the name {found.name!r}, which differs from the name of its entry point; the two names must match")
     return found
 
 
 def make_machine(name: str) -> StateMachine:
-    """Creates a state machine by name. Raises a BadRequest that lists the known names if there is no such machine."""
+    """Creates the state machine with the given name. If the name is unknown, raises a `BadRequest` that lists the known names."""
     services = installed_services()
     machine = services[name].machine() if name in services else None
     if machine is not None:

@@ -1,9 +1,11 @@
 """Rolling upgrades. This release and the previous one can run in the same cluster until an operator finishes the upgrade.
 
-Until then, nothing is sent, logged or stored that the older release cannot read, so any node can be downgraded. Finishing the upgrade
-appends a marker with this release's command version to the default group's log. A node that applies the marker raises the format version of
-its data directory, stops accepting the older protocol, and marks the logs of the groups that it leads. Groups that the older release lacks
-are created after the marker (group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
+Until the upgrade is finished, nodes send, log and store only data that the older release can read, so any node can be downgraded. Finishing
+the upgrade appends a version marker to the default group's log. The marker is an entry that contains this release's command version.
+
+A node that applies the marker raises the format version of its data directory and stops accepting the older protocol. It also appends a
+marker to the log of every group that it leads. Groups that do not exist in the older release are created only after the marker
+(group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
 """
 
 import asyncio
@@ -43,7 +45,10 @@ class Upgrade:
             yield StatusLine("upgrade", "not finished: see `quorate upgrade status`")
 
     def on_finished(self) -> None:
-        """Records that the log contains the version marker. Raises OSError if that cannot be stored."""
+        """Records in the data directory that the upgrade has finished, after the version marker has been applied.
+
+        Raises `OSError` if the data directory cannot be written.
+        """
         if not self._directory.is_upgraded:
             self._directory.record_upgraded()
             self._network.identity.is_upgraded = True
@@ -61,7 +66,7 @@ class Upgrade:
             raise replica.not_leader()
         self._check_members(replica)
         if not self._directory.cluster_id:
-            # No member knows the id, because all initial members were replaced under a release that had no cluster ids.
+            # No member knows the cluster id, because all initial members were replaced while running a release that had no cluster ids.
             self._network.identity.adopt_cluster_id(cluster_id_of(replica.core.configuration))
             self._network.repeat_handshakes()
         replica.propose_own(machine.mark(COMMANDS_VERSION))
@@ -77,7 +82,7 @@ class Upgrade:
 
     def _check_members(self, replica: Replica) -> None:
         """Checks that all members run this release. Learners are included, because every recipient of the log must be able to read it."""
-        # The inbound connection from a member that lost power stays open for a few seconds, even if the link to it is known to be down.
+        # The inbound connection from a member that lost power stays open for a few seconds, so also require the outbound link to be up.
         hellos = {name: hello for name, hello in self._network.hellos().items() if self._network.is_up(name)}
         obstacles = [
             f"{name} runs the older release" if name in hellos else f"{name} is not connected to the leader"

@@ -1,7 +1,7 @@
-"""Creates and connects the parts of a node, and implements the interface that services use.
+"""Creates and connects the components of a node, and implements the interface that services use.
 
-Most parts are created in the constructor. Those that need the data directory are created together by `connect_parts`. node.py starts and
-stops them, and monitoring/ reports on them.
+Most components are created in the constructor. The components that need the data directory are created by `connect_parts`. node.py starts
+and stops the components, and the monitoring package reports on them.
 """
 
 import asyncio
@@ -96,11 +96,11 @@ class WiredNode(ServingNode):
     def connect_parts(
         self, directory: DataDirectory, journal: Journal, on_hosted: Callable[[Replica], None], on_members: Callable[[Configuration], None]
     ) -> None:
-        """Creates the parts that need the data directory. Nothing listens or runs yet."""
+        """Creates the components that need the data directory. This does not open any ports or start any tasks."""
         config, environment = self.config, self.environment
         journal.on_synced = self._outbox.flush
         scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
-        start = self._tasks.create_task  # Unlike with `self.start`, an error in such a task ends the node.
+        start = self._tasks.create_task  # An exception in one of these tasks stops the node, unlike in tasks from `self.start`.
         hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
         hosting.on_hosted = on_hosted
         identity = PeerIdentity(
@@ -137,7 +137,10 @@ class WiredNode(ServingNode):
         self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
 
     def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
-        """Collects the methods of the node's parts and services. Raises BadRequest for a duplicate name or a method without `needs`."""
+        """Returns the RPC methods of the node's components and services.
+
+        Raises `BadRequest` if two methods have the same name, or if a method does not declare its required permissions in `needs`.
+        """
         backups = BackupService(self, lambda group: self.config.for_group(group).machine, self.opened.directory.record_backup)
         methods = ClientService(self).methods() | backups.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
@@ -215,7 +218,11 @@ class WiredNode(ServingNode):
     def absence_reason(self, group: str) -> str:
         if not self.groups:
             return self.waiting_reason
-        return f"group {group!r} is new, and {UNFINISHED_UPGRADE}" if self._awaits_upgrade(group) else f"no group {group!r} on this node"
+        return (
+            f"group {group!r} is new in this release, and {UNFINISHED_UPGRADE}"
+            if self._awaits_upgrade(group)
+            else f"no group {group!r} on this node"
+        )
 
     def facts(self) -> Iterator[StatusLine]:
         for service in self.services:

@@ -1,4 +1,4 @@
-"""Explains a view in sentences: whether the cluster can serve requests, what is wrong, and what to do about it."""
+"""Describes a `View` of the cluster in sentences: whether the cluster can serve requests, what is wrong, and what to do about it."""
 
 from collections.abc import Iterator, Sequence
 
@@ -6,13 +6,16 @@ from quorate.cluster.overview.view import NodeView, View
 from quorate.cluster.replicated_log import OWN_GROUP
 
 GROUPS_SHOWN = 8
-"""The maximum number of groups listed for each leader. `--json` lists all of them."""
+"""The maximum number of groups that `quorate status` lists for each leader. `--json` lists all groups."""
 LOG_SHIPPING = "logship"
 MANUAL_PROMOTION_ADVICE = "This engine has no elections: restart the primary, or see `quorate member promote-by-hand --help`."
 
 
 def spare(view: View) -> int | None:
-    """Returns how many more voters can fail. The result is negative if too few are left, and None if there is no leader."""
+    """Returns the number of additional voter failures that the cluster can tolerate.
+
+    The result is negative if there are too few voters left for a quorum, and None if there is no leader.
+    """
     if view.leader is None:
         return None
     voters = [member.name for member in view.members.values() if member.voter]
@@ -23,7 +26,9 @@ def spare(view: View) -> int | None:
 
 
 def _quorum_nodes(view: View) -> set[str]:
-    """Returns the nodes that count towards a quorum: those that respond, have caught up, and use the disk that the cluster expects."""
+    """Returns the nodes that count towards a quorum. Such a node responds, has caught up, and has the storage id that the
+    cluster expects.
+    """
     left_out = {*(node.name for node in view.nodes if view.lost_disk(node) or node.role == "failed"), *view.behind}
     return {node.name for node in view.nodes if node.reported is not None and node.name not in left_out}
 
@@ -103,7 +108,10 @@ def _abbreviate(names: Sequence[str]) -> str:
 
 
 def _client_option(view: View, name: str) -> str:
-    """Returns the option that a command needs to find the node: none for a local cluster, and its address otherwise."""
+    """Returns the command-line option that `quorate member add` needs to find the node.
+
+    The result is an empty string for a local cluster, and `--client` with the node's address otherwise.
+    """
     return "" if view.is_local else next(f" --client {node.client}" for node in view.nodes if node.name == name)
 
 
@@ -117,7 +125,7 @@ def low_disks(view: View) -> Iterator[str]:
 
 
 def store_size(view: View) -> Iterator[str]:
-    """Yields a sentence about the store and its quota once the store uses half of the quota."""
+    """Yields a sentence about the store's size and quota if the store uses at least half of the quota."""
     reported = view.leader.reported if view.leader is not None else None
     if reported is not None and 0 < reported.quota_bytes <= 2 * reported.store_bytes:
         size = f"{reported.store_bytes / (1 << 20):,.1f} of {reported.quota_bytes >> 20:,} MiB"

@@ -1,4 +1,7 @@
-"""Builds a view by querying all nodes for their status concurrently. The functions block until each node has responded or timed out."""
+"""Builds a `View` of the cluster by querying all nodes for their status concurrently.
+
+The functions block until each node has responded or timed out.
+"""
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,13 +17,13 @@ if TYPE_CHECKING:
     from quorate.cluster.security.tls.credentials import Credentials
 
 STATUS_TIMEOUT_S = 1.0
-"""The timeout for each node. All nodes are queried concurrently."""
+"""The timeout of the status request to each node. All nodes are queried concurrently."""
 SETTLED_WITHIN_S, SETTLING_POLL_S = 2.0, 0.02
 ENDPOINTS_MAX = 64
 
 
 def view_endpoints(endpoints: Sequence[str], credentials: "Credentials | None" = None) -> View:
-    """Queries the nodes at these addresses, and the members that they report."""
+    """Returns a `View` built by querying the nodes at `endpoints`, and then any other members that those nodes report."""
     queried: dict[str, NodeView] = {}
     names: dict[str, str] = {}
     waiting = list(dict.fromkeys(endpoints))
@@ -79,7 +82,10 @@ def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None
 
 
 def view_started(record: "ClusterRecord") -> View:
-    """Like `view_local`, for a cluster that has just become ready. Waits briefly for the leader's first entries to reach the followers."""
+    """Returns a `View` of a local cluster that has just become ready.
+
+    It waits briefly for the leader's first entries to reach the followers, so that the followers are not shown as lagging.
+    """
     deadline = monotonic() + SETTLED_WITHIN_S
     while (view := view_local(record)).behind and monotonic() < deadline:
         sleep_blocking(SETTLING_POLL_S)

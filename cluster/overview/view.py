@@ -1,7 +1,7 @@
 """The status of all nodes at one point in time.
 
-Everything in a view was just reported by the node itself or observed from its process. Nothing is inferred. The leader is the node that
-claims leadership in the highest term.
+Everything in a `View` was either reported by a node or observed from the node's process. Nothing is inferred. The leader is the node that
+reports itself as leader in the highest term.
 """
 
 from dataclasses import dataclass
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 
 LAG_MAX = 1_000
-"""A voter that does not report whether it has caught up counts as caught up unless it is more than this many entries behind."""
+"""The maximum lag in entries at which a voter counts as caught up. It applies only to voters that do not report this state themselves."""
 
 
 @dataclass(slots=True)
 class NodeView:
-    """One node's status, or the reason why it returned none."""
+    """One node's status, or the reason why the node returned no status."""
 
     name: str
     client: str
@@ -27,7 +27,7 @@ class NodeView:
     problem: str = ""
     """The reason why the node did not respond, such as "down", "paused" or "no answer"."""
     group_name: str = DEFAULT_GROUP
-    """The group that is shown."""
+    """The name of the group that `group`, `role` and `leads` refer to."""
     refusal: QuorateError | None = None
 
     @property
@@ -67,7 +67,7 @@ class View:
 
     @property
     def members(self) -> "dict[str, MemberStatus]":
-        """The members according to the leader. It is empty if there is no leader."""
+        """The members as reported by the leader. The mapping is empty if there is no leader."""
         leader = self.leader
         return {member.name: member for member in leader.group.members} if leader and leader.group else {}
 
@@ -86,7 +86,7 @@ class View:
 
     @property
     def behind(self) -> dict[str, int]:
-        """The voters that respond but do not count because they have not caught up, with the number of entries that each is missing."""
+        """The number of missing entries of each voter that responds but has not caught up. Such voters do not count towards a quorum."""
         voters = {name: member for name, member in self.members.items() if member.voter}
         behind: dict[str, int] = {}
         for node in self.nodes:
@@ -111,7 +111,10 @@ class View:
         return max(copy.commit for copy in self._copies(group))
 
     def role(self, node: NodeView) -> str:
-        """Returns the node's role according to the leader. A node that the leader does not recognize would report itself as `learner`."""
+        """Returns the node's role, taking the leader's member list into account.
+
+        The node's own report is not enough, because a node that the leader does not recognize reports itself as `learner`.
+        """
         members = self.members
         if node.reported is None or not members:
             return node.role
@@ -120,6 +123,6 @@ class View:
         return "other disk" if self.lost_disk(node) else node.role
 
     def lost_disk(self, node: NodeView) -> bool:
-        """Returns whether the node runs with a different disk than the cluster expects, in which case it must not vote."""
+        """Returns True if the node's storage id differs from the id that the cluster has recorded for it. Such a node must not vote."""
         member = self.members.get(node.name)
         return bool(node.reported and member and member.storage and node.reported.storage and member.storage != node.reported.storage)

@@ -1,14 +1,17 @@
-"""Bootstraps a node that has an empty data directory, so that it joins a cluster and never creates a second one.
+"""Bootstraps a node that has an empty data directory, so that the node joins a cluster and never creates a second cluster.
 
-The storage id is durable before it is sent to any peer, and the initial configuration contains the storage id of every member. There are
-three cases:
+A node stores its storage id durably before it sends the id to any peer, and the initial configuration contains the storage id of every
+member. There are three cases:
 
-- All initial members respond, and none belongs to a cluster. They bootstrap one, and each derives it from the same responses.
+- All initial members respond, and none of them belongs to a cluster. They bootstrap a new cluster, and every member derives the initial
+  configuration from the same responses.
 - A peer has already bootstrapped the cluster with *this* node's storage id. This node is late, and starts with the same configuration.
-- A peer belongs to a cluster without this node's storage id, so the disk is new. The node has no vote, and waits to be added or replaced.
+- A peer belongs to a cluster that does not know this node's storage id, so this node's disk is new. The node has no vote, and waits to be
+  added or replaced.
 
-The first start therefore requires all initial members at once, because an unreachable one might already belong to a cluster. A node that
-was restored from a backup can only bootstrap a new cluster. It keeps waiting in cases where another node would ask to be added.
+The first start therefore requires all initial members to be reachable at the same time, because an unreachable member might already belong
+to a cluster. A node that was restored from a backup can only bootstrap a new cluster. In the third case, such a node keeps retrying instead
+of waiting to be added.
 """
 
 import asyncio
@@ -25,17 +28,20 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration
 
 ROUND_S = 0.1
-"""The interval between rounds of queries."""
+"""The interval between attempts to query all initial members."""
 DISCOVERY_ROUND_S = 0.5
-"""The interval between rounds if each round also queries a name server."""
+"""The interval between attempts to query all initial members, when each attempt also performs member discovery."""
 RESPONSE_S_MAX = 2 * HELLO_S_MAX
-"""The timeout for a member's response, including name resolution. A slower member is queried again in the next round."""
+"""The timeout for a member's response, including name resolution. A member that times out is queried again in the next attempt."""
 LOG_ROUNDS = 50
-"""The number of rounds between log lines that list the missing members."""
+"""The number of bootstrap attempts between log messages that list the missing members."""
 
 
 class Bootstrapper:
-    """Queries the initial members until it is clear how to start. `detail` describes what it is waiting for, for /ready and status."""
+    """Queries the initial members until it can determine this node's initial configuration.
+
+    `detail` describes what the node is waiting for, and is shown by /ready and `quorate status`.
+    """
 
     def __init__(self, config: NodeConfig, identity: PeerIdentity, resolve: Resolve = resolve) -> None:
         self._config = config
@@ -49,7 +55,7 @@ class Bootstrapper:
         self.detail = "checking whether the other members already belong to a cluster"
 
     async def run(self) -> Configuration:
-        """Returns the initial configuration, which is empty if this node must wait to be added."""
+        """Returns the initial configuration. The configuration is empty if this node must wait to be added to the cluster."""
         rounds = 0
         while True:
             found, missing = await self._query_all()
@@ -65,7 +71,10 @@ class Bootstrapper:
             await asyncio.sleep(ROUND_S if self._discovery is None else DISCOVERY_ROUND_S)
 
     async def _query_all(self) -> tuple[Configuration | None, list[str]]:
-        """Queries all members concurrently. Returns the initial configuration and an empty list, or None and the members to wait for."""
+        """Queries all members concurrently, and returns a pair: the initial configuration and the members that are still missing.
+
+        The configuration is None if it cannot be determined yet. Otherwise the list of missing members is empty.
+        """
         problem = ""
         if self._discovery is not None:
             # The members found so far are queried even if some are missing, because one of them may already belong to the cluster.
@@ -107,8 +116,10 @@ class Bootstrapper:
         return self._config.configuration(storages), []
 
     async def _query(self, name: str) -> tuple[str, Configuration | Welcome | str]:
-        """Queries a member. Returns its name with the initial configuration if that is settled, or else its welcome or the reason for the
-        failure.
+        """Queries one member, and returns a pair: the member's name and the outcome.
+
+        The outcome is the initial configuration if the response determines it. Otherwise it is the member's `Welcome` message, or a string
+        that describes the failure.
         """
         address = self._config.members[name].peer
         try:
@@ -149,5 +160,5 @@ class Bootstrapper:
 
 
 def _backup_of(storage: str) -> str:
-    """Returns the identifier of the backup that a disk was restored from, or an empty string if there is none."""
+    """Returns the identifier of the backup that a disk was restored from, or an empty string if the disk was not restored."""
     return storage.partition(BACKUP_SEPARATOR)[2]

@@ -1,4 +1,7 @@
-"""The outbound connection from a node to a peer. After the hello and welcome handshake, only the dialing node sends messages."""
+"""The outbound connection from a node to a peer.
+
+The dialing node sends `Hello`, and the peer responds with `Welcome`. After this handshake, only the dialing node sends messages.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -12,13 +15,16 @@ from quorate.errors import BadRequest, ProtocolError, from_wire
 from quorate.protocols.core import NodeId
 
 HELLO_S_MAX = 2.0
-"""The timeout for connecting and receiving the response to the hello."""
+"""The timeout for connecting to a peer and receiving its response to the `Hello` message."""
 PEER_TIMEOUT_S = 5
-"""How long a peer may leave data unacknowledged before the connection is replaced. Heartbeats are acknowledged several times per second."""
+"""How long sent data can remain unacknowledged at the TCP level before the connection is replaced.
+
+On a healthy connection, heartbeats are acknowledged several times per second.
+"""
 
 
 class PeerOutbound(Stream):
-    """An outbound peer connection, which sends a hello, waits for the welcome, and then only sends."""
+    """An outbound peer connection. It sends `Hello` and waits for `Welcome`, and from then on is used only for sending."""
 
     def __init__(self, identity: PeerIdentity, destination: NodeId, protocol: int, outbox: Outbox | None) -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX, outbox=outbox)
@@ -54,18 +60,18 @@ class PeerOutbound(Stream):
 
     def _fail(self, error: Exception) -> None:
         self.welcomed.set_exception(error)
-        # Mark the exception as retrieved. Nothing awaits it if the dial is cancelled or times out just after connecting, and asyncio would
-        # log that.
+        # Mark the exception as retrieved. Nothing awaits the future if the connection attempt is cancelled or times out just after
+        # connecting, and asyncio would then log an unretrieved exception.
         self.welcomed.exception()
 
 
 async def say_hello(
     identity: PeerIdentity, destination: NodeId, address: str, outbox: Outbox | None = None, resolve: Resolve = resolve
 ) -> tuple[PeerOutbound, Welcome]:
-    """Connects to a peer, performs the handshake, and returns the open connection and the peer's welcome.
+    """Connects to a peer and performs the handshake. Returns a pair: the open connection and the peer's `Welcome` message.
 
-    Raises OSError, TimeoutError, or the error with which the peer refused. The timeout starts after name resolution, which the caller may
-    limit separately.
+    Raises `OSError`, `TimeoutError`, or the error with which the peer rejected the handshake. The timeout does not cover name resolution,
+    so the caller can apply a separate limit to that.
     """
     addresses = await resolve(*split_address(address))
     try:
@@ -87,6 +93,7 @@ async def _say_hello(
             return stream, await stream.welcomed
         except BaseException:
             stream.abort("the handshake failed")
-            # The stream references the error, which references this frame. A node rarely collects such cycles (see node/process/main.py).
+            # Break the reference cycle between the stream, the error and this stack frame. A node rarely collects cycles (see
+            # node/process/main.py).
             del stream
             raise

@@ -1,4 +1,4 @@
-"""The peer handshake, in which nodes exchange and verify their cluster, names, protocol versions and the disks that they vote with."""
+"""The peer handshake, in which two nodes exchange and verify their cluster, node names, protocol versions and storage ids."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -10,7 +10,7 @@ from quorate.protocols.core import Configuration, NodeId
 
 
 class PeerIdentity:
-    """The identity that a node presents to its peers, and the checks that it applies to theirs."""
+    """The identity that a node presents to its peers, and the checks that the node applies to its peers' identities."""
 
     def __init__(
         self,
@@ -24,7 +24,9 @@ class PeerIdentity:
         engine: str,
         groups: Callable[[], Mapping[str, Configuration]] = dict,
     ) -> None:
-        """`configuration` returns the current configuration of the default group, which determines who belongs to the cluster. `groups`
+        """Creates the identity.
+
+        `configuration` returns the current configuration of the default group, which determines the members of the cluster. `groups`
         returns the configurations of the other groups.
         """
         self.cluster, self.node, self.storage, self.incarnation, self.address = cluster, node, storage, incarnation, address
@@ -40,11 +42,11 @@ class PeerIdentity:
         """True if the cluster has finished its upgrade to this release."""
         self.cluster_id = ""
         self.record_cluster_id: Callable[[str], None] = lambda cluster_id: None
-        """Durably stores a cluster id that was learned from a peer. May raise OSError."""
+        """A callback that durably stores a cluster id learned from a peer. It can raise `OSError`."""
         self.tls: NodeTls | None = None
         """The TLS setup with which nodes authenticate each other."""
         self._claims: dict[NodeId, tuple[str, tuple[int, ...]]] = {}
-        """The (storage, claim) that each member presented when it was last admitted."""
+        """The storage id and `Hello.claim` that each member presented in its last successful handshake."""
 
     @property
     def protocols(self) -> range:
@@ -74,7 +76,7 @@ class PeerIdentity:
         return list(configuration.place) if mine is not None and mine.storage == self.storage else []
 
     def welcome(self, hello: Hello) -> Welcome:
-        """Admits a peer and returns the welcome message, or raises an error that names both nodes."""
+        """Validates a peer's `Hello` and returns the `Welcome` response. If the peer is rejected, raises an error that names both nodes."""
         protocol = self.common_protocol(hello.source, hello.protocols)
         if hello.cluster != self.cluster:
             raise BadRequest(
@@ -98,7 +100,7 @@ class PeerIdentity:
         )
 
     def common_protocol(self, peer: NodeId, theirs: range) -> int:
-        """Returns the highest protocol version that both nodes support. Raises BadRequest if there is none."""
+        """Returns the highest protocol version that both nodes support. Raises `BadRequest` if they have no version in common."""
         ours = self.protocols
         highest = min(ours.stop, theirs.stop) - 1
         if highest in ours and highest in theirs:
@@ -109,23 +111,28 @@ class PeerIdentity:
         raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
 
     def check_hello(self, hello: Hello) -> None:
-        """Checks the conditions that must hold for as long as the peer's connection is open."""
+        """Checks the conditions on a peer's `Hello` that must hold for as long as the peer's connection is open."""
         self.common_protocol(hello.source, hello.protocols)
         self._check_cluster_id(hello.source, hello.storage, hello.cluster_id)
         self.check_storage(hello.source, hello.storage, hello.claim)
         is_anonymous_member = hello.claim and not hello.cluster_id
         if is_anonymous_member and self.is_upgraded and not self._is_member(hello.source, hello.storage):
-            # All members know the id by the end of an upgrade, so this peer joined some other cluster under the older release.
+            # All members know the cluster id by the end of an upgrade, so this peer must have joined another cluster under the older
+            # release.
             raise BadRequest(f"{hello.source} is a member of a cluster whose id it does not know. {_leftover_advice(hello.source)}")
 
     def check_welcome(self, peer: NodeId, welcome: Welcome) -> None:
-        """Checks a peer's welcome before anything is sent to that peer."""
+        """Validates a peer's `Welcome` message before anything else is sent to that peer."""
         self._check_cluster_id(peer, welcome.storage, welcome.cluster_id)
         self.check_storage(peer, welcome.storage)
         self.check_bootstrap(peer, welcome.bootstrap)
 
     def _check_cluster_id(self, peer: NodeId, storage: str, cluster_id: str) -> None:
-        """Checks the peer's cluster id. A node that joined later learns the id here, from a peer whose disk is listed in its own log."""
+        """Raises `BadRequest` if the peer has a different cluster id.
+
+        A node that joined after the bootstrap does not know the cluster id at first. It adopts the id here, from a peer whose storage id is
+        listed in the node's own configuration.
+        """
         if cluster_id in ("", self.cluster_id):
             return
         if self.cluster_id:
@@ -135,7 +142,7 @@ class PeerIdentity:
                 f"{_leftover_advice(peer)}"
             )
         if self._is_member(peer, storage):
-            with suppress(OSError):  # The next hello carries the id again.
+            with suppress(OSError):  # The next handshake provides the id again.
                 self.adopt_cluster_id(cluster_id)
 
     def adopt_cluster_id(self, cluster_id: str) -> None:
@@ -147,8 +154,9 @@ class PeerIdentity:
         return known is not None and known.storage == storage
 
     def check_bootstrap(self, peer: NodeId, bootstrap: bytes) -> None:
-        """Rejects a peer that was bootstrapped with different members. It belongs to another cluster with the same name, and the two must
-        not merge.
+        """Rejects a peer that was bootstrapped with different members.
+
+        Such a peer belongs to another cluster with the same name, and the two clusters must not merge.
         """
         if not bootstrap or not self.bootstrap or bootstrap == self.bootstrap:
             return
@@ -161,23 +169,27 @@ class PeerIdentity:
             )
 
     def unrecognized_in(self, hello: Hello) -> set[str]:
-        """Returns the groups that do not recognize the peer's disk. The peer's messages for those groups are dropped."""
+        """Returns the groups that do not recognize the peer's storage id. The peer's messages for those groups are dropped."""
         return {group for group, configuration in self._groups().items() if self.is_unrecognized(configuration, group, hello)}
 
     def is_unrecognized(self, configuration: Configuration, group: str, hello: Hello) -> bool:
-        """Returns whether the group lists this peer with a different disk, and the peer claims no newer configuration.
+        """Returns True if the group lists this peer with a different storage id, and the peer reports no newer configuration that includes
+        it.
 
-        Membership changes are made one group at a time. A new disk that the default group has already admitted could otherwise act for the
-        lost disk in another group, without knowing what the lost disk promised.
+        Membership changes are made one group at a time. Without this check, a replacement disk that the default group has already admitted
+        could vote in place of the lost disk in another group, without knowing what the lost disk had promised.
         """
         known = configuration.get(hello.source)
         return known is not None and known.storage != hello.storage and tuple(hello.group_claims.get(group, ())) <= configuration.place
 
     def check_storage(self, peer: NodeId, storage: str, claim: Sequence[int] = ()) -> None:
-        """Rejects a node whose disk was replaced, unless a newer configuration admits it. Such a node must not vote under its old name.
+        """Rejects a peer whose disk was replaced, unless the peer reports a newer configuration that includes its new disk.
 
-        The claim that a peer made when it was admitted also applies when dialing it. A joining node that replays old configurations may
-        find its own leader's previous disk in them. It must still respond to that leader, or it would never reach the newer configuration.
+        A peer with a replaced disk must not vote under its old name.
+
+        The configuration that a peer reported when it last connected to this node is also taken into account when this node dials that
+        peer. This matters for a joining node that replays old configurations, which can list its leader's previous disk. The joining node
+        must still respond to that leader, or it would never receive the newer configuration.
         """
         configuration = self.configuration()
         disk, claimed = self._claims.get(peer, ("", ()))

@@ -1,11 +1,12 @@
-"""Coalesces the heartbeats that all groups send to one peer in the same turn into one frame.
+"""Coalesces the heartbeats that different groups send to one peer at the same time into a single frame.
 
-Each row carries every field of its message (term, commit, round and so on). It is delivered to its group's core exactly as if it had
-arrived alone, and is checked against that group's term. The presence or absence of a group in a frame has no meaning.
+The frame has one row per heartbeat, with every field of the message, such as the term and the commit index. Each heartbeat is delivered to
+its group's protocol core exactly as if it had arrived alone, and is checked against that group's term. The presence or absence of a group
+in a frame has no meaning.
 
-CockroachDB coalesces the heartbeats of its ranges in the same way, but there they wait for the store's next timer. Here nothing waits. All
-groups count the same ticks and send heartbeats on the same ticks (TermOptions.heartbeats_aligned), so one turn of the node (turns.py) has
-all of them.
+CockroachDB coalesces the heartbeats of its ranges in the same way, but delays them until the store's next timer. Quorate adds no delay. All
+groups share one tick counter and send heartbeats on the same ticks (`TermOptions.heartbeats_aligned`), so a single pass of the scheduler
+(turns.py) produces all heartbeats.
 
 Wire format: ["b", [tag, crc32, rows]], where rows = msgpack [[group, *fields of the message], ...].
 """
@@ -21,13 +22,16 @@ from quorate.cluster.wire.rpc import NOTIFICATION, Outbox, pack
 from quorate.protocols.core import TAGS, Message
 
 ROWS_MAX = 4096
-"""The maximum number of rows in one frame. That is about 100 kB, which delays later frames by less than a millisecond on a slow network."""
+"""The maximum number of heartbeats in one frame.
+
+A full frame is about 100 kB, and delays later frames by less than a millisecond on a slow network.
+"""
 
 _pack_rows: Callable[[object], bytes] = Packer(autoreset=True).pack
 
 
 class HeartbeatBatch:
-    """Collects the heartbeats and heartbeat responses for one peer during a turn, and sends one frame per message type."""
+    """Collects the heartbeats and heartbeat responses for one peer during a scheduler pass, and sends one frame per message type."""
 
     def __init__(self, outbox: Outbox, send: Callable[[bytes], None]) -> None:
         self._outbox = outbox
@@ -54,14 +58,14 @@ def pack_message(group: str, message: Message) -> bytes:
 
 
 def pack_heartbeats(kind: type[Message], rows: list[tuple[str, Message]]) -> bytes:
-    """Packs messages of one type, each with its group, into one frame."""
+    """Packs messages of the same type into one frame. `rows` contains pairs of group name and message."""
     row = schema_of(kind).row
     payload = _pack_rows([(group, *row(message)) for group, message in rows])
     return pack((NOTIFICATION, "b", (kind.tag, zlib.crc32(payload), payload)))
 
 
 def unpack_heartbeats(tag: int, payload: bytes) -> Iterator[tuple[str, Message]]:
-    """Yields the messages of a frame with their groups. Raises ValueError if the frame is malformed."""
+    """Yields a pair of group name and message for each heartbeat in a frame. Raises `ValueError` if the frame is malformed."""
     kind = TAGS.get(tag)
     if kind is None or not kind.is_heartbeat:
         raise ValueError(f"messages with tag {tag} cannot be coalesced")
@@ -70,9 +74,9 @@ def unpack_heartbeats(tag: int, payload: bytes) -> Iterator[tuple[str, Message]]
     except ValueError as problem:
         raise ValueError(f"the rows are not valid msgpack: {problem or type(problem).__name__}") from None
     if type(rows) is not tuple:
-        raise ValueError("expected rows of [group, *fields]")
+        raise ValueError(f"expected rows of [group, *fields], got {type(rows).__name__}")
     build = schema_of(kind).build
     for row in rows:
         if type(row) is not tuple or not row or type(row[0]) is not str:
-            raise ValueError("expected a row of [group, *fields]")
+            raise ValueError(f"expected a row of [group, *fields], got {row!r:.100}")
         yield row[0], build(row[1:])

@@ -1,8 +1,8 @@
 """Discovers the members according to the `discover` setting, from SRV records (RFC 2782) or from a file that another program writes.
 
-A result is complete only if it has exactly the expected number of nodes, including this one. Nodes are counted rather than records, by
-asking each address which node is there. Member numbers follow the order of the names, so all nodes that find the same members assign the
-same numbers.
+A result is complete only if it has exactly the expected number of nodes, including this node. Discovery counts nodes rather than DNS
+records, so it connects to each address to find out which node is there. Numeric member IDs are assigned in the order of the member names,
+so all nodes that find the same members assign the same IDs.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
 REDISCOVERY_INTERVAL_S = 2.0
-"""The interval between searches by a member that cannot reach all other members."""
+"""The interval at which a member repeats discovery while it cannot reach all other members."""
 
 
 class DiscoveryResult(NamedTuple):
@@ -41,7 +41,7 @@ class MembersFile(Section):
 
 
 class MemberDiscovery:
-    """Finds the members. Searches are never cached, and report problems in their result instead of raising them."""
+    """Discovers the members of the cluster. Results are never cached. Problems are reported in the `DiscoveryResult` rather than raised."""
 
     def __init__(self, config: DiscoverConfig, identity: PeerIdentity, resolve: Resolve) -> None:
         self._config = config
@@ -58,7 +58,10 @@ class MemberDiscovery:
         return DiscoveryResult(members, problem and f"{config.file or config.dns} ({problem})")
 
     async def keep_discovering(self, network: PeerNetwork) -> None:
-        """Repeats the search while any link is down. If all members moved at once, this is the only way to find them."""
+        """Repeats discovery periodically while any peer link is down.
+
+        If all members changed their addresses at the same time, this is the only way for them to find each other.
+        """
         while True:
             await asyncio.sleep(REDISCOVERY_INTERVAL_S)
             if not all(link.is_up for link in network.links.values()):
@@ -99,7 +102,9 @@ class MemberDiscovery:
         return resolver
 
     async def _query(self, resolver: "Resolver", host: str, port: int) -> Welcome | str:
-        """Returns the welcome of the node at this address, or the reason why it could not be obtained."""
+        """Returns the `Welcome` message of the node at this address. If the handshake fails, returns a string that describes
+        the failure.
+        """
         from dns.exception import DNSException
 
         async def by_server(host: str, port: int) -> list[Address]:
@@ -117,7 +122,7 @@ class MemberDiscovery:
 
 
 def member_file_problems(config: DiscoverConfig) -> list[str]:
-    """Returns a message for each error in `discover.file`. A missing file is not an error, because it may be created later."""
+    """Returns a message for each error in `discover.file`. A missing file is not an error, because the file can be created later."""
     if config.file is None or not os.path.exists(config.file):
         return []
     found = _from_file(config.file)

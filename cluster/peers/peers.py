@@ -1,10 +1,11 @@
-"""Connections between nodes. Each node has one outbound link to each peer, and one inbound connection from each.
+"""Connections between nodes. Each node has one outbound connection, called a link, to each peer, and one inbound connection from each peer.
 
-A node sends on the connection that it opened, and receives on the one that the peer opened. A link starts with a `hello` (hello.py). It
-then carries notifications of the form ["m", [group, crc32, payload]], and coalesced heartbeats (heartbeats.py). Delivery is best effort. A
-full or closed link never blocks, but drops the message and counts it.
+A node sends on the connection that it opened, and receives on the connection that the peer opened. A link starts with a `Hello` message
+(hello.py). The link then carries notifications of the form ["m", [group, crc32, payload]], and coalesced heartbeats (heartbeats.py).
+Delivery is best effort. Sending on a full or closed link never blocks. Instead, the message is dropped and counted.
 
-A link tries each known address of its peer in turn. This is safe because the handshake verifies the cluster, the name and the disk.
+A link tries the known addresses of its peer one after another. This is safe because the handshake verifies the peer's cluster, name and
+storage id.
 """
 
 import asyncio
@@ -28,11 +29,14 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration, Message, NodeId
 
 LINK_QUEUE_MAX = 32 << 20
-"""The number of unsent bytes on a link above which messages are dropped. It equals two full replication windows."""
+"""The maximum number of unsent bytes on a link. Further messages are dropped.
+
+The limit is twice the amount of unacknowledged data that a leader can have in flight to one follower.
+"""
 REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
 """The backoff between connection attempts. A peer that connects to this node is dialed back immediately."""
 REFUSED_BACKOFF_S = 2.0
-"""The delay after a refusal, which usually persists until an operator intervenes."""
+"""The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
 FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
 LOW_DISK_PROTOCOL = 6
@@ -42,14 +46,14 @@ NONMEMBERS_MAX = 64
 
 
 class PeerInbound(Stream):
-    """A connection that a peer opened. It carries a hello, followed by messages."""
+    """A connection that a peer opened. It carries a `Hello` message, followed by protocol messages."""
 
     def __init__(self, network: "PeerNetwork") -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX)
         self._network = network
         self.hello: Hello | None = None
         self.unrecognized_in: set[str] = set()
-        """The groups that do not recognize the peer's disk. Messages for these groups are not delivered."""
+        """The groups that do not recognize the peer's storage id. Messages for these groups are not delivered."""
         self._hello_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -149,7 +153,7 @@ class PeerLink:
         self.addresses = addresses
         """The candidate addresses of the peer, with the most likely one first."""
         self.address = addresses[0]
-        """The address that is connected, is being tried, or will be tried next."""
+        """The address that the link is connected to, is currently trying, or will try next."""
         self._stream: PeerOutbound | None = None
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
@@ -157,7 +161,7 @@ class PeerLink:
         """The protocol version in use while the link is up."""
         self.dropped_count = 0
         self.refusal = ""
-        """The reason why either node refuses the other, or an empty string if neither does."""
+        """The reason why the last handshake was rejected by either side, or an empty string if it was not rejected."""
         self.task = asyncio.get_running_loop().create_task(self._keep_connected(), name=f"link to {peer}")
 
     @property
@@ -177,7 +181,7 @@ class PeerLink:
         self._dial_now.set()
 
     def drop(self, reason: str) -> None:
-        """Closes the connection, so that a new one is opened and verified."""
+        """Closes the connection, so that the link reconnects and repeats the handshake."""
         if self._stream is not None:
             self._stream.abort(reason)
 
@@ -194,7 +198,10 @@ class PeerLink:
                 pass
 
     async def _try_addresses(self, backoff: float) -> float:
-        """Tries each address until one connects, and waits for that connection to close. Returns the backoff that follows `pause`."""
+        """Tries each address until a connection succeeds, and then waits for that connection to close.
+
+        `backoff` is the previous retry delay in seconds. Returns the delay before the next attempt.
+        """
         refusals: list[str] = []
         for address in self.addresses:
             self.address = address
@@ -246,8 +253,10 @@ class PeerNetwork:
         coalesces: bool = True,
         refusal: Callable[[int], str] = lambda descriptor: "",
     ) -> None:
-        """`refusal` takes a socket's file descriptor and returns the reason for refusing the connection, or an empty string to
-        accept it.
+        """Creates the network without opening any connections.
+
+        `refusal` takes a socket's file descriptor. It returns the reason for refusing the connection, or an empty string to accept the
+        connection.
         """
         self.identity = identity
         self.refusal = refusal
@@ -268,14 +277,14 @@ class PeerNetwork:
         """The members and their recorded addresses."""
         self._listed: Mapping[NodeId, str] = {}
         self._last_hellos: dict[NodeId, Hello] = {}
-        """The last hello from each peer that has a link."""
+        """The last `Hello` message from each peer that this node has a link to."""
         self._reported: dict[NodeId, str] = {}
         """The latest address of each peer as reported by other nodes."""
         self.on_peer_hello: Callable[[], None] = lambda: None
-        """Called after each hello."""
+        """Called after each `Hello` message from a peer."""
         self.corrupt_count = 0
         self.unrecognized_count = 0
-        """The number of messages that were dropped because their group does not recognize the sender's disk."""
+        """The number of messages that were dropped because their group does not recognize the sender's storage id."""
         self.sent_count = 0
         self.frame_count = 0
         self.byte_count = 0
@@ -310,7 +319,10 @@ class PeerNetwork:
             connection.close("this node is shutting down")
 
     def connect(self, peers: Mapping[NodeId, str]) -> None:
-        """Maintains links to these peers, given as a map from name to address, and to nonmembers for as long as they are connected."""
+        """Sets the peers that this node keeps links to. `peers` maps names to addresses.
+
+        A link to any other node is kept only while that node has an inbound connection to this node.
+        """
         self._wanted = {name: address for name, address in peers.items() if name != self.identity.node}
         connected = self.hellos()
         for name in [name for name in self.links if name not in self._wanted and name not in connected]:
@@ -324,15 +336,21 @@ class PeerNetwork:
         self.connect(self._wanted)
 
     def hellos(self) -> dict[NodeId, Hello]:
-        """Returns the latest hello of each connected peer."""
+        """Returns the latest `Hello` message of each connected peer."""
         return {connection.hello.source: connection.hello for connection in self.inbound if connection.hello is not None}
 
     def quotas(self) -> dict[NodeId, int]:
-        """Returns the storage quota that each peer last announced. It is kept after a disconnect, because the peer must catch up later."""
+        """Returns the storage quota that each peer last announced.
+
+        A disconnected peer's quota is still included, because that peer must be able to store all data when it catches up.
+        """
         return {name: hello.quota_bytes for name, hello in self._last_hellos.items()}
 
     def announced(self) -> dict[NodeId, str]:
-        """Returns the addresses of the connected peers. Peers behind a proxy announce none, because their own addresses would bypass it."""
+        """Returns the addresses that the connected peers have announced.
+
+        Peers behind a proxy are omitted, because dialing their own addresses would bypass the proxy.
+        """
         return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}
 
     def on_reported_addresses(self, addresses: Mapping[NodeId, object]) -> None:
@@ -351,7 +369,10 @@ class PeerNetwork:
         return list(dict.fromkeys(addresses))
 
     def _update_link(self, peer: NodeId, *, has_connected: bool = False) -> None:
-        """Creates or updates the link to a peer. A link restarts if its preferred address changes, because it could hang on the old one."""
+        """Creates or updates the link to a peer.
+
+        The link is restarted if the peer's preferred address has changed, because a connection attempt to the old address could hang.
+        """
         addresses, link = self._addresses_of(peer), self.links.get(peer)
         if link is not None:
             has_changed = addresses[0] != link.addresses[0] or (has_connected and not link.is_up)
@@ -367,7 +388,10 @@ class PeerNetwork:
         self._reported.pop(peer, None)
 
     def on_groups_loaded(self) -> None:
-        """Updates which peers each group accepts after the additional groups are loaded, and repeats the handshake on existing links."""
+        """Rechecks which peers each group accepts, and repeats the handshake on existing links.
+
+        This is called after groups other than the default group have been loaded.
+        """
         for connection in self.inbound:
             if connection.hello is not None:
                 connection.unrecognized_in = self.identity.unrecognized_in(connection.hello)
@@ -378,7 +402,7 @@ class PeerNetwork:
             link.drop("the hello on this link is out of date")
 
     def group_changed(self, group: str, configuration: Configuration) -> None:
-        """Updates which peers an additional group accepts after its configuration has changed."""
+        """Rechecks which peers a group accepts after the group's configuration has changed. This is not used for the default group."""
         for connection in self.inbound:
             if connection.hello is None:
                 continue
@@ -388,7 +412,10 @@ class PeerNetwork:
                 connection.unrecognized_in.discard(group)
 
     def configuration_changed(self) -> None:
-        """Closes the connections that the default group's new configuration does not accept, and retries refused links immediately."""
+        """Closes the inbound connections that the default group's new configuration does not accept.
+
+        Links whose handshake was rejected are retried immediately.
+        """
         for connection in list(self.inbound):
             if connection.hello is not None:
                 try:
@@ -418,16 +445,18 @@ class PeerNetwork:
         link.send(self._last_frame)
 
     def notify_low_disk(self) -> None:
-        """Notifies the peers that this node is low on disk (disk_reserve.py). Older peers are skipped, because they would close the
-        connection.
+        """Notifies the peers that this node is low on disk (disk_reserve.py).
+
+        Peers that run an older release are skipped, because they would respond by closing the connection.
         """
         for link in self.links.values():
             if link.is_up and link.protocol >= LOW_DISK_PROTOCOL:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
 
     def on_hello(self, hello: Hello) -> None:
-        """Dials a peer that has just connected, since it is evidently up. It may be unknown here, such as a leader that is adding this
-        node.
+        """Dials a peer that has just connected to this node, since the peer is evidently up.
+
+        The peer does not have to be a known member. For example, it can be a leader that is adding this node to the cluster.
         """
         if hello.source in self.links or len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
             self._last_hellos[hello.source] = hello
@@ -442,7 +471,8 @@ class PeerNetwork:
         stays = any(other.hello is not None and other.hello.source == source for other in self.inbound)
         link = self.links.get(source) if source is not None and not stays else None
         if link is not None and not link.is_up:
-            # The peer's last messages may have arrived after the link to it was lost, so the groups may consider it alive.
+            # The peer's last messages might have arrived after the outbound link was lost, so the groups might still consider the peer
+            # alive.
             self._on_lost(link.peer)
         if link is not None and link.peer not in self._wanted:
             self._forget(link.peer)
@@ -457,7 +487,7 @@ class PeerNetwork:
 
 
 class GroupTransport:
-    """The Transport of one group, which uses the node's peer connections."""
+    """The `Transport` of one group. It sends messages over the node's shared peer connections."""
 
     def __init__(self, network: PeerNetwork, group: str) -> None:
         self._network = network

@@ -1,7 +1,8 @@
-"""Applies committed entries in order and in short slices, and serves reads once the state is recent enough.
+"""Applies committed entries in order, in short time slices, and serves reads once the state is recent enough.
 
-A slice lasts about 2 ms, so that a long catch-up never causes an election. An unexpected exception from the state machine stops the replica
-immediately, because skipping an entry would make its state diverge from the other replicas.
+A time slice lasts about 2 ms, so that a long catch-up never blocks the event loop long enough to cause an election. An unexpected exception
+from the state machine stops the replica immediately, because skipping an entry would make this replica's state diverge from that of the
+other replicas.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ ENTRY_BYTES = 230
 
 
 class Responder(Protocol):
-    """The recipient of a response: a client connection or a local caller. A closed connection discards late responses."""
+    """The recipient of a response, which is either a client connection or a local caller. A closed connection discards late responses."""
 
     @property
     def takes_more(self) -> bool: ...
@@ -36,11 +37,16 @@ class Responder(Protocol):
 
 
 Waiter = tuple[Responder, int, int]
-"""A pending proposal: its responder, its request id and its memory size in bytes. A named tuple would be much slower to create."""
+"""A pending proposal, as a tuple of its `Responder`, its request id and its memory size in bytes.
+
+This is a plain tuple because a named tuple would be much slower to create.
+"""
 
 
 class Read(NamedTuple):
-    """A read that is waiting for its barrier. `query` is either the input to the state machine's `query` or a function to call."""
+    """A read that is waiting for its read barrier. `query` is either the argument for the state machine's `query` method or a function to
+    call.
+    """
 
     responder: Responder
     request_id: int
@@ -73,11 +79,11 @@ class Applier:
         self.machine = machine
         self._work_s = work_s
         self.waiting: dict[Token, Waiter] = {}
-        """This node's pending proposals by origin, oldest first."""
+        """This node's pending proposals, oldest first, keyed by the unique request token that is stored in `Entry.origin`."""
         self.waiting_reads = 0
-        """The number of reads whose index has not been applied yet."""
+        """The number of reads that are waiting for a log index to be applied."""
         self.unreported_bytes = 0
-        """The memory size of the entries applied since the owner last reset this count."""
+        """The memory size of the entries applied since `RequestHandler` last reset this counter."""
         self.index = 0
         """The index of the last applied entry."""
         self.term = 0
@@ -90,7 +96,7 @@ class Applier:
         self._on_failed = on_failed
         self._wake = wake
         self._holds = 0
-        """The number of restores and freezes in progress. While there are any, committed entries are queued instead of applied."""
+        """The number of snapshot restores and pauses in progress. While it is nonzero, committed entries are queued instead of applied."""
         self._released = asyncio.Event()
         self._expected: Snapshot | None = None
         """The newest snapshot that the state is being restored from."""
@@ -116,7 +122,10 @@ class Applier:
         self.waiting_reads += len(reads)
 
     def run(self) -> None:
-        """Applies one slice of entries, and requests another turn if more remain. The driver calls this at the end of every turn."""
+        """Applies committed entries for one time slice, and schedules the driver again if entries remain.
+
+        The driver calls this method after it has processed each batch of inputs.
+        """
         if self._stopped or self._holds:
             return
         if self._queue:
@@ -185,12 +194,13 @@ class Applier:
             read.responder.fail(read.request_id, BadRequest(f"the query failed: {error!r}"))
 
     def needs(self, snapshot: Snapshot) -> bool:
-        """Returns whether the snapshot is ahead of everything that has been committed on this node."""
+        """Returns True if the snapshot's index is higher than that of every entry known to be committed on this node."""
         return snapshot.index > max(self.index, self._queued_index)
 
     def roll_back(self, snapshot: Snapshot) -> None:
-        """Like `expect`, for a snapshot that may be older than the applied state. Pending reads fail, because their indexes refer to
-        another history.
+        """Prepares to restore a snapshot that can be older than the applied state.
+
+        This does the same as `expect`, and also fails all pending reads, because their log indexes refer to the discarded history.
         """
         self.expect(snapshot)
         self.index, self.term = snapshot.index, snapshot.term
@@ -201,19 +211,23 @@ class Applier:
                 read.responder.fail(read.request_id, Unavailable("this node has discarded its log history; retry the read"))
 
     def expect(self, snapshot: Snapshot) -> None:
-        """Prepares to restore this snapshot. Queued entries are dropped because it contains them, and later commits are applied
-        after it.
+        """Prepares to restore the snapshot.
+
+        Queued entries are dropped, because the snapshot already includes them. Entries that commit later are applied after the restore.
         """
         self._hold()
         self._expected = snapshot
         self._queue.clear()
         self._queued_index = snapshot.index
-        # The snapshot may contain the entries of pending proposals. Those would never be applied individually, so their callers would wait
-        # forever.
+        # The snapshot might include the entries of pending proposals. Those entries would never be applied individually, so their callers
+        # would wait forever.
         self._fail_waiting(Uncertain(f"a snapshot up to entry {snapshot.index} replaced the log; the command may have been applied"))
 
     async def restore(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
-        """Replaces the state with the expected snapshot, in steps. Stale reads use the old state until the swap."""
+        """Replaces the state with the snapshot that was passed to `expect`, yielding to the event loop between steps.
+
+        Local reads see the old state until the new state is complete.
+        """
         assert self._holds, "expect() must be called first"
         steps = _Steps(self.machine.restore(chunks))
         for _ in steps:
@@ -244,7 +258,7 @@ class Applier:
 
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
-        """Pauses applying inside the block. Commits and reads are queued."""
+        """Stops applying entries for the duration of the `async with` block. Committed entries and reads are queued in the meantime."""
         while self._holds and not self._stopped:
             await self._released.wait()
         if self._stopped:
@@ -262,7 +276,10 @@ class Applier:
             responder.fail(request_id, error)
 
     def fail_proposals_until(self, token: Token, reason: str) -> None:
-        """Fails the proposals up to this origin as Uncertain, because they have waited too long but may still commit."""
+        """Fails all pending proposals up to and including `token`.
+
+        The error is `Uncertain`, because the proposals have timed out but might still commit.
+        """
         while self.waiting:
             oldest = next(iter(self.waiting))
             if oldest > token:

@@ -1,13 +1,14 @@
-"""Drives one protocol core. It feeds events to the core and executes its effects once per turn of the node (turns.py).
+"""Drives one protocol core by feeding events to the core and executing the resulting effects in batches.
 
-A turn begins when something has arrived. The sockets are drained first, then the clock is read, then the core is given the turn's reads.
-The effects of all of these are then executed together. Messages that must follow a sync wait in `_held`.
+The node's scheduler (turns.py) runs the driver in a scheduler pass whenever input has arrived. First the sockets are drained, then the
+clock is read, and then the pending reads are passed to the core. The effects of all these inputs are executed together. Messages that can
+be sent only after a log sync wait in `_held`.
 
-A turn that starts a write that a peer is waiting for defers applying to the next turn. Applying holds the GIL, so the log thread could not
-start, and the leader would wait for the follower's state machine as well as for its disk.
+If a pass starts a log write that a peer is waiting for, applying committed entries is deferred to the next pass. Applying entries holds the
+GIL and would delay the log thread. The leader would then wait for the follower's state machine as well as for the follower's disk.
 
-A core that reports how long it will be idle gets no ticks during that time, and then gets all of them at once. They are delivered before
-any other event, so the core's state is the same as if it had received each tick individually.
+A core can report how long it will be idle. Such a core gets no clock ticks during that time, and afterwards gets all missed ticks at once.
+The missed ticks are delivered before any other event, so the core's state is the same as if it had received each tick individually.
 """
 
 from collections import deque
@@ -19,26 +20,31 @@ from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Messag
 
 
 class EffectHandler(Protocol):
-    """Handles the effects of a core on the state machine and on requests."""
+    """Handles those effects of a protocol core that concern the state machine and client requests."""
 
     def start_reads(self) -> None:
-        """Requests the read barriers for this turn from the core."""
+        """Asks the core for read barriers that cover all reads received since the last call."""
 
     def handle_effects(self, effects: Effects) -> None:
-        """Handles the committed entries, reads, completions, refusals, snapshot, transfers and notes of one batch."""
+        """Handles one batch of the core's effects.
+
+        These are committed entries, confirmed reads, completed and refused requests, snapshots, snapshot transfers and log events.
+        """
 
     def fail(self, error: Exception) -> None:
         """Stops the replica permanently, because the core violated an invariant or its effects cannot be executed."""
 
     def apply(self) -> None:
-        """Applies committed entries for one time slice. It is called after the messages of this turn have been sent."""
+        """Applies committed entries for one time slice. It is called after the outgoing messages of the current scheduler pass have been
+        sent.
+        """
 
     def check_deadlines(self) -> None:
-        """Proposes the commands that are due and fails overdue requests. It is called ten times per second."""
+        """Proposes the state machine's scheduled commands that are due, and fails overdue requests. It is called ten times per second."""
 
 
 class _HeldSends(NamedTuple):
-    """The messages of batch `serial`, which are sent once the write `after` is durable."""
+    """The messages of the effect batch numbered `serial`. They are sent once the log write with the serial number `after` is durable."""
 
     after: int
     serial: int
@@ -46,7 +52,7 @@ class _HeldSends(NamedTuple):
 
 
 class Driver:
-    """Connects one core to its part of the log and to its transport."""
+    """Connects one protocol core to its group's log storage and transport."""
 
     def __init__(self, core: Core, storage: Storage, transport: Transport, scheduler: TurnScheduler, handler: EffectHandler) -> None:
         self.core = core
@@ -63,12 +69,13 @@ class Driver:
         self.is_woken = False
         self._held: deque[_HeldSends] = deque()
         self._written = 0
-        """The serial of the last batch that was passed to the log."""
+        """The serial number of the last batch of effects that was passed to the log."""
         self._durable = 0
-        """The serial of the last batch that the log has made durable."""
+        """The serial number of the last batch of effects that the log has made durable."""
         self._applies_later = False
-        """True if this turn defers applying to the next one, which follows the sync or the next tick. It is never true for two turns in a
-        row.
+        """True if applying committed entries is deferred to the next scheduler pass, which follows the log sync or the next tick.
+
+        Applying is never deferred twice in a row.
         """
         self._stopped = False
         self.turn_count = 0
@@ -89,12 +96,15 @@ class Driver:
         return self._stopped
 
     def wake(self) -> None:
-        """Schedules the driver to collect the core's effects at the end of this turn."""
+        """Schedules the driver to collect the core's effects in the next scheduler pass."""
         if not self.is_woken and not self._stopped:
             self._scheduler.wake(self)
 
     def receive(self, sender: NodeId, message: Message) -> None:
-        """Delivers a message to the core. InvalidMessage propagates to the caller, which closes the sender's connection."""
+        """Delivers a peer's message to the core.
+
+        An `InvalidMessage` exception propagates to the caller, which then closes the sender's connection.
+        """
         if self._stopped:
             return
         try:
@@ -112,7 +122,10 @@ class Driver:
         self.feed(lambda: self.core.unreachable(peer))
 
     def feed(self, event: Callable[[], None]) -> None:
-        """Delivers any other event to the core. An exception stops the replica, and does not propagate to the calling task."""
+        """Calls `event`, a function that passes an input other than a peer message to the core.
+
+        An exception from `event` stops the replica, and does not propagate to the calling task.
+        """
         if self._stopped:
             return
         try:
@@ -168,7 +181,7 @@ class Driver:
             if self._idling is None:
                 self.core.tick(elapsed)
             else:
-                # Election timers count how often the timer fired in the meantime, as if the core had received each tick.
+                # Election timeouts depend on how often the timer fired while the core was idle, so pass that count too.
                 self._idling.tick(elapsed, max(1, scheduler.timer_count - self._timer_count))
         self._timer_count = scheduler.timer_count
         self._is_idle = False
@@ -198,7 +211,7 @@ class Driver:
             self._handler.fail(error)
 
     def _release(self) -> None:
-        """Sends the messages of every batch whose writes, and all earlier writes, are durable."""
+        """Sends the held messages of each batch of effects once that batch's writes and all earlier writes are durable."""
         held, durable, released = self._held, self._durable, 0
         send: Callable[[NodeId, Message], None] = self._transport.send
         while held and held[0].after <= durable:

@@ -1,14 +1,17 @@
-"""Wraps a group's state machine with client sessions, the version of its commands, and the list of groups created through it.
+"""Wraps a group's state machine to add client sessions, command versioning and the list of created service groups.
 
-All nodes must agree on the entry from which a command may appear in the log. If the log's version is lower than the one that the leader may
-use, the leader first proposes a VERSION envelope. It has the version of the leader's release, or of the previous release while the upgrade
-is unfinished (upgrade.py). A replica stops if it does not know the log's version or a command after the marker, because anything else would
-make its state diverge. Before the first marker, the log comes from a release without versions. There an unknown command is rejected with a
-result, and that behaviour must be preserved.
+All nodes must agree on the log position from which a new kind of command is allowed. If the log's command version is lower than the version
+that the leader is allowed to use, the leader first proposes a `VERSION` entry, called a version marker. The marker contains the version of
+the leader's release, or the version of the previous release while an upgrade is unfinished (upgrade.py).
 
-A CREATE_GROUP envelope in the default group's log names a group and its initial members. Only the first one for each name takes effect.
+A replica stops if it does not support the log's version, or if it finds an unknown command after a marker. Continuing would make its state
+diverge. Entries before the first marker were written by a release without versioning. That release rejected an unknown command by returning
+an error result, and this behaviour must be preserved for those entries.
 
-A snapshot starts with MARKED in the position where a release without versions stored the number of sessions. The versions and the created
+A `CREATE_GROUP` entry in the default group's log names a new group and its initial members. Only the first such entry for each name takes
+effect.
+
+A snapshot starts with `MARKED`, in the position where a release without versioning stored the session count. The versions and the created
 groups follow.
 """
 
@@ -23,16 +26,19 @@ from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION
 
 VERSION = 6
 CREATE_GROUP = 7
-"""The envelope kinds that follow those in sessions.py. Only a leader proposes them."""
+"""The type codes of control commands, which continue the numbering in sessions.py. Only a leader proposes these commands."""
 
 RETRY_MS = 5_000
-"""The time after which an envelope that has not taken effect is proposed again."""
+"""The time after which the leader proposes a control command again if the command has not been applied."""
 
 MARKED = 0xFFFFFFFF
-"""A value that is larger than any possible number of sessions."""
+"""The first field of a versioned snapshot. Older snapshots store the session count there, and no session count can be this large."""
 
 HEAD_BYTES = 32
-"""The number of bytes of a command that the proposal check reads. It covers the operation code without copying a large value."""
+"""The number of leading bytes of a command that `GroupMachine.check` reads.
+
+This is enough to include the operation code without copying a large value.
+"""
 
 UPGRADE_ADVICE = "install the newer release on this node"
 UNFINISHED_UPGRADE = "the upgrade of this cluster is not finished: once all members run this release, run `quorate upgrade finish`"
@@ -46,11 +52,14 @@ _ROW = Struct("<BI")
 
 
 class UnknownCommands(QuorateError):
-    """The log contains commands that this node does not support. The node must run the same release as the others."""
+    """The log contains commands that this node does not support. The node must run the same release as the other nodes."""
 
 
 class GroupMachine(Sessions):
-    """Wraps a group's state machine in sessions and versioning. An unversioned state machine accepts every command."""
+    """Adds client sessions and command versioning to a group's state machine.
+
+    If the state machine does not declare versions, all of its commands are accepted.
+    """
 
     def __init__(
         self,
@@ -59,16 +68,18 @@ class GroupMachine(Sessions):
         members: Callable[[], Configuration] = Configuration,
         on_group_created: Callable[[], None] = lambda: None,
     ) -> None:
-        """The last three arguments apply to the default group. They give the groups to create, its current members, and a callback for new
-        groups.
+        """Wraps the state machine `inner`.
+
+        The other arguments are used only for the default group. `service_groups` lists the groups to create. `members` returns the default
+        group's current members. `on_group_created` is called when a group has been created.
         """
         super().__init__(inner)
         self.version = 0
-        """The release's command version as of the last applied entry, or 0 before the first marker."""
+        """The command version of the log as of the last applied entry, or 0 if no version marker has been applied yet."""
         self.created_groups: Mapping[str, Configuration] = {}
         """The initial members of each created group."""
         self.is_upgraded: Callable[[], bool] = lambda: True
-        """Returns whether the log may contain entries that the older release cannot read."""
+        """Returns True if the log is allowed to contain entries that the older release cannot read."""
         self.on_upgraded: Callable[[], None] = lambda: None
         """Called when the log reaches this release's command version."""
         self._versioned = inner if isinstance(inner, VersionedMachine) else None
@@ -77,14 +88,16 @@ class GroupMachine(Sessions):
         self._members = members
         self._on_group_created = on_group_created
         self._proposed: dict[bytes, int] = {}
-        """The time at which each envelope was proposed in this term, so that it is not proposed again while it is being replicated."""
+        """The time at which each control command was proposed in this term. It prevents duplicate proposals while a command is being
+        replicated.
+        """
         self._term = -1
 
     def check(self, envelope: bytes) -> None:
         """Rejects a client's proposal if no replica could apply it. This runs for every write."""
         kind = envelope[0] if envelope else PLAIN
         if kind > EXPIRE:
-            raise BadRequest(f"clients may not propose an envelope of kind {kind}")
+            raise BadRequest(f"clients cannot propose internal commands, got a command of kind {kind}")
         versioned = self._versioned
         if versioned is None or kind > IN_SESSION:
             return
@@ -101,8 +114,9 @@ class GroupMachine(Sessions):
         raise Unavailable("the log does not accept the commands of this release yet; retry shortly")
 
     def opening(self, now_ms: int, term: int) -> Iterable[bytes]:
-        """Returns the envelope that opens a term for engines that do not append one. Until it is applied, the leader may not be
-        up to date.
+        """Returns the version marker that a new leader proposes if its engine does not append an entry at the start of a term.
+
+        Until an entry of the new term has been applied, the leader's state might be out of date.
         """
         return self._once(self.mark(self._allowed_version), now_ms, term)
 
@@ -112,7 +126,9 @@ class GroupMachine(Sessions):
         yield from super().due(now_ms, term)
 
     def _once(self, envelope: bytes, now_ms: int, term: int) -> Iterable[bytes]:
-        """Returns the envelope, unless it is already being replicated."""
+        """Returns a tuple that contains the command, or an empty tuple if the command was proposed recently and is still being
+        replicated.
+        """
         if term != self._term:
             self._term, self._proposed = term, {}
         if now_ms - self._proposed.get(envelope, now_ms - RETRY_MS) < RETRY_MS:
@@ -125,15 +141,18 @@ class GroupMachine(Sessions):
         return COMMANDS_VERSION if self.is_upgraded() else OLDER_COMMANDS_VERSION
 
     def mark(self, version: int) -> bytes:
-        """Returns the envelope that raises the log to this release version. The older version keeps the state machine's current version."""
+        """Returns the version marker that raises the log's command version to `version`.
+
+        A marker for the previous release's version leaves the state machine's own version unchanged.
+        """
         if version == COMMANDS_VERSION:
             return version_mark(version, self._newest_machine_version)
-        # An unmarked log gets the state machine's version from the older release, if the machine declares one.
+        # If the log has no version marker yet, use the version that the state machine had in the older release, if it declares one.
         older: int = getattr(self.inner, "older_version", self._newest_machine_version)
         return version_mark(version, self._machine_version if self.version else older)
 
     def _wanted(self) -> Iterator[bytes]:
-        """Yields the envelopes that are missing from the log."""
+        """Yields the control commands that the leader still needs to propose: a version marker, or the creation of service groups."""
         allowed, is_newest = self._allowed_version, self.version == COMMANDS_VERSION
         if self.version < allowed or (is_newest and self._machine_version < self._newest_machine_version):
             yield self.mark(allowed)
@@ -151,7 +170,7 @@ class GroupMachine(Sessions):
         if not self.version or kind <= EXPIRE:
             return super()._apply_control(kind, index, data)
         if kind != CREATE_GROUP:
-            raise UnknownCommands(f"the log contains an envelope of kind {kind}, which this release does not support; {UPGRADE_ADVICE}")
+            raise UnknownCommands(f"the log contains a command of kind {kind}, which this release does not support; {UPGRADE_ADVICE}")
         size = _CREATE_GROUP.unpack_from(data)[1]
         group, members = data[_CREATE_GROUP.size :][:size].decode(), data[_CREATE_GROUP.size + size :]
         if group not in self.created_groups:
@@ -185,7 +204,10 @@ class GroupMachine(Sessions):
         return self._versioned.newest_version if self._versioned is not None else 0
 
     def begin_anew(self, index: int) -> None:
-        """Resets the state for a new cluster whose log starts after `index`. Service groups are created again with the new members."""
+        """Resets the state for a new cluster whose log starts after `index`.
+
+        The list of service groups is cleared, so that the groups are created again with the new cluster's members.
+        """
         self.forget_sessions()
         self.created_groups = {}
         if isinstance(self.inner, RenumberedMachine):
@@ -222,7 +244,10 @@ class GroupMachine(Sessions):
 
 
 def created_groups_in(beginning: bytes) -> list[str]:
-    """Returns the created groups that are listed at the start of an encoded state. Raises ValueError if the list is truncated."""
+    """Returns the names of the service groups that are listed at the start of an encoded state.
+
+    Raises `ValueError` if the list is truncated.
+    """
     reader = ChunkReader([beginning])
     if _MARK.unpack(reader.take(_MARK.size)) != (MARKED,):
         return []
@@ -240,11 +265,13 @@ def _read_created_groups(reader: ChunkReader, count: int) -> dict[str, Configura
 
 
 def version_mark(version: int, machine_version: int) -> bytes:
-    """Returns the envelope that allows commands of these release and state machine versions in the rest of the log."""
+    """Returns an encoded version marker, which allows commands up to the given release version and state machine version in
+    later entries.
+    """
     return _VERSION.pack(VERSION, version, machine_version)
 
 
 def create_group_envelope(group: str, members: Configuration) -> bytes:
-    """Returns the envelope that creates a group with these initial members."""
+    """Returns the encoded control command that creates a group with the given initial members."""
     name = group.encode()
     return _CREATE_GROUP.pack(CREATE_GROUP, len(name)) + name + members.encode()

@@ -1,7 +1,7 @@
-"""Assigns origins to this node's requests in one group, and detects requests that have waited too long.
+"""Assigns unique tokens to this node's requests in one group, and detects requests that have waited too long.
 
-An origin identifies one request forever, and origins increase. One origin can therefore represent all requests up to it, so deadlines add
-no cost per request.
+The token is stored in the request's log entry as `Entry.origin`. A token is never reused, and tokens increase over time. One token can
+therefore stand for all requests up to that token, so tracking deadlines adds no cost per request.
 """
 
 from collections import deque
@@ -12,13 +12,15 @@ from quorate.protocols.core import COUNTER_MAX, Token, origin
 PROPOSAL_MS_MAX = 30_000
 """The time after which a proposal that was neither committed nor refused is reported as uncertain. Clients time out long before this."""
 DEPOSED_MS = 200
-"""How long a deposed leader's proposals keep waiting. They often commit under the next leader, especially after a leadership transfer.
-Their callers are then told that the outcome is uncertain, and retry on the new leader.
+"""How long a deposed leader keeps waiting for its pending proposals.
+
+These proposals often commit under the next leader, especially after a leadership transfer. If a proposal is still pending after this time,
+its caller gets an `Uncertain` error and retries on the new leader.
 """
 
 
 class Incarnations(Protocol):
-    """The durable count of how often this node has started."""
+    """A durable counter of the number of times that this node has started."""
 
     incarnation: int
 
@@ -26,7 +28,7 @@ class Incarnations(Protocol):
 
 
 class Origins:
-    """Generates origins, each of which packs the node number, the incarnation and a counter into one integer."""
+    """Generates unique request tokens. Each token packs the node's numeric ID, its incarnation and a counter into one integer."""
 
     def __init__(self, incarnations: Incarnations, number: int, first_counter: int = 1) -> None:
         self._incarnations = incarnations
@@ -38,7 +40,7 @@ class Origins:
         self._last = origin(number, self._incarnations.incarnation, COUNTER_MAX)
 
     def new(self) -> Token:
-        """Returns a new origin. No origin is ever issued twice."""
+        """Returns a new request token. No token is ever issued twice."""
         token = self._next
         if token >= self._last:
             self._incarnations.next_incarnation()
@@ -49,12 +51,13 @@ class Origins:
 
     @property
     def newest(self) -> Token:
-        """The most recently issued origin."""
+        """The most recently issued request token."""
         return self._next - 1
 
     def renumber(self, number: int) -> None:
-        """Switches to a new node number. The counter is not reset, because the node may have had that number earlier in this
-        incarnation.
+        """Changes the numeric node ID that new tokens contain.
+
+        The counter is not reset, because the node might have used the same ID earlier in this incarnation.
         """
         if number != self.number:
             self._set(number, self._next & COUNTER_MAX)
@@ -68,30 +71,38 @@ class Deadlines:
         self.passed_ms = 0
         """The time elapsed since this object was created. It never decreases, so deadlines still expire if the clock is set back."""
         self._newest: deque[tuple[int, Token]] = deque()
-        """The newest origin at each point in time."""
+        """Pairs of elapsed time and the newest request token at that time, oldest first."""
         self._deposed: tuple[int, Token] | None = None
-        """The deadline for the proposals made before this node was deposed, and the last of those proposals."""
+        """A pair that is set when this node loses leadership: the deadline for its pending proposals, and the token of the last such
+        proposal.
+        """
 
     def advance(self, now_ms: int, newest: Token) -> None:
-        """Advances the time to `now_ms`. `newest` is the most recently issued origin."""
+        """Advances the time to `now_ms`. `newest` is the most recently issued request token."""
         self.passed_ms += max(0, now_ms - self._read_ms)
         self._read_ms = now_ms
         if not self._newest or self._newest[-1][1] != newest:
             self._newest.append((self.passed_ms, newest))
 
     def depose(self, newest: Token) -> None:
-        """Records that this node has lost leadership. All origins up to `newest` were proposed while it was the leader."""
+        """Records that this node has lost leadership. All requests up to the token `newest` were proposed while the node was the leader."""
         self._deposed = self.passed_ms + DEPOSED_MS, newest
 
     def take_overdue(self) -> Token | None:
-        """Returns the last request that has waited for PROPOSAL_MS_MAX, if any. Each request is returned only once."""
+        """Returns the token of the newest request that is older than `PROPOSAL_MS_MAX`, or None if there is no such request.
+
+        Each token is returned only once.
+        """
         overdue = None
         while self._newest and self._newest[0][0] < self.passed_ms - PROPOSAL_MS_MAX:
             overdue = self._newest.popleft()[1]
         return overdue
 
     def take_deposed(self) -> Token | None:
-        """Returns the last proposal of the lost term once DEPOSED_MS has passed. It is returned only once."""
+        """Returns the token of the last proposal made before this node lost leadership, once `DEPOSED_MS` has passed.
+
+        The token is returned only once. All other calls return None.
+        """
         if self._deposed is None or self._deposed[0] > self.passed_ms:
             return None
         deposed, self._deposed = self._deposed[1], None

@@ -1,4 +1,4 @@
-"""The in-process interface to one member of a group: a ReplicatedLog with direct access to its state machine."""
+"""The in-process interface to one member of a group. It is a `ReplicatedLog` that also gives direct access to the state machine."""
 
 import asyncio
 import contextlib
@@ -21,10 +21,11 @@ TRANSFER_POLL_S = 0.1
 class Replica(RequestHandler):
     """One node's copy of a replicated group.
 
-    A service gets a replica from `HostingNode.replica` or as an argument of its hooks, and never constructs one. The `group` attribute is
-    the name of the group, `machine` is its local state machine, and `is_leader` is true while this node leads it. Requests are not
-    forwarded to the leader. All errors are subclasses of `QuorateError`, whose `definite` attribute is false if the operation may still
-    take effect.
+    A service never constructs a replica. It gets one from `HostingNode.replica` or as an argument of its hooks. The `group` attribute is
+    the name of the group, `machine` is the local state machine, and `is_leader` is True while this node leads the group.
+
+    Requests are not forwarded to the leader. All errors are subclasses of `QuorateError`. An error's `definite` attribute is False if the
+    operation might still take effect.
 
     Example:
         ```python
@@ -132,11 +133,11 @@ class Replica(RequestHandler):
     async def hand_over(self, timeout: float, is_up: Callable[[NodeId], bool]) -> None:
         """Transfers leadership before a planned shutdown, if this node is the leader.
 
-        A failed transfer is ignored. The attempt ends immediately if the successor goes down too.
+        A failed transfer is ignored. The attempt ends immediately if the chosen successor disconnects.
 
         Args:
             timeout: The maximum time to wait, in seconds.
-            is_up: A function that returns whether the given node is connected.
+            is_up: A function that returns True if the given node is connected.
         """
         try:
             successor = self.successor()
@@ -150,7 +151,7 @@ class Replica(RequestHandler):
             await transfer
 
     def successor(self) -> NodeId:
-        """Returns the other voter that has replicated the most of the log.
+        """Returns the name of the best candidate for a leadership transfer, which is the other voter with the most up-to-date log.
 
         Raises:
             NotLeader: This node is not the leader.
@@ -167,7 +168,7 @@ class Replica(RequestHandler):
     def changes(self) -> AsyncIterator[None]:
         """Returns an iterator that yields once immediately, and then whenever more entries have been applied.
 
-        A slow consumer sees several changes as one.
+        If the consumer is slow, several changes are combined into one notification.
         """
         return _observe(self.on_applied, lambda: None)
 
@@ -180,8 +181,9 @@ class Replica(RequestHandler):
 
 
 async def _observe(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> AsyncIterator[T]:
-    """Yields `value()` immediately, and again after the callbacks have been called. Cleanup awaits nothing, because the loop
-    may be closed.
+    """Yields `value()` immediately, and again each time that the functions in `callbacks` are called.
+
+    The cleanup code does not await anything, because the event loop might already be closed.
     """
     called = asyncio.Event()
     callbacks.append(called.set)
@@ -195,7 +197,10 @@ async def _observe(callbacks: list[Callable[[], None]], value: Callable[[], T]) 
 
 
 async def call_locally(timeout: float, start: Callable[[Responder, int], None]) -> object:
-    """Sends a request to a local replica, and returns its result or raises its error. `start` receives the responder and the request id."""
+    """Sends a request to a local replica, and returns the result or raises the error.
+
+    `start` submits the request. It is called with a `Responder` and a request id.
+    """
     call = _LocalCall()
     try:
         async with asyncio.timeout(timeout):
@@ -206,7 +211,7 @@ async def call_locally(timeout: float, start: Callable[[Responder, int], None]) 
 
 
 class _LocalCall:
-    """A Responder for one request."""
+    """A `Responder` that delivers the outcome of one local request to a future."""
 
     takes_more = True
 

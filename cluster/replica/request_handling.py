@@ -1,8 +1,9 @@
 """Handles the proposals and reads of one replica, and sends their responses.
 
-The core makes decisions, the driver executes its effects, and the applier applies committed entries. A proposal is tracked by its origin
-until an entry with that origin commits, the core refuses it (a definite error), or it times out (an uncertain outcome). All linearizable
-reads of one turn share one barrier.
+The protocol core makes decisions, the `Driver` executes the core's effects, and the `Applier` applies committed entries. Each proposal has
+a unique token (`Entry.origin`). The proposal is tracked until an entry with that token commits, the core refuses the proposal (a definite
+error), or the proposal times out (an uncertain outcome). All linearizable reads that arrive in the same batch of inputs share one read
+barrier.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -43,10 +44,13 @@ WAITING_MAX = 16_384
 BACKLOG_MAX = 50_000
 
 WARNING_NOTES = frozenset({"errant_truncated", "follower_lost_log", "promoted_by_hand", "semisync_off", "started_over"})
-"""The kinds of notes that are logged as warnings, because they report that acknowledged writes are at risk or were lost."""
+"""The kinds of protocol events (`Note`) that are logged as warnings, because they indicate that acknowledged writes are at risk or lost."""
 
 CHANGE_RETRY_S = 0.05
-"""The time within which a membership change in flight, or the first entry of a new leader, has usually committed."""
+"""The retry delay suggested to a caller whose membership change was refused because another change is in flight.
+
+The earlier change, or the first entry of a new leader, usually commits within this time.
+"""
 
 
 class Snapshots(Protocol):
@@ -84,22 +88,32 @@ class Snapshots(Protocol):
 
 
 class AdmissionControl:
-    """Decides whether there is enough memory for a proposal. This base class admits everything. See quota.py."""
+    """Decides whether there is enough memory for a proposal.
+
+    This base class admits every proposal. The subclass in quota.py enforces the storage quota.
+    """
 
     in_flight_bytes = 0
-    """The memory size of the node's unapplied proposals as of the last measurement. Replicas add the size of each new proposal."""
+    """The memory size of the node's unapplied proposals. It is measured periodically, and replicas add the size of each new proposal in
+    between.
+    """
     in_flight_bytes_max = float("inf")
-    """Replicas propose without calling `admit` up to this amount."""
+    """The limit for `in_flight_bytes` below which replicas accept proposals without calling `admit`."""
 
     def admit(self, group: str, command: bytes, size: int) -> None:
-        """Raises Overloaded if the command, which adds data and takes `size` bytes of memory, may not be proposed now."""
+        """Raises `Overloaded` if there is currently no room for a command that adds data. `size` is the command's memory size in bytes."""
 
     def on_applied(self, size: int) -> None:
-        """Called on leaders and followers with the memory size of the entries or the snapshot that they have just applied."""
+        """Called on both leaders and followers after entries or a snapshot have been applied. `size` is the memory size of the applied
+        data.
+        """
 
 
 class RequestHandler:
-    """Handles the requests of one replica. It implements EffectHandler, through which its driver delivers the effects of the core."""
+    """Handles the requests of one replica.
+
+    This class implements `EffectHandler`, so the replica's driver delivers the protocol core's effects to it.
+    """
 
     def __init__(
         self,
@@ -117,7 +131,7 @@ class RequestHandler:
         work_s: Callable[[], float] = perf_counter,
         first_counter: int = 1,
     ) -> None:
-        """`first_counter` is the counter value of this incarnation's first origin."""
+        """Creates the handler. `first_counter` is the initial value of the counter from which request tokens are generated."""
         self.group = group
         self.node = node
         self.machine = machine.inner if isinstance(machine, sessions.Sessions) else machine
@@ -133,11 +147,11 @@ class RequestHandler:
         self.failure = ""
         """The reason why this replica stopped permanently, or an empty string while it is running."""
         self.on_applied: list[Callable[[], None]] = []
-        """Called after every slice of applied entries."""
+        """Callbacks that are called each time a batch of entries has been applied."""
         self.on_failed: list[Callable[[str], None]] = []
         self.on_configuration: list[Callable[[], None]] = []
         self.on_leadership: list[Callable[[], None]] = []
-        """Called when this node gains or loses leadership, and when it leads in a new term."""
+        """Callbacks that are called when this node gains or loses leadership, and when it is re-elected in a new term."""
         self.current_leadership = Leadership(0, False)
         self.leadership_change_count = 0
         self.leadership_since_ms = clock.now_ms()
@@ -162,8 +176,9 @@ class RequestHandler:
 
     @property
     def _number(self) -> int:
-        """This node's member number, which is part of its origins. A new node learns it from the configuration that adds it, and cannot
-        lead before then.
+        """This node's numeric member ID, which is part of its request tokens.
+
+        A new node learns its ID from the configuration that adds the node, and cannot become the leader before that.
         """
         member = self.core.configuration.get(self.node)
         return member.number if member is not None else NUMBER_MAX
@@ -181,7 +196,7 @@ class RequestHandler:
         self._fail_all(Uncertain(f"{self.node} is shutting down"))
 
     def fail(self, error: Exception) -> None:
-        """Stops the replica after a disk or state machine failure. It acknowledges nothing more until the node restarts."""
+        """Stops the replica after a disk or state machine failure. The replica acknowledges nothing more until the node restarts."""
         if self.failure:
             return
         self.failure = f"{type(error).__name__}: {error}"
@@ -205,12 +220,15 @@ class RequestHandler:
     # Requests.
 
     def propose_for(self, responder: Responder, request_id: int, command: bytes) -> None:
-        """Replicates `command`, which is a session envelope, and responds with the state machine's result. This is the hot path
-        of a write.
+        """Replicates `command` and responds with the state machine's result. This is the hot path of a write.
+
+        `command` must already include the session header that sessions.py defines.
         """
         waiting = self._waiting
         if len(waiting) >= WAITING_MAX or self.applier.backlog > BACKLOG_MAX:
-            raise Overloaded(f"{self.node} has {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply")
+            raise Overloaded(
+                f"{self.node} is overloaded, with {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply; retry later"
+            )
         self._check_running()
         self._check_command(command)
         admission, size = self.admission, len(command) + ENTRY_BYTES
@@ -227,10 +245,10 @@ class RequestHandler:
         self.driver.wake()
 
     def command_that_adds_data(self, envelope: bytes) -> bytes | None:
-        """Returns the envelope's command if it should be refused when space is short, and None otherwise.
+        """Returns the command without its session header if the command should be refused when space is low. Returns None otherwise.
 
-        Sessions can always be opened and closed, because a delete needs one. A follower refuses nothing, and redirects to the leader
-        instead.
+        Opening and closing sessions is never refused, because deleting data requires a session. On a follower, the result is always None,
+        because a follower redirects the client to the leader instead.
         """
         if not self.is_leader or not envelope or envelope[0] not in (sessions.PLAIN, sessions.IN_SESSION):
             return None
@@ -239,7 +257,7 @@ class RequestHandler:
         return command if adds_data else None
 
     def restrict(self, check: Callable[[bytes], None] | None) -> None:
-        """Installs an additional `check` that can refuse a proposal by raising. None removes the check and its overhead."""
+        """Installs an additional `check` function that can refuse a proposal by raising an exception. Passing None removes the check."""
         self._check_command = self._check_known if check is None else lambda command: self._check_known(command) or check(command)
 
     @property
@@ -256,7 +274,7 @@ class RequestHandler:
         self._read_count += 1
         if self._read_count + self.applier.waiting_reads > WAITING_MAX:
             self._read_count -= 1
-            raise Overloaded(f"{self.node} has {WAITING_MAX} reads waiting")
+            raise Overloaded(f"{self.node} is overloaded, with {WAITING_MAX} reads waiting; retry later")
         (self._lease_reads if consistency == 1 else self._reads).append(read)
         self.driver.wake()
 
@@ -327,7 +345,7 @@ class RequestHandler:
         if effects.packed:
             self.snapshots.logged(len(effects.packed))
         if effects.notes:
-            # The core emits a note for every change of leader or membership.
+            # The core emits a `Note` for every change of leader or membership.
             self._check_leadership()
             self._check_members()
 
@@ -377,7 +395,7 @@ class RequestHandler:
 
     @property
     def is_leader(self) -> bool:
-        """True if this node believes that it leads the group. It is false once the replica has stopped."""
+        """True if this node believes that it leads the group. The value is False once the replica has stopped."""
         return self.current_leadership.is_leader
 
     @property
@@ -386,7 +404,9 @@ class RequestHandler:
 
     @property
     def serving(self) -> bool:
-        """True if this node is the leader and has applied an entry of its own term, and therefore all entries committed earlier."""
+        """True if this node is the leader and has applied an entry of its own term, which implies that all earlier entries are
+        applied too.
+        """
         return self.core.leader == self.node and self.applier.term == self.core.status.term
 
     def _check_leadership(self) -> None:
@@ -433,7 +453,8 @@ class RequestHandler:
         if (overdue := deadlines.take_overdue()) is not None:
             self._fail_requests_until(overdue, f"timed out after {PROPOSAL_MS_MAX // 1000} s; the request may still be committed")
         if (deposed := deadlines.take_deposed()) is not None:
-            # Losing leadership is the purpose of a transfer. The core reports its outcome once it knows the new leader.
+            # A leadership transfer is expected to depose this node, so it does not fail here. The core reports the outcome of the transfer
+            # once the new leader is known.
             self._transfers &= self._changing.keys()
             self._fail_requests_until(
                 deposed, f"{self.node} is no longer the leader; the request may still be committed", spared=self._transfers
@@ -452,7 +473,7 @@ class RequestHandler:
             self.propose_own(command)
 
     def propose_own(self, envelope: bytes) -> None:
-        """Proposes an envelope on behalf of the leader itself, without checks and without a response."""
+        """Proposes an internal command on behalf of the leader. The command bypasses admission checks, and no response is sent."""
         self.core.propose(envelope, self._new_origin())
         self.driver.wake()
 

@@ -1,7 +1,7 @@
 """Transfers snapshots between peers in chunks that the receiver requests.
 
-The data never passes through a core. A transfer is resumable. The receiver requests the next offset, repeats the request if a chunk is
-lost, and continues where it left off if the same snapshot is offered again.
+The snapshot data never passes through a protocol core. Transfers are resumable: the receiver requests each chunk by its offset, repeats the
+request if the chunk is lost, and continues where it left off if the same snapshot is offered again.
 """
 
 import asyncio
@@ -15,13 +15,19 @@ from quorate.logs import logger
 from quorate.protocols.core import Message, NodeId, Snapshot, Transport, message
 
 CHUNK_BYTES = 256 << 10
-"""The size of a chunk. It is small enough not to delay a heartbeat behind it, and large enough to make the round trip negligible."""
+"""The size of a snapshot chunk.
+
+A chunk is small enough not to delay the heartbeats queued behind it, and large enough to make the round trip negligible.
+"""
 PULL_RETRY_MS = 500
 """The time after which a chunk is considered lost and is requested again."""
 STALL_TIMEOUT_MS = 10_000
-"""The time without progress after which a transfer is abandoned. The engine may then start another."""
+"""The time without progress after which a transfer is abandoned. The engine can then start a new transfer."""
 SENDER_TIMEOUT_MS = 2_000
-"""The time without progress after which the sender is considered down, and another sender's equally recent snapshot is accepted instead."""
+"""The time without progress after which the receiver considers the sender to be down.
+
+The receiver then accepts an offer from another sender, even if the offered snapshot is not newer.
+"""
 
 
 @message(900)
@@ -50,7 +56,9 @@ class Chunk(Message):
 
 @message(903)
 class Taken(Message):
-    """Tells the sender that the snapshot has been verified and stored durably, or that it is unusable."""
+    """Reports the outcome of a transfer to the sender. `ok` is True if the snapshot was verified and stored durably, and False if it is
+    unusable.
+    """
 
     id: str
     ok: bool
@@ -107,7 +115,10 @@ class SnapshotTransfers:
         return self._incoming is not None
 
     def forget_received(self) -> None:
-        """Forgets the last received snapshot after its history has been discarded, so that it is received again if it is offered again."""
+        """Forgets which snapshot was received last, so that the same snapshot is transferred again if it is offered again.
+
+        This is called after a rollback has discarded the history that the snapshot belongs to.
+        """
         self._received_id = ""
 
     def send(self, to: NodeId, snapshot: Snapshot) -> None:
@@ -115,7 +126,7 @@ class SnapshotTransfers:
         self._transport.send(to, Offer(snapshot))
 
     def receive(self, sender: NodeId, message: Message) -> bool:
-        """Handles a snapshot transfer message. Returns False for any other message."""
+        """Handles the message and returns True if it is part of a snapshot transfer. Returns False for any other message."""
         match message:
             case Offer():
                 self._on_offer(sender, message.snapshot)
@@ -169,7 +180,10 @@ class SnapshotTransfers:
             self._incoming = None
 
     def _continue(self, incoming: _Incoming) -> None:
-        """Requests the next chunk, or finishes the transfer if nothing is missing. An earlier incarnation may have received everything."""
+        """Requests the next chunk, or finishes the transfer if the snapshot is complete.
+
+        The snapshot can be complete from the start if all chunks were received before the node restarted.
+        """
         if incoming.finishing:
             return
         if incoming.receiver.offset < incoming.snapshot.size:

@@ -1,4 +1,4 @@
-"""Takes and restores the snapshots of one replica in small steps, so that it keeps serving requests."""
+"""Takes and restores the snapshots of one replica in small steps, so that the replica can keep serving requests."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -12,9 +12,9 @@ from quorate.logs import logger
 from quorate.protocols.core import NodeId, Snapshot, Transport
 
 DURABLE_POLL_S = 0.001
-"""How often a pending snapshot checks whether the log is durable up to its index."""
+"""The interval at which a pending snapshot checks whether the log is durable up to the snapshot's index."""
 RETRY_MS = 5_000
-"""The delay before the next automatic snapshot after one has failed or was ignored by the core."""
+"""The delay before the next automatic snapshot, after a snapshot has failed or has been ignored by the core."""
 
 
 class ReplicaSnapshots:
@@ -34,7 +34,9 @@ class ReplicaSnapshots:
         self._store = store
         self._transfers = SnapshotTransfers(store, transport, start, lambda: self.newest)
         self.receive = self._transfers.receive
-        """Handles a peer's message, and returns whether it belonged to a transfer. It is called for every incoming message."""
+        """Handles a peer's message, and returns True if the message was part of a snapshot transfer. It is called for every incoming
+        message.
+        """
         self._start = start
         self._snapshot_bytes = snapshot_bytes
         self._replica: Replica
@@ -46,7 +48,10 @@ class ReplicaSnapshots:
         """The index of the last entry that was in the log at startup."""
         self._taking = False
         self._offered_bytes = self._offered_ms = 0
-        """The bytes of log covered by the snapshot last offered to the core, until the core compacts them, and the time of that offer."""
+        """The number of log bytes covered by the last snapshot that was passed to the core, and the time at which it was passed.
+
+        The byte count is reset to 0 once the core has compacted the log.
+        """
         self._is_retry = False
         """True if the next snapshot is a retry, because the core did not use the previous one within RETRY_MS."""
         self._failed_ms: int | None = None
@@ -55,7 +60,7 @@ class ReplicaSnapshots:
         """The newest durable snapshot on this node."""
         self._rollback_count = 0
         self._empty: tuple[bytes, ...] = ()
-        """The encoded state of the machine before anything is applied."""
+        """The encoded initial state of the state machine, before any entry has been applied."""
 
     @property
     def index(self) -> int:
@@ -69,7 +74,7 @@ class ReplicaSnapshots:
 
     @property
     def uncovered_bytes(self) -> int:
-        """The packed size of the log that no finished automatic snapshot covers yet."""
+        """The encoded size of the log entries that are not yet covered by a completed automatic snapshot."""
         return self._logged_bytes + self._taking_bytes
 
     @property
@@ -77,10 +82,10 @@ class ReplicaSnapshots:
         return self._transfers.is_receiving
 
     async def attach(self, replica: Replica, recovered: Snapshot | None, logged_bytes: int = 0, logged_index: int = 0) -> None:
-        """Attaches to a replica, and restores its state from the snapshot that precedes its log.
+        """Attaches to a replica, and restores the replica's state from the snapshot that precedes its log.
 
-        `logged_bytes` is the size of the entries already in the log. Without it, a node that restarts often would never take a snapshot.
-        `logged_index` is the index of the last of those entries.
+        `logged_bytes` is the size of the entries that are already in the log, and `logged_index` is the index of the last of them. If these
+        entries were not counted, a node that restarts often would never take a snapshot.
         """
         self._replica = replica
         self._log = self._log.bind(group=replica.group)
@@ -95,7 +100,10 @@ class ReplicaSnapshots:
     # Taking snapshots.
 
     def logged(self, size: int) -> None:
-        """Records that `size` bytes were logged. Triggers a snapshot once the log has outgrown both the threshold and the last snapshot."""
+        """Records that `size` bytes were appended to the log.
+
+        Triggers a snapshot once the log growth reaches both `snapshot_bytes` and the size of the last snapshot.
+        """
         self._logged_bytes += size
         if self._logged_bytes >= max(self._snapshot_bytes, self.size):
             self.take_soon()
@@ -116,15 +124,18 @@ class ReplicaSnapshots:
             self._logged_bytes += logged_bytes
             self._log.warning("snapshot failed", reason=str(error))
         else:
-            # The core may ignore the snapshot. Multi-Paxos does not compact its log while a membership change is pending. The next snapshot
-            # is then taken early, but only once, because Fast Paxos ignores every snapshot of its last slots.
+            # The core can ignore the snapshot. For example, Multi-Paxos does not compact its log while a membership change is pending. In
+            # that case the next snapshot is taken early. This is done only once, because Fast Paxos ignores every snapshot that covers its
+            # most recent slots.
             self._offered_bytes, self._offered_ms = 0 if self._is_retry else logged_bytes, self._now_ms
             self._is_retry = False
         finally:
             self._taking_bytes = 0
 
     async def take(self) -> Snapshot:
-        """Takes a snapshot of the current state, and returns once it is durable. The replica keeps serving requests in the meantime."""
+        """Takes a snapshot of the current state, and returns the snapshot once it is durable. The replica keeps serving requests in the
+        meantime.
+        """
         if self._taking:
             raise ChangeRefused("a snapshot is already in progress; wait for it to finish")
         self._taking = True
@@ -134,8 +145,9 @@ class ReplicaSnapshots:
             self._taking = False
 
     async def free_space(self, free_bytes: int) -> None:
-        """Removes the previous snapshot, which otherwise stays until the next one is taken. Then takes a snapshot if there is
-        room for it.
+        """Frees disk space by removing the second-newest snapshot, which would otherwise be kept until the next snapshot is taken.
+
+        Then takes a new snapshot if `free_bytes` leaves room for it.
         """
         await asyncio.to_thread(self._store.prune)
         if self.newest is None or self.newest.size < free_bytes:
@@ -179,7 +191,10 @@ class ReplicaSnapshots:
         return snapshot
 
     def begin_after(self, snapshot: Snapshot) -> None:
-        """Handles a snapshot that now precedes the core's log. It is either a local one, or a peer's that is ahead of the local commits."""
+        """Handles the core's report that its log now starts after `snapshot`.
+
+        The snapshot is either a local snapshot, or a snapshot from a peer that is ahead of this node's commit index and must be installed.
+        """
         if self._replica.applier.needs(snapshot):
             self._begin_with(snapshot)
         elif snapshot.index >= self.index:
@@ -195,8 +210,9 @@ class ReplicaSnapshots:
         self._start(self._install(snapshot))
 
     def roll_back(self, to: Snapshot) -> None:
-        """Resets the state to `to` after the core has discarded committed entries. `to` may be older, or core.NOTHING for the
-        empty state.
+        """Resets the state to the snapshot `to` after the core has discarded committed entries.
+
+        The snapshot can be older than the current state. `core.NOTHING` stands for the empty state.
         """
         self._rollback_count += 1
         self.newest = to if to.index else None
@@ -221,7 +237,10 @@ class ReplicaSnapshots:
         self._transfers.send(to, snapshot)
 
     def check_deadlines(self, now_ms: int) -> None:
-        """Allows a retry after a failed snapshot, and keeps transfers moving. It is called ten times per second."""
+        """Re-enables automatic snapshots once the retry delay has passed, and checks the timeouts of snapshot transfers.
+
+        It is called ten times per second.
+        """
         self._now_ms = now_ms
         if self._failed_ms is not None and now_ms - self._failed_ms > RETRY_MS:
             self._failed_ms = None

@@ -1,8 +1,8 @@
-"""Schedules all groups of a node with one timer, and runs those that have work together in one turn.
+"""Schedules all groups of a node with one timer, and runs all groups that have work in a single scheduler pass, called a turn.
 
-A turn reads the clock once, runs every woken driver, and only then flushes what they sent. All groups therefore count the same ticks, the
-messages of one tick are sent together, and a thousand groups need no more socket writes than one. A driver is not woken until its core has
-something due, so an idle group costs one comparison per tick.
+A turn reads the clock once, runs every driver that has been woken, and only then flushes the messages that the drivers sent. All groups
+therefore count the same ticks, the messages of one tick are sent together, and a thousand groups need no more socket writes than one group.
+A driver is not woken until its core has work to do, so an idle group costs one comparison per tick.
 """
 
 import asyncio
@@ -24,26 +24,32 @@ class ScheduledDriver(Protocol):
     """The interface of a group's driver that the scheduler uses."""
 
     is_woken: bool
-    """True if the driver is already scheduled for the next turn. The driver clears this flag."""
+    """True if the driver is already scheduled for the next scheduler pass. The driver clears this flag."""
     due: int
-    """The tick at which the driver must run even if nothing arrives."""
+    """The tick at which the driver must run even if it has received no input."""
 
     def work(self) -> None:
-        """Delivers the elapsed ticks to the core, and executes the effects of everything that has arrived since the last turn."""
+        """Delivers the elapsed ticks to the core, and executes the effects of all inputs that have arrived since the last call."""
 
     def apply(self) -> None:
-        """Applies committed entries for one time slice. It is called after the messages of this turn have been sent."""
+        """Applies committed entries for one time slice. It is called after the outgoing messages of the current scheduler pass have been
+        sent.
+        """
 
     def check_deadlines(self) -> None: ...
 
 
 class TurnScheduler:
-    """Schedules the drivers of a node. Its timer runs while it has drivers. All methods must be called from the event loop's thread."""
+    """Schedules the drivers of a node.
+
+    The scheduler's timer runs only while there is at least one driver. All methods must be called from the event loop's thread.
+    """
 
     def __init__(self, clock: Clock, flush: Callable[[], None], work_s: Callable[[], float] = perf_counter, timer_ticks: int = 1) -> None:
-        """`flush` writes out the sent messages immediately instead of in the next iteration of the event loop.
+        """Creates the scheduler.
 
-        The timer fires every `timer_ticks` ticks, and then does the work of all those ticks.
+        `flush` writes buffered messages to their sockets immediately, instead of in the next iteration of the event loop. The timer fires
+        every `timer_ticks` ticks, and then does the work of all those ticks.
         """
         assert 1 <= timer_ticks <= CHECK_INTERVAL, timer_ticks
         self._clock = clock
@@ -55,9 +61,9 @@ class TurnScheduler:
         self.ticks = 0
         """The number of ticks that had elapsed when the clock was last read."""
         self.timer_count = 0
-        """The number of ticks that the timer was set for. It excludes ticks that passed while the process was paused."""
+        """The number of ticks counted by timer events. Unlike `ticks`, it excludes the time during which the process was paused."""
         self._drivers: tuple[dict[ScheduledDriver, None], ...] = tuple({} for _ in range(CHECK_INTERVAL))
-        """The drivers, spread over the timer's rounds so that only some of them check their deadlines in each round."""
+        """The drivers, divided into `CHECK_INTERVAL` buckets. On each tick, only the drivers in one bucket check their deadlines."""
         self._slots = count()
         self._woken: list[ScheduledDriver] = []
         self._turn_due = False
@@ -76,8 +82,9 @@ class TurnScheduler:
             self._timer = None
 
     def wake(self, driver: ScheduledDriver) -> None:
-        """Schedules the driver for the next turn, which runs at the end of this event loop iteration, after the sockets have
-        been drained.
+        """Schedules the driver for the next scheduler pass.
+
+        That pass runs at the end of the current event loop iteration, after the sockets have been drained.
         """
         driver.is_woken = True
         self._woken.append(driver)
@@ -122,7 +129,10 @@ class TurnScheduler:
         self._flush()
 
     def _apply(self, woken: list[ScheduledDriver]) -> None:
-        """Lets the drivers apply entries within one shared time slice. Drivers that miss out go first in the next turn."""
+        """Lets the drivers apply committed entries within one shared time slice.
+
+        If the time runs out, the remaining drivers run first in the next scheduler pass.
+        """
         until = self._work_s() + SLICE_S
         for position, driver in enumerate(woken, 1):
             driver.apply()

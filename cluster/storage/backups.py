@@ -43,13 +43,16 @@ class BackupHeader:
     release: str
     taken_unix_ms: int
     is_of_disk: bool
-    """True if the backup was taken from a stopped node's disk. It may lack acknowledged writes, and may contain unacknowledged ones."""
+    """True if the backup was taken from a stopped node's disk.
+
+    Such a backup might lack acknowledged writes, and might contain writes that were never acknowledged.
+    """
     cluster_id: str = field(default="", metadata=OPTIONAL_TRAILING)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupHeader:
-    """The name of a group and of its state machine, and the last log entry that the state includes."""
+    """Identifies a group in a backup by its name and its state machine's name, and gives the index and term of the last applied entry."""
 
     group: str
     machine: str
@@ -111,7 +114,10 @@ class BackupWriter:
 
 
 class BackupReader:
-    """Reads a backup through `read`, which may return fewer bytes than requested only at the end. `name` is used in error messages."""
+    """Reads a backup by calling the function `read`.
+
+    `read` must return the requested number of bytes, except at the end of the data. `name` identifies the backup in error messages.
+    """
 
     def __init__(self, read: Callable[[int], bytes], name: str) -> None:
         self._read = read
@@ -134,8 +140,9 @@ class BackupReader:
         self.header = self._expect(BackupHeader, HEADER)
 
     def groups(self) -> Iterator[GroupHeader]:
-        """Yields each group in turn, and finally verifies the end of the backup. Each group's `state` must be read fully before
-        the next.
+        """Yields the header of each group, and verifies the end of the backup after the last group.
+
+        The caller must consume `state()` completely before advancing to the next group.
         """
         while True:
             kind, body = self._frame()
@@ -165,7 +172,7 @@ class BackupReader:
 
     @property
     def fingerprint(self) -> str:
-        """A hash of everything read so far. Once all groups have been read, it identifies the backup."""
+        """A hash of all data read so far. Once all groups have been read, the hash identifies the backup."""
         return f"{self._checksum:016x}"
 
     def damaged(self, what: str) -> DamagedBackup:

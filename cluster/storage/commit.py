@@ -1,8 +1,10 @@
-"""Group commit. One thread writes all records that were queued during the previous sync as one batch.
+"""Group commit. A dedicated thread writes all records that were queued during the previous sync as one batch.
 
-The event loop puts records into a queue. The thread reports back once per disk write, with the last serial of each group in the batch.
-Nothing is retried, because the contents of the disk are unknown after a failed write or sync. The log then writes nothing more, and no
-pending record is ever reported as durable.
+The event loop puts records into a queue. After each disk write, the thread reports the serial number of each group's last record in the
+batch.
+
+Failed writes are never retried, because the contents of the disk are unknown after a failed write or sync. After a failure, the log writes
+nothing more, and no pending record is ever reported as durable.
 
 The thread runs `while log.step(block=True): pass`. All work happens in `step`, which tests call directly.
 """
@@ -23,8 +25,8 @@ from quorate.cluster.storage.wal import Wal
 
 # The approximate maximum size of one disk write. Larger writes would delay everything queued behind them.
 MERGE_BYTES_MAX = 4 << 20
-# Fast Paxos keeps its last few hundred slots despite a snapshot. A group with this few entries in many segments writes rarely enough for a
-# rewrite to succeed.
+# The maximum number of live entries for which an active group's records are rewritten. Fast Paxos keeps its last few hundred slots even
+# after a snapshot. A group that has so few entries spread over many segments writes rarely, so a rewrite is likely to succeed.
 FEW_ENTRIES = 1_000
 
 SYNC_MS_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
@@ -32,12 +34,12 @@ SYNC_NS_BOUNDS = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
 """The upper bounds of the sync duration buckets. They range from a good SSD to a disk that is about to fail."""
 
 DurableSerials = dict[str, tuple[int, Callable[[int], None]]]
-"""Maps each group to its last durable serial and the function to call with that serial."""
+"""Maps each group to a pair: the serial number of its last durable record, and the callback that is notified of that number."""
 
 
 @dataclass(slots=True)
 class QueuedRecord:
-    """A group's record that is waiting to be written. `synced` is None if nothing is waiting for the record."""
+    """A group's record that is waiting to be written. The `synced` callback is None if no caller is waiting for the record."""
 
     group: str
     serial: int
@@ -50,12 +52,15 @@ class QueuedRecord:
     promise: bytes | None
     last: int | None
     version: int | None = None
-    """For a rewritten record, the group's version at the time of the copy. The record is valid only if the group has not written since."""
+    """For a rewritten record, the value of `GroupRetention.version` when the record was copied.
+
+    The rewritten record is valid only if the group has not written anything since then.
+    """
 
 
 @dataclass(slots=True)
 class Counters:
-    """Plain counters for metrics. Each is written by only one thread."""
+    """The log's counters, which are exported as metrics. Each counter is written by only one thread."""
 
     sync_count: int = 0
     record_count: int = 0
@@ -65,10 +70,13 @@ class Counters:
     sync_ns_last: int = 0
     sync_ns_sum: int = 0
     sync_counts: list[int] = field(default_factory=lambda: [0] * (len(SYNC_NS_BOUNDS) + 1))
-    """The number of syncs in each bucket of SYNC_NS_BOUNDS. The last element counts those above all bounds."""
+    """The number of syncs in each bucket of `SYNC_NS_BOUNDS`. The last element counts the syncs that exceeded the highest bound."""
     roll_count: int = 0
     roll_stall_count: int = 0
-    """The number of segments created on demand because no spare was ready. The batch must wait, and syncs to such a segment are slower."""
+    """The number of segments that were created on demand because no spare segment was ready.
+
+    The batch being written must wait for such a segment, and syncs to the segment are slower.
+    """
     rewritten_count: int = 0
     released_count: int = 0
     background_failed_count: int = 0
@@ -84,7 +92,10 @@ class Counters:
 
 
 def rewritten(kept: GroupRetention, blob: bytes, first: int, last: int) -> QueuedRecord:
-    """Returns a copy of a group's promise and snapshot mark, so that older segments can be freed. `blob` has its live entries, if any."""
+    """Returns a record that repeats a group's persistent voting state and snapshot reference, so that older segments can be freed.
+
+    `blob` contains the group's live entries, from index `first` to index `last`. It can be empty.
+    """
     truncate = kept.mark_index if blob else None
     head = pack_head(kept.name.encode(), 0, kept.mark, truncate, kept.promise, first, last, len(blob))
     return QueuedRecord(
@@ -103,7 +114,10 @@ def rewritten(kept: GroupRetention, blob: bytes, first: int, last: int) -> Queue
 
 
 class GroupCommit:
-    """The log thread. `post` runs a function in the event loop, and `background` runs slow work on another thread."""
+    """The state and main loop of the log thread.
+
+    `post` runs a function in the event loop, and `background` runs slow work on another thread.
+    """
 
     def __init__(
         self,
@@ -143,7 +157,10 @@ class GroupCommit:
             pass
 
     def step(self, *, block: bool) -> bool:
-        """Writes the queued records as one batch. Returns False after a stop request, or if `block` is false and the queue was empty."""
+        """Writes the queued records as one batch.
+
+        Returns False if a stop was requested, or if `block` is False and the queue was empty. Returns True otherwise.
+        """
         writes, stop = self._take(block)
         if writes:
             try:
@@ -185,7 +202,7 @@ class GroupCommit:
             self._to_copy.clear()
         for write in writes:
             if write.version is not None and (write.group in groups or not self._is_current(write)):
-                continue  # The group has written since. The copy is retried when the next segment starts.
+                continue  # The group has written since the copy was made. The rewrite is retried when the next segment starts.
             groups.add(write.group)
             pieces.append(write.head)
             if write.blob:
@@ -231,10 +248,10 @@ class GroupCommit:
         self._counters.merged_count += max(0, len(written) - 1)
 
     def _rolled(self) -> None:
-        """Rewrites the records of idle groups in the oldest segments after a new segment starts. Otherwise the log would grow without
-        bound.
+        """Rewrites the records that idle groups still need from the oldest segments. This is called after a new segment has been started.
 
-        The copy of an active group is usually outdated before it is written, so such a group is asked to take a snapshot instead.
+        Without rewriting, the log would grow without bound. A copy of an active group's records is usually outdated before it can be
+        written, so an active group is asked to take a snapshot instead.
         """
         held_back: dict[str, int] = {}
         keep_from = self.wal.segment - self._segments_max + 1
@@ -254,7 +271,7 @@ class GroupCommit:
             self._post(self._held_back, held_back)
 
     def _is_current(self, write: QueuedRecord) -> bool:
-        """Returns whether a rewritten record still matches its group's durable records."""
+        """Returns True if the group has not written anything since this rewritten record was copied."""
         is_current = self.retention.of(write.group).version == write.version
         self._counters.rewritten_count += is_current
         return is_current
@@ -266,7 +283,7 @@ class GroupCommit:
             return  # There is no space for a spare segment. The log reports the error when it needs one.
 
     def _release(self, oldest: int) -> None:
-        """Frees the segments below `oldest`. The control record that allows this must be durable."""
+        """Frees the segments numbered below `oldest`. The control record that marks these segments as unneeded must already be durable."""
         self._counters.released_count += oldest - self.retention.oldest
         self.retention.oldest = oldest
         self._background(lambda: self._segments.recycle(oldest))

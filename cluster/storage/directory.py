@@ -46,12 +46,13 @@ OLDER_FORMAT = 2
 BACKUP_SEPARATOR = "@"
 """In a storage id, this separator precedes the identifier of the backup that the disk was restored from."""
 START_TIME_SEPARATOR = "+"
-"""In the storage id of a restored disk, this separator precedes the Unix time of the node's first start, in milliseconds. It comes before
-OF_BACKUP.
+"""In the storage id of a restored disk, this separator precedes the Unix time of the node's first start, in milliseconds.
+
+The time comes before `BACKUP_SEPARATOR`.
 """
 
 IGNORED_ENTRIES = ("lock", "lost+found")
-"""The entries that a directory may contain and still count as empty."""
+"""The file names that are ignored when checking whether a directory is empty."""
 
 Fields = Mapping[str, str | int | bool]
 
@@ -65,14 +66,16 @@ class Identity(NamedTuple):
 
 
 class DataDirectory:
-    """An open data directory, which is locked by this process until it is closed. Create it with `DataDirectory.open`."""
+    """An open data directory. This process holds a lock on the directory until `close` is called. Use `DataDirectory.open` to create an
+    instance.
+    """
 
     def __init__(self, path: str, files: Files, rng: Random, release: Callable[[], None]) -> None:
         self.path = path
         self.files = files
         self._rng = rng
         self.storage = ""
-        """The storage id, which identifies this disk in configurations and hello messages."""
+        """The storage id, which identifies this disk in cluster configurations and peer handshakes."""
         self.last_backup_unix_ms = 0
         self.incarnation = 0
         self.bootstrap: Configuration | None = None
@@ -89,7 +92,7 @@ class DataDirectory:
 
     @property
     def is_upgraded(self) -> bool:
-        """True if the directory may contain data that the previous release cannot read."""
+        """True if the directory is allowed to contain data that the previous release cannot read."""
         return self._identity.get("format") == FORMAT
 
     @staticmethod
@@ -122,7 +125,8 @@ class DataDirectory:
 
     @staticmethod
     def examine(path: str | os.PathLike[str], files: Files) -> tuple["DataDirectory", Identity]:
-        """Opens the directory of a stopped node without starting an incarnation, and returns it with its identity.
+        """Opens the data directory of a stopped node without incrementing its incarnation. Returns a pair: the directory and its
+        `Identity`.
 
         The directory is not modified if `files` is read-only.
         """
@@ -149,7 +153,7 @@ class DataDirectory:
 
     @staticmethod
     def prepare(path: str | os.PathLike[str]) -> "DataDirectory":
-        """Opens an empty directory for `record_restored`. Raises WrongDirectory if it is not empty."""
+        """Opens an empty directory so that `record_restored` can be called on it. Raises `WrongDirectory` if the directory is not empty."""
         files, where = RealFiles(), os.path.abspath(path)
         make_directory(files, where)
         if found := [name for name in files.list(where) if name not in IGNORED_ENTRIES]:
@@ -171,16 +175,21 @@ class DataDirectory:
             self._release = None
 
     def next_incarnation(self) -> int:
-        """Durably starts a new incarnation within this process, for example when the counters of the old one are exhausted."""
+        """Increments the incarnation durably without a restart, for example when the request tokens of the current incarnation are
+        exhausted.
+        """
         if self.incarnation >= INCARNATION_MAX:
-            raise StorageError(f"{self.path}: incarnation {self.incarnation} is the maximum; run `quorate member replace` for this node")
+            raise StorageError(
+                f"{self.path}: the node has reached the maximum incarnation number ({self.incarnation}); run `quorate member "
+                "replace` for this node"
+            )
         self._write_state(self.incarnation + 1)
         return self.incarnation
 
     def record_bootstrap(self, configuration: Configuration) -> None:
         """Durably records the cluster's initial configuration, which can be set only once."""
         if self.bootstrap is not None and self.bootstrap != configuration:
-            raise WrongDirectory(f"{self.path}: already bootstrapped as {self.bootstrap}")
+            raise WrongDirectory(f"{self.path} was already bootstrapped with a different configuration: {self.bootstrap}")
         self._write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
         self.bootstrap = configuration
 
@@ -193,7 +202,7 @@ class DataDirectory:
         self._amend_identity(format=FORMAT)
 
     def record_addresses(self, addresses: str) -> bool:
-        """Records the addresses of this start, and returns whether the node has ever had different ones."""
+        """Records the node's current addresses. Returns True if the node has ever been started with different addresses."""
         has_moved = self._identity.get("addresses", addresses) != addresses
         self._amend_identity(addresses="moved" if has_moved else addresses)
         return has_moved
@@ -209,11 +218,14 @@ class DataDirectory:
         return self._path("restored.backup")
 
     def record_restored(self, partial: str, origin: str, *, cluster: str, node: str, engine: str) -> None:
-        """Sets up the directory for a node that starts from the backup in the file `partial`, which must be durable."""
+        """Sets up the directory for a node that will start from a backup.
+
+        `partial` is the path of the backup file, which must already be durable. `origin` is the fingerprint of the backup.
+        """
         self.files.rename(partial, self.restored_path)
         self.files.sync_directory(self.path)
-        # The storage id is generated at the first start. An older release, which would not renumber the state, rejects a directory without
-        # one.
+        # The storage id is generated at the first start. An older release would not renumber the state, but it cannot start here, because
+        # it rejects a directory without a storage id.
         self._write("identity.json", {"format": FORMAT, "cluster": cluster, "engine": engine, "node": node, "backup": origin})
 
     def remove_restored(self) -> None:
@@ -233,7 +245,10 @@ class DataDirectory:
         self.created_groups = created_groups
 
     def open_journal(self, loop: Loop, options: JournalOptions | None = None) -> Journal:
-        """Recovers the log, and compares it with the clean-shutdown mark if there is one. Raises DamagedLog if the log is corrupt."""
+        """Recovers the log. After a clean shutdown, also checks that the log ends at the position recorded in clean.json.
+
+        Raises `DamagedLog` if the log is corrupt.
+        """
         clean = self._read("clean.json")
         expected = None
         if clean is not None:
@@ -309,7 +324,8 @@ class DataDirectory:
         try:
             self.files.sync_directory(os.path.dirname(self.path))
         except OSError as problem:
-            # Nothing can have been created in a parent that cannot be opened, or whose file system does not sync directories (EINVAL).
+            # If the parent cannot be opened, or its file system cannot sync directories (EINVAL), an earlier start cannot have created this
+            # directory.
             if problem.errno not in (EACCES, EPERM, EINVAL):
                 raise
 
@@ -373,8 +389,9 @@ def first_start_unix_ms(storage: str) -> int | None:
 
 
 def cluster_id_of(first: Configuration) -> str:
-    """Returns a hash of the initial members, whose storage ids are random. Addresses are excluded, because nodes may spell them
-    differently.
+    """Returns the cluster id, which is a hash of the initial members and their random storage ids.
+
+    Addresses are excluded from the hash, because different nodes can spell the same address differently.
     """
     members = [(member.name, member.number, member.storage) for member in first.members]
     return blake2b(json.dumps(members).encode(), digest_size=8).hexdigest()

@@ -44,7 +44,9 @@ class File(ABC):
 
     @abstractmethod
     def write_synced(self, pieces: Sequence[Buffer], offset: int) -> None:
-        """Like `write`, but the data is durable on return. Earlier writes are not necessarily durable."""
+        """Writes the buffers consecutively at `offset`, and makes them durable before returning. Earlier writes are not necessarily made
+        durable.
+        """
 
     @abstractmethod
     def allocate(self, size: int) -> None:
@@ -98,9 +100,10 @@ class Files(ABC):
 
     @abstractmethod
     def claim(self, path: str) -> Callable[[], None]:
-        """Locks a file exclusively, creating it if necessary, until the returned function is called or the process exits.
+        """Locks a file exclusively, creating the file if necessary, and returns a function that releases the lock.
 
-        If the file is already locked, raises a BlockingIOError whose strerror identifies the process that holds the lock.
+        The lock is also released when the process exits. If the file is already locked, raises a `BlockingIOError` whose `strerror`
+        identifies the process that holds the lock.
         """
 
 
@@ -155,7 +158,7 @@ class RealFile(File):
         self.path = path
         self._fd = fd
         self._one_call: bool | None = None
-        """True if a single call can both write and sync. It is None until the first synced write."""
+        """True if a single system call can both write and sync. The value is None until the first synced write."""
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
@@ -289,7 +292,7 @@ class ReadOnlyFile(RealFile):
 
 
 class ReadOnlyFiles(RealFiles):
-    """A file system that is never modified. Recovery can read it, and any repairs are discarded."""
+    """A file system that is never modified. Log recovery can run on it, but any repairs that recovery makes are discarded."""
 
     __slots__ = ()
 

@@ -1,8 +1,11 @@
-"""The journal, which stores all groups of a node in one write-ahead log. Each group sees only its own records through the Storage protocol.
+"""The journal, which stores all groups of a node in one write-ahead log.
 
-`write` only queues a record, at the cost of a header and a queue entry in the event loop. Entries are written to disk in the packed form in
-which they arrived. Each group has its own serials. Each disk write results in one event in the loop, which reports the last durable serial
-to each group. That report covers all earlier serials, so they are not reported individually.
+Each group sees only its own records, through the `Storage` protocol.
+
+`write` only queues a record, so its cost in the event loop is building a header and adding a queue item. Entries are written to disk in the
+encoded form in which they arrived. Each group numbers its writes with its own serial numbers. After each disk write, a single event loop
+callback reports the last durable serial number to each group. That report implies that all earlier writes are durable too, so they are not
+reported individually.
 """
 
 from collections import deque
@@ -39,17 +42,17 @@ class Loop(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class JournalOptions:
-    """The options of a journal. If `threads` is false, the caller must step the journal, as tests and simulations do."""
+    """The options of a journal. If `threads` is False, the caller must call `Journal.step` itself, as tests and simulations do."""
 
     segment_bytes: int = SEGMENT_BYTES
     segments_max: int = SEGMENTS_MAX
     threads: bool = True
     on_put: Callable[["Journal"], None] | None = None
-    """Called when a write is queued, so that the caller of a journal without threads knows when to step it."""
+    """Called when a write is queued, so that the owner of a journal without threads knows when to call `Journal.step`."""
 
 
 class GroupLog:
-    """The Storage of one group. All methods must be called from the event loop's thread."""
+    """The `Storage` implementation for one group. All methods must be called from the event loop's thread."""
 
     def __init__(self, journal: "Journal", name: str, fold: Fold) -> None:
         self.name = name
@@ -61,16 +64,18 @@ class GroupLog:
         self._barriers: deque[tuple[int, int, Callable[[int], None]]] = deque()
         self._marks: deque[tuple[int, Snapshot]] = deque()
         self.marked = None if fold.mark is None else unpack_value(Snapshot, fold.mark)
-        """The snapshot that durably precedes the log. This snapshot and all newer ones must be kept."""
+        """The snapshot after which the durable log starts. This snapshot and all newer snapshots must be kept."""
 
     def load(self) -> Recovered:
-        """Returns the recovered state and releases it from memory. It may be called only once, before the first write."""
+        """Returns the recovered state, and drops this object's reference to it. This method must be called at most once, before the first
+        write.
+        """
         fold, self._fold = self._fold, None
         assert fold is not None, f"{self.name}: the log has already been loaded or written to"
         return fold.recovered()
 
     def begin_after(self, snapshot: Snapshot, synced: Callable[[int], None]) -> None:
-        """Makes the log of an empty group start after this snapshot, which `load` then returns."""
+        """Makes the log of an empty group start after `snapshot`. A later call to `load` returns that snapshot."""
         self.write(Effects(0, snapshot=snapshot), synced)
         self._fold = Fold()
         self._fold.add(Record(self.name, pack_value(snapshot), None, None, 0, 0, b"", None))
@@ -99,7 +104,10 @@ class GroupLog:
         self._journal.put(write)
 
     def durable(self, serial: int, synced: Callable[[int], None]) -> None:
-        """Reports that all writes up to this serial are durable, and completes the barriers that were waiting for them."""
+        """Reports that all writes up to the serial number `serial` are durable.
+
+        This also completes any later batches that had nothing to write and were only waiting for these writes.
+        """
         self._durable = serial
         while self._marks and self._marks[0][0] <= serial:
             self.marked = self._marks.popleft()[1]
@@ -118,7 +126,7 @@ class GroupLog:
             self._journal.loop.call_soon(synced, serial)
         else:
             if self._barriers and self._barriers[-1][0] == self._written:
-                self._barriers.pop()  # The later serial covers it.
+                self._barriers.pop()  # The new serial number covers the one that is removed.
             self._barriers.append((self._written, serial, synced))
 
 
@@ -141,11 +149,13 @@ class Journal:
         self.failed: LogFailed | None = None
         self.on_failed: Callable[[LogFailed], None] = lambda problem: None
         self.on_synced: Callable[[], None] = lambda: None
-        """Called after the groups have been notified of a disk write, so that the resulting messages can be sent immediately
-        and together.
+        """Called after the groups have been notified of a completed disk write, so that their resulting messages can be flushed
+        together.
         """
         self.on_held_back: Callable[[dict[str, int]], None] = lambda sizes: None
-        """Called with the active groups that pin old segments, and the bytes of log that each keeps on disk."""
+        """Called with the active groups that pin old segments. The argument maps each such group to the number of log bytes that it keeps
+        on disk.
+        """
         self._is_forked_child = False
         self._on_put = options.on_put
         self._segments = segments
@@ -183,9 +193,11 @@ class Journal:
         rng: Random | None = None,
         before_first_write: Callable[[], None] | None = None,
     ) -> "Journal":
-        """Recovers the log in `directory`. If `fresh` is true, the log may not exist yet. Raises DamagedLog, NewerFormat or OSError.
+        """Recovers the log in `directory`. If `fresh` is True, a missing log is created instead of being reported as damage.
 
-        `before_first_write` is called in the log thread before anything is appended. If it fails, the log fails too.
+        `before_first_write` is called in the log thread before anything is appended. If it raises an exception, the log fails.
+
+        Raises `DamagedLog`, `NewerFormat` or `OSError`.
         """
         options = options or JournalOptions()
         segments = Segments(files or RealFiles(), directory, options.segment_bytes)
@@ -213,7 +225,7 @@ class Journal:
 
     @property
     def names(self) -> list[str]:
-        """The names of all groups that are in the log or have been requested."""
+        """The names of all groups that have records in the log or have been passed to `group`."""
         return [*self._groups, *self._folds]
 
     def put(self, write: QueuedRecord) -> None:
@@ -235,7 +247,10 @@ class Journal:
         return self._commit.wal.position
 
     def step(self) -> bool:
-        """Writes one batch and runs all background work, for a journal without threads. Returns False if there was nothing to do."""
+        """Writes one batch and runs all pending background work. Returns False if there was nothing to do.
+
+        This method is only for a journal without threads.
+        """
         busy = self._commit.step(block=False)
         while not self._background.empty():
             job = self._background.get()
@@ -245,7 +260,10 @@ class Journal:
         return busy
 
     def close(self) -> LogPosition | None:
-        """Writes the queued records and stops. Returns the end of the log for the clean-shutdown mark, or None if the log has failed."""
+        """Writes the queued records and stops the journal.
+
+        Returns the end position of the log, to be recorded as proof of a clean shutdown, or None if the log has failed.
+        """
         if self._is_forked_child:
             self._commit.wal.close()
             return None
@@ -262,7 +280,10 @@ class Journal:
         return None if self._commit.failure is not None else self._commit.wal.position
 
     def leave_to_parent(self) -> None:
-        """Disables all writes, including those on close, in a forked child process. The child does not have the log's threads."""
+        """Disables all writes in a forked child process, including the writes that `close` would make.
+
+        The child does not inherit the log's threads.
+        """
         self._is_forked_child = True
 
     def _start(self, target: Callable[[], None], name: str) -> None:
@@ -294,7 +315,7 @@ class Journal:
 
     def _rewrite(self, kept: GroupRetention, segments: dict[int, int]) -> None:
         """Collects an idle group's entries from `segments`, and queues them again as one record. The log thread calls this."""
-        held = replace(kept)  # If the group writes in the meantime, its version will differ from this copy's.
+        held = replace(kept)  # If the group writes in the meantime, `kept.version` will no longer match the version in this copy.
 
         def rewrite() -> None:
             found: dict[int, Entry] = {}

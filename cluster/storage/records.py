@@ -1,7 +1,8 @@
-"""Encodes records, each of which is one group's part of a batch, and folds a group's records into its state.
+"""Encodes log records, and replays a group's records to rebuild its persistent state.
 
-A record consists of a header, the group's name, the snapshot mark, the promise, and the entries as the engine packed them. A control record
-has no group, and identifies the oldest segment that is still needed.
+A record is one group's part of a batch. It consists of a header, the group's name, the mark, the promise, and the entries as the engine
+encoded them. The mark is a reference to the snapshot after which the group's log starts. The promise is the engine's persistent voting
+state, for example Raft's term and vote. A control record belongs to no group, and identifies the oldest segment that is still needed.
 """
 
 from collections.abc import Iterator
@@ -13,7 +14,8 @@ from quorate.cluster.wire.codec import decode, unpack_value
 from quorate.protocols.core import Entry, Recovered, Snapshot
 from quorate.protocols.shared.log import unpack
 
-# total length, flags, name length, reserved, serial, truncate, first index, last index, mark length, promise length
+# The record header: total length, flags, name length, reserved, serial number, truncation index, first index, last index, length of the
+# snapshot reference, and length of the voting state.
 HEADER = Struct("<IBBHQQQQII")
 HAS_MARK, HAS_TRUNCATE, HAS_PROMISE, HAS_ENTRIES, IS_CONTROL = 1, 2, 4, 8, 16
 NAME_BYTES_MAX = 255
@@ -31,13 +33,15 @@ class Record:
     last: int
     entries: bytes
     oldest: int | None = None
-    """In a control record, the oldest segment that is still needed. Earlier segments may be missing."""
+    """In a control record, the number of the oldest segment that is still needed. Earlier segments might already have been deleted."""
 
 
 def pack_head(
     name: bytes, serial: int, mark: bytes | None, truncate: int | None, promise: bytes | None, first: int, last: int, size: int
 ) -> bytes:
-    """Packs everything in a record except its `size` bytes of entries, which are appended unchanged."""
+    """Encodes all of a record except its entries. `size` is the length in bytes of the encoded entries, which the caller
+    appends unchanged.
+    """
     flags = 0
     mark_size = promise_size = 0
     if mark is not None:
@@ -60,7 +64,10 @@ def pack_control(oldest: int) -> bytes:
 
 
 def read_records(body: memoryview) -> Iterator[Record]:
-    """Yields the records of one batch. Raises ValueError if their lengths are inconsistent, which the checksum should have caught."""
+    """Yields the records of one batch.
+
+    Raises `ValueError` if the record lengths are inconsistent. The batch checksum normally detects such corruption first.
+    """
     position, end = 0, len(body)
     while position < end:
         try:
@@ -87,7 +94,7 @@ def read_records(body: memoryview) -> Iterator[Record]:
 
 @dataclass(slots=True)
 class Run:
-    """One blob of packed entries, of which those up to `last` are valid."""
+    """The encoded entries of one record. Only the entries up to the index `last` are still valid."""
 
     first: int
     last: int
@@ -95,9 +102,10 @@ class Run:
 
 
 class Fold:
-    """Folds one group's records into its state, oldest first.
+    """Rebuilds one group's persistent state from its records, which must be added oldest first.
 
-    Blobs are unpacked only at the end, and only if they are still valid. A mark at index 0 (core.NOTHING) cancels the previous mark.
+    Entries are decoded only at the end, and only if they are still valid. A snapshot reference with index 0 (`core.NOTHING`) cancels the
+    previous snapshot reference.
     """
 
     def __init__(self) -> None:

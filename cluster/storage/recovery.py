@@ -1,14 +1,15 @@
-"""Recovers the log by following the chain of batches from the oldest segment, and decides whether the point where it ends is valid.
+"""Recovers the log by following the chain of batches from the oldest segment, and checks that the chain ends at a valid point.
 
-A crash may tear the last batch, which is then truncated and reported. Any other defect is treated as damage, and the node refuses to start,
-because a node that forgets what it acknowledged breaks the guarantees that others rely on. Such defects are a bad batch followed by a valid
-one, a missing segment, a gap in the sequence, and an end that differs from the one recorded at a clean shutdown. A flipped bit in the very
-last batch cannot be distinguished from a torn write, except after a clean shutdown.
+A crash can leave the last batch partly written. Such a torn batch is truncated and reported. Any other defect is treated as damage, and the
+node refuses to start, because a node that forgets what it acknowledged breaks the guarantees that other nodes rely on. The following
+defects count as damage: a bad batch followed by a valid batch, a missing segment, a gap in the sequence numbers, and an end position that
+differs from the position recorded at a clean shutdown. A flipped bit in the very last batch cannot be distinguished from a torn write,
+except after a clean shutdown.
 
-Data that can be read back is not necessarily durable. After a failed sync, Linux marks the pages clean and may keep their contents. A
-restarted process then reads data from the page cache that is not on the disk, and no later sync writes it (Rebello et al., "Can
+Data that can be read back is not necessarily durable. After a failed sync, Linux marks the pages clean and might keep their contents. A
+restarted process then reads data from the page cache that is not on the disk, and no later sync writes that data (Rebello et al., "Can
 Applications Recover from fsync Failures?", USENIX ATC 2020). Recovery therefore rewrites and syncs the last batch before it treats anything
-as durable. One batch is enough, because each batch is synced before the next one is written.
+as durable. Rewriting one batch is enough, because each batch is synced before the next batch is written.
 """
 
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from quorate.cluster.storage.wal import ALIGNMENT, BATCH_HEADER, HEAD, MARKER, L
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """A last write that was incomplete when the machine or process stopped. It was never reported as durable."""
+    """A batch at the end of the log that was only partly written when the machine or process stopped. It was never reported as durable."""
 
     path: str
     offset: int
@@ -51,7 +52,7 @@ class _Chain:
 
 
 Replay = Callable[[int, memoryview], None]
-"""Called for each batch in order with its segment's number and its body."""
+"""A callback that is called for each batch in order, with the segment number and the body of the batch."""
 
 
 def create_log(segments: Segments, salt: int) -> Recovery:
@@ -61,7 +62,10 @@ def create_log(segments: Segments, salt: int) -> Recovery:
 
 
 def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: LogPosition | None) -> Recovery:
-    """Reads all segments. `clean` is the end position that was recorded at a clean shutdown, if there was one."""
+    """Reads and verifies all segments, and passes each batch to `replay`.
+
+    `clean` is the end position that was recorded at a clean shutdown, or None if the shutdown was not clean.
+    """
     chain: _Chain | None = None
     torn: TornTail | None = None
     data = b""
@@ -85,7 +89,7 @@ def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: L
 
 
 def read_bodies(segments: Segments, number: int) -> list[memoryview]:
-    """Returns the bodies of a segment's batches, for readers that run after recovery and rely on its checks."""
+    """Returns the bodies of the batches in a segment. This function does not check for damage, so use it only after recovery."""
     data = _read(segments, number)
     header = SegmentHeader.decode(data[:HEADER_BYTES], segments.path(number))
     bodies: list[memoryview] = []
@@ -133,7 +137,7 @@ def _check_header(header: SegmentHeader, number: int, path: str, chain: _Chain |
 
 
 def _read_batches(data: bytes, number: int, chain: _Chain, replay: Replay) -> int:
-    """Follows the chain through one segment, and returns the offset after its last valid batch."""
+    """Replays the valid batches of one segment, and returns the offset after the last valid batch."""
     view = memoryview(data)
     offset = HEADER_BYTES
     chain.last_offset = 0
@@ -154,7 +158,10 @@ def _read_batches(data: bytes, number: int, chain: _Chain, replay: Replay) -> in
 
 
 def _check_tail(data: bytes, path: str, end: int, chain: _Chain, clean: LogPosition | None) -> TornTail | None:
-    """Checks the end of the chain. A crash can tear only the very last batch, so any other defect is damage."""
+    """Checks the data after the last valid batch, and returns a `TornTail` if a partly written batch follows.
+
+    A crash can tear only the very last batch, so any other defect raises `DamagedLog`.
+    """
     later = _later_batch(data, end, chain)
     if later is not None:
         raise DamagedLog(path, end, f"batch {chain.sequence + 1} is corrupt, but there is a valid later batch at offset {later}")
@@ -170,7 +177,11 @@ def _check_tail(data: bytes, path: str, end: int, chain: _Chain, clean: LogPosit
 
 
 def _later_batch(data: bytes, end: int, chain: _Chain) -> int | None:
-    """Returns the offset of a valid batch beyond the end of the chain that is newer than the last good one. Stale batches are older."""
+    """Searches beyond offset `end` for a valid batch that is newer than the last verified batch. Returns its offset, or None if there is
+    none.
+
+    Batches left over in a recycled segment have lower sequence numbers and are ignored.
+    """
     view = memoryview(data)
     offset = data.find(MARKER, end)
     while offset >= 0 and offset + BATCH_HEADER.size <= len(data):
@@ -185,8 +196,10 @@ def _later_batch(data: bytes, end: int, chain: _Chain) -> int | None:
 
 
 def _make_durable(segments: Segments, numbers: list[int], data: bytes, last_offset: int, end: int, *, is_torn: bool) -> None:
-    """Makes all recovered data durable. `data` is the last segment, and `last_offset` is the offset of its last batch, or 0 if
-    it has none.
+    """Makes all recovered data durable.
+
+    `data` is the content of the last segment. `last_offset` is the offset of the last batch in that segment, or 0 if the segment has no
+    batches.
     """
     path = segments.directory
     try:
@@ -201,8 +214,8 @@ def _make_durable(segments: Segments, numbers: list[int], data: bytes, last_offs
                     if last_offset:
                         # The same bytes go to the same offset, so a power cut during this write cannot damage a durable batch.
                         file.write((data[last_offset:end],), last_offset)
-                # This is cheap if nothing is unsynced. A release that trusted RWF_DSYNC on every file system may have left more data
-                # unsynced.
+                # Syncing every segment is cheap if nothing is unsynced. It is needed because an earlier release relied on RWF_DSYNC even on
+                # file systems that ignore the flag.
                 file.sync()
             finally:
                 file.close()

@@ -1,8 +1,10 @@
-"""Tracks which log segments each group still needs, so that older ones can be freed.
+"""Tracks which log segments each group still needs, so that older segments can be freed.
 
-A group needs a segment that contains its newest promise, its newest snapshot mark, or entries above that mark. Truncated entries do not
-count. The record that truncates them is never freed before they are, because segments are freed oldest first. Only the log thread uses this
-module, apart from recovery before that thread starts.
+A group needs the segments that contain its newest voting state (`promise`), its newest snapshot reference (`mark`), or entries after that
+snapshot. Truncated entries do not count. Segments are freed oldest first, so the record that truncates entries is never freed before those
+entries.
+
+Only the log thread uses this module, except during recovery before that thread starts.
 """
 
 from dataclasses import dataclass, field
@@ -10,7 +12,9 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class GroupRetention:
-    """The records that one group needs, and the segments that contain them. `version` counts the group's records."""
+    """The records that one group still needs, and the segments that contain them. `version` is incremented for each record that the group
+    writes.
+    """
 
     name: str
     version: int = 0
@@ -20,12 +24,12 @@ class GroupRetention:
     promise: bytes | None = None
     promise_segment: int = 0
     last_in: dict[int, int] = field(default_factory=dict)
-    """The highest valid index in each segment, in ascending order of segments."""
+    """The group's highest valid entry index in each segment, keyed by segment number in ascending order."""
 
     def note(
         self, segment: int, mark: bytes | None, mark_index: int, truncate: int | None, promise: bytes | None, last: int | None
     ) -> None:
-        """Registers that the group's next record is durable in the given segment."""
+        """Updates the group's retention state for a new record that is durable in the given segment."""
         self.version += 1
         if mark is not None:
             self.mark, self.mark_index, self.mark_segment = mark, mark_index, segment
@@ -45,7 +49,7 @@ class GroupRetention:
         return next(iter(self.last_in), None)
 
     def oldest(self, current: int) -> int:
-        """Returns the oldest segment that this group needs, or `current` if it needs none."""
+        """Returns the number of the oldest segment that this group needs, or `current` if the group needs no segment."""
         oldest = current if self.mark is None else min(current, self.mark_segment)
         if self.promise is not None:
             oldest = min(oldest, self.promise_segment)
@@ -58,7 +62,7 @@ class GroupRetention:
 
 
 class Retention:
-    """The segments that all groups need, and the oldest segment on disk."""
+    """Tracks the segments that each group needs, and the number of the oldest segment on disk."""
 
     def __init__(self, oldest: int) -> None:
         self.groups: dict[str, GroupRetention] = {}

@@ -1,9 +1,10 @@
-"""The files of the write-ahead log: numbered segments of a fixed size, and spares that become future segments.
+"""The files of the write-ahead log: numbered segments of a fixed size, and spare files that become future segments.
 
 A segment is either filled with zeros in advance or recycled from an old segment. Syncing blocks that have already been written costs half
-as much as syncing fresh ones, whose extents the file system must journal. A segment gets its name only after its header is durable, so a
-named segment always has a header. Old batches in a recycled file have lower sequence numbers than its header, so they are never mistaken
-for new ones.
+as much as syncing newly allocated blocks, because the file system must journal the extents of new blocks.
+
+A segment gets its final file name only after its header is durable, so every segment file has a header. Old batches in a recycled file have
+lower sequence numbers than the new header, so they are never mistaken for new batches.
 """
 
 import os
@@ -19,14 +20,15 @@ FORMAT = 1
 SEGMENT_BYTES = 64 << 20
 # The first segment of a new log is small, so that a new node does not have to write 64 MiB of zeros before it can start.
 FIRST_SEGMENT_BYTES = 4 << 20
-# The smallest useful size, which fits the header and one or two batches.
+# The smallest useful segment size, which fits the header and one or two batches.
 SEGMENT_BYTES_MIN = 4096
 # Zeros are written and synced in slices of this size, so that a log batch never waits for more than one slice.
 ZERO_BYTES = 1 << 20
-# One spare is next in line and one has just been freed. Any others are deleted.
+# The maximum number of spare files: one for the next segment, and one that has just been recycled. Any further files are deleted.
 SPARES_MAX = 2
 
-# magic, format, reserved, salt, number, first sequence, seed; then the CRC of these.
+# The segment header: magic bytes, format version, reserved, salt, segment number, first sequence number and checksum of the previous batch.
+# A CRC of these fields follows.
 HEADER = Struct("<8sIIQQQI")
 CHECKSUM = Struct("<I")
 HEADER_BYTES = 64
@@ -37,7 +39,11 @@ NEXT_PREFIX = "next-"
 
 
 class SegmentHeader(NamedTuple):
-    """The header of a segment. `salt` identifies the log, and `seed` is the checksum of the batch before `first`."""
+    """The header of a segment.
+
+    `salt` is a random value that identifies the log. `first` is the sequence number of the segment's first batch, and `seed` is the
+    checksum of the preceding batch.
+    """
 
     salt: int
     number: int
@@ -61,7 +67,10 @@ class SegmentHeader(NamedTuple):
 
 
 class Segments:
-    """The directory of segments and spares. The log thread uses it, and one other thread calls `prepare` and `recycle`."""
+    """The directory that contains the log's segments and spare files.
+
+    The log thread calls all methods except `prepare` and `recycle`, which are called from a single background thread.
+    """
 
     def __init__(self, files: Files, directory: str, segment_bytes: int = SEGMENT_BYTES) -> None:
         assert segment_bytes >= SEGMENT_BYTES_MIN, segment_bytes
@@ -75,7 +84,9 @@ class Segments:
         return os.path.join(self.directory, f"{PREFIX}{number:010d}{SUFFIX}")
 
     def numbers(self) -> list[int]:
-        """Returns the numbers of the existing segments in ascending order. Also collects the existing spares."""
+        """Returns the numbers of the existing segments in ascending order. As a side effect, existing spare files are
+        registered for reuse.
+        """
         make_directory(self.files, self.directory)
         self._spares.clear()
         for name in self.files.list(self.directory):
@@ -95,13 +106,13 @@ class Segments:
         return self.files.open(self.path(number))
 
     def activate(self, header: SegmentHeader, needed: int) -> File:
-        """Durably creates and names the segment for this header, with room for `needed` bytes after the header."""
+        """Durably creates the segment file for `header`, with room for at least `needed` bytes after the header."""
         size = max(self.segment_bytes if header.number > 1 else min(FIRST_SEGMENT_BYTES, self.segment_bytes), needed + HEADER_BYTES)
         if self._spares and size <= self.segment_bytes and header.number > 1:
             path = self._spares.pop(0)
         else:
-            # Writing tens of megabytes of zeros would block the log, so a segment created on demand is only allocated, and its syncs are
-            # slower.
+            # Writing tens of megabytes of zeros would block the log. A segment created on demand is therefore allocated but not
+            # zero-filled, which makes its syncs slower.
             path = self._make(f"{NEXT_PREFIX}{header.number:010d}{SUFFIX}", size, zeros=header.number == 1)
         file = self.files.open(path)
         file.write_synced((header.encode(),), 0)
@@ -116,9 +127,10 @@ class Segments:
             self._spares.append(self._make(self._spare_name(), self.segment_bytes, zeros=True))
 
     def recycle(self, below: int) -> None:
-        """Recycles or removes the segments below `below`, which are no longer needed.
+        """Recycles or removes the segments whose numbers are less than `below`. These segments are no longer needed.
 
-        They are freed durably and in order, starting with any that an earlier call failed to free, because a gap would look like damage.
+        Segments are freed durably and in ascending order, starting with any that an earlier call failed to free, because recovery would
+        treat a gap as damage.
         """
         for number in self._named():
             if number < below:
@@ -156,15 +168,16 @@ class Segments:
         return path
 
     def _discard(self, path: str) -> None:
-        """Removes an unfinished spare. Errors are ignored, because the caller raises the original error."""
+        """Removes an unfinished spare file. Errors are ignored, because the caller raises the original error."""
         try:
             self.files.remove(path)
         except OSError:
             return
 
     def _spare_name(self) -> str:
-        """Returns an unused file name. The log thread must not call this, because it could race with the background thread for the same
-        name.
+        """Returns an unused name for a spare file.
+
+        The log thread must not call this method, because it could pick the same name as the background thread.
         """
         while True:
             self._spare_count += 1
@@ -173,7 +186,7 @@ class Segments:
                 return name
 
     def _adopt(self, path: str) -> None:
-        """Reuses a spare from the previous run, or removes it if it is incomplete."""
+        """Reuses a spare file from the previous run, or removes the file if it is incomplete."""
         if len(self._spares) < SPARES_MAX and self._fits(path):
             self._spares.append(path)
         else:

@@ -1,10 +1,13 @@
-"""Stores the snapshots of one group. Each is written under a temporary name, verified and renamed. Old ones are kept while the log needs
-them.
+"""Stores the snapshots of one group.
 
-A file consists of the state machine's data, the manifest (an encoded Snapshot), and a trailer that locates the manifest. Only a complete,
-synced file gets a name without `.partial` or `.receiving`, so a crash leaves either the old snapshot or both. Data that an earlier transfer
-left in a `.receiving` file may never have reached the disk, so it is rewritten before it is trusted. The log determines which older
-snapshots can be deleted, because it still depends on the snapshot of its last durable mark.
+Each snapshot is written under a temporary name, verified and then renamed. Old snapshots are kept for as long as the log needs them.
+
+A snapshot file consists of the state machine's data, the manifest (an encoded `Snapshot`), and a trailer that locates the manifest. A file
+loses its `.partial` or `.receiving` suffix only when it is complete and synced, so a crash leaves either the old snapshot alone, or both
+the old and the new snapshot. Data that an earlier transfer left in a `.receiving` file might never have reached the disk, so that data is
+rewritten before it is trusted.
+
+The log determines which older snapshots can be deleted, because the log depends on the last snapshot that it has durably recorded.
 """
 
 import os
@@ -26,14 +29,15 @@ from quorate.protocols.core import Configuration, Snapshot
 
 FORMAT = 1
 MAGIC = b"QUORSNAP"
-# The end of the file: manifest length, manifest CRC, format, magic.
+# The trailer at the end of a snapshot file: manifest length, manifest CRC, format version and magic bytes.
 TRAILER = Struct("<III8s")
-# Snapshots are read and verified in chunks of this size, each of which takes about 0.1 ms.
+# Snapshots are read and verified in chunks of this size. Processing one chunk takes about 0.1 ms.
 READ_BYTES = 256 << 10
-# A snapshot is synced in steps of this size while it is written, so that the final sync is fast and little of it stays dirty in the page
-# cache.
+# While a snapshot is written, it is synced each time this many bytes have been added. This keeps the final sync fast and limits the dirty
+# data in the page cache.
 SYNC_BYTES = 8 << 20
-# The number of snapshots to keep if there is no log to consult: the newest, and those that the log's mark may still refer to.
+# The number of snapshots to keep if there is no log to consult. This covers the newest snapshot and older ones that a log might still refer
+# to.
 KEEP_COUNT = 3
 # Ids come from peers and become file names, so they are validated.
 ID_PATTERN = re.compile(r"[0-9a-z][0-9a-z-]{0,63}")
@@ -47,7 +51,10 @@ def start_thread(work: Callable[[], None]) -> None:
 
 
 class SnapshotStore:
-    """The snapshots of one group. `marked` returns the snapshot that durably precedes the log. That one and all newer ones are kept."""
+    """The snapshot files of one group.
+
+    The `marked` callback returns the snapshot after which the durable log starts. That snapshot and all newer snapshots are kept.
+    """
 
     def __init__(
         self,
@@ -68,8 +75,9 @@ class SnapshotStore:
         self._clean()
 
     def list(self) -> list[Snapshot]:
-        """Returns the existing snapshots, oldest first. Files with a corrupt manifest or trailer are skipped, and `read` reports the
-        damage.
+        """Returns the existing snapshots, oldest first.
+
+        Files with a corrupt manifest or trailer are skipped here. Such damage is reported when `read` is called for the snapshot.
         """
         found: list[Snapshot] = []
         for name in self.files.list(self.directory):
@@ -110,10 +118,10 @@ class SnapshotStore:
         self.in_background(work)
 
     def read(self, snapshot: Snapshot) -> Iterator[bytes]:
-        """Verifies the entire file, and returns the state machine's data in chunks. Raises DamagedSnapshot if the file is corrupt or
-        missing.
+        """Verifies the entire snapshot file, and returns the state machine's data in chunks.
 
-        This blocks for a time that grows with the file size, so it must not run on the event loop's thread.
+        Raises `DamagedSnapshot` if the file is corrupt or missing. Verifying a large file takes a long time, so this method must not run on
+        the event loop's thread.
         """
         path = self._path(snapshot.id, SNAPSHOT)
         try:
@@ -129,7 +137,10 @@ class SnapshotStore:
         return pieces
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
-        """Reads a chunk for a peer, which is short only at the end. The file stays readable during the transfer even if it is replaced."""
+        """Reads a chunk of a snapshot for a peer. Only the last chunk can be shorter than `size`.
+
+        The file is kept open, so it stays readable during the transfer even if a newer snapshot replaces it.
+        """
         if self._sending is None or self._sending[0] != snapshot.id:
             file = self.files.open(self._path(snapshot.id, SNAPSHOT))
             self.close()
@@ -143,7 +154,7 @@ class SnapshotStore:
             self._sending = None
 
     def install(self, file: File, snapshot: Snapshot) -> None:
-        """Turns a complete, verified file into a snapshot. It is synced first, then renamed, and only then are older snapshots pruned."""
+        """Turns a complete, verified file into a snapshot. The file is synced and renamed before any older snapshots are pruned."""
         partial = file.path
         manifest = pack_value(snapshot)
         file.truncate(snapshot.size)
@@ -156,7 +167,7 @@ class SnapshotStore:
         self.prune()
 
     def prune(self) -> None:
-        """Removes the snapshots that the log can no longer need."""
+        """Removes the snapshots that the log no longer depends on."""
         snapshots = self.list()
         if self._marked is None:
             useless = snapshots[:-KEEP_COUNT]
@@ -167,7 +178,8 @@ class SnapshotStore:
             with suppress(FileNotFoundError):  # A local and a received snapshot may finish at the same time in different threads.
                 self.files.remove(self._path(snapshot.id, SNAPSHOT))
         if useless:
-            # FaultyFiles keeps a removed file open until the removal is durable, which would otherwise take until the next snapshot.
+            # Sync now, because `FaultyFiles` keeps a removed file open until the removal is durable. Otherwise that would not happen until
+            # the next snapshot.
             self.files.sync_directory(self.directory)
 
     def partial_path(self, snapshot: Snapshot) -> str:
@@ -179,8 +191,9 @@ class SnapshotStore:
         return os.path.join(self.directory, identity + suffix)
 
     def _clean(self) -> None:
-        """Removes this node's unfinished snapshots after a crash. A partially received snapshot is kept, so that its transfer
-        can resume.
+        """Removes the unfinished local snapshots that a crash left behind.
+
+        A partly received snapshot is kept, so that its transfer can resume.
         """
         for name in self.files.list(self.directory):
             if name.endswith(PARTIAL):
@@ -208,7 +221,7 @@ class SnapshotWriter:
             self._store.remove(self._store.partial_path(self._snapshot))
 
     def write(self, chunk: bytes) -> None:
-        """Appends a chunk. It is written only to the page cache, so this does not wait for the disk."""
+        """Appends a chunk to the snapshot. The chunk is written only to the page cache, so this method does not wait for the disk."""
         self._file.write((chunk,), self._size)
         self._size += len(chunk)
         self._hash.update(chunk)
@@ -235,10 +248,10 @@ class SnapshotReceiver:
         self.offset = min(self._file.size(), snapshot.size)
         """The number of bytes received, which is the offset of the next chunk."""
         self._found_size = self.offset
-        """The number of bytes that an earlier transfer left. They are readable, but may not be on the disk."""
+        """The number of bytes that an earlier transfer left in the file. These bytes are readable, but might not be durable."""
 
     def write(self, chunk: bytes) -> None:
-        """Writes the chunk at `offset`. Raises ValueError if it extends beyond the end of the snapshot."""
+        """Writes a chunk at the current `offset`. Raises `ValueError` if the chunk extends beyond the end of the snapshot."""
         if self.offset + len(chunk) > self.snapshot.size:
             raise ValueError(f"snapshot {self.snapshot.id} has {self.snapshot.size} bytes, got {len(chunk)} bytes at offset {self.offset}")
         self._file.write((chunk,), self.offset)
@@ -246,9 +259,10 @@ class SnapshotReceiver:
         self._early.wrote(len(chunk))
 
     def finish(self) -> Snapshot:
-        """Verifies the snapshot and makes it durable. If it does not match the offer, discards it and raises DamagedSnapshot.
+        """Verifies the received snapshot and makes it durable.
 
-        This waits for the disk, so it must not run on the event loop's thread.
+        If the data does not match the checksum that the sender announced, the file is deleted and `DamagedSnapshot` is raised. This method
+        waits for the disk, so it must not run on the event loop's thread.
         """
         assert self.offset == self.snapshot.size, self
         try:
@@ -268,7 +282,7 @@ class SnapshotReceiver:
 
 
 class BackgroundSync:
-    """Syncs a growing file periodically in the background, one sync at a time. If any sync fails, the whole file fails."""
+    """Syncs a growing file periodically in the background, one sync at a time. If any sync fails, the whole file is treated as unusable."""
 
     def __init__(self, file: File, in_background: Callable[[Callable[[], None]], None]) -> None:
         self._file = file
@@ -287,8 +301,9 @@ class BackgroundSync:
             self._in_background(self._sync)
 
     def finish(self) -> None:
-        """Waits for the running sync, and raises the error of any failed sync. A later successful sync does not make the lost bytes
-        durable.
+        """Waits for the running sync to finish, and raises the error if any earlier sync failed.
+
+        A failure is permanent, because a later successful sync does not make the lost bytes durable.
         """
         self._idle.wait()
         if self._problem is not None:

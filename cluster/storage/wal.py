@@ -1,9 +1,11 @@
-"""The write-ahead log, a sequence of batches. Each batch is one disk write, and is durable before the next is written.
+"""The write-ahead log, which is a sequence of batches. Each batch is one disk write, and is durable before the next batch is written.
 
-A batch consists of a header (marker, length, sequence, seed, CRC) and a body. The seed is the CRC of the previous batch, so batches form a
-chain. The CRC is initialized with the log's salt, which rules out bytes that merely look like a batch, and batches of another log. Recovery
-sees either all of a batch or none of it, however many records were merged into it. Only the last batch can be torn, because batch n+1 is
-not written until batch n is durable.
+A batch consists of a header (marker, length, sequence number, seed, CRC) and a body. The seed is the CRC of the previous batch, so the
+batches form a chain. The CRC is initialized with a random salt that is unique to the log. The salt prevents stray bytes, or batches of
+another log, from being accepted as a batch.
+
+Recovery sees either all of a batch or none of it, however many records were merged into the batch. Only the last batch can be torn, because
+batch n+1 is not written until batch n is durable.
 """
 
 from collections.abc import Sequence
@@ -15,12 +17,14 @@ from quorate.cluster.storage.files import Buffer
 from quorate.cluster.storage.segments import HEADER_BYTES, SegmentHeader, Segments
 
 MARKER = b"QBAT"
-# marker, body length, sequence, seed; then the CRC of these and of the body.
+# The batch header without its CRC: marker, body length, sequence number and CRC of the previous batch. The CRC covers these fields and the
+# body.
 HEAD = Struct("<4sIQI")
 BATCH_HEADER = Struct("<4sIQII")
-# zlib releases and reacquires the GIL for inputs above 5 KiB. Reacquiring it can cost this thread milliseconds.
+# Checksums are computed in slices of this size, because zlib releases the GIL for inputs above 5 KiB. Reacquiring the GIL can cost the log
+# thread milliseconds.
 CHECKSUM_SLICE = 5000
-# Above this size, a checksum takes long enough that other threads should get the GIL in the meantime.
+# A buffer above this size is not sliced. Its checksum takes so long that other threads should get the GIL in the meantime.
 CHECKSUM_LOCKED_MAX = 64 << 10
 ALIGNMENT = 8
 # A batch's length field has 32 bits, and no batch should ever come close to that limit.
@@ -28,7 +32,7 @@ BATCH_BYTES_MAX = 1 << 30
 
 
 class LogPosition(NamedTuple):
-    """The end of a log: the sequence number and checksum of the last batch, and the location of the next one."""
+    """The end of a log, given as the sequence number and checksum of the last batch, and the location of the next batch."""
 
     salt: int
     segment: int
@@ -38,7 +42,7 @@ class LogPosition(NamedTuple):
 
 
 def batch_checksum(head: bytes, body: Buffer, salt: int) -> int:
-    """Returns the CRC of one batch, given its packed HEAD."""
+    """Returns the CRC of one batch. `head` is the batch header without its CRC, packed with `HEAD`."""
     return crc32(body, crc32(head, salt & 0xFFFFFFFF))
 
 
@@ -47,7 +51,7 @@ def aligned(offset: int) -> int:
 
 
 class Wal:
-    """Appends batches to the log. Only one thread may use it at a time, and it must not be used again after an OSError."""
+    """Appends batches to the log. An instance must be used by only one thread at a time, and must not be used again after an `OSError`."""
 
     def __init__(self, segments: Segments, position: LogPosition) -> None:
         self._segments = segments
@@ -65,7 +69,7 @@ class Wal:
 
     @property
     def is_half_full(self) -> bool:
-        """True if it is time to prepare the next segment."""
+        """True if the current segment is more than half full, which means that the next segment should be prepared."""
         return self._offset * 2 > self._file_size
 
     @property
@@ -73,7 +77,7 @@ class Wal:
         return self._file.path
 
     def append(self, pieces: list[Buffer], size: int) -> None:
-        """Writes one batch of `size` bytes, which is durable on return. May start a new segment first."""
+        """Writes one batch of `size` bytes, and makes it durable before returning. Starts a new segment first if the batch does not fit."""
         assert 0 < size <= BATCH_BYTES_MAX, size
         if self._offset + BATCH_HEADER.size + size > self._file_size:
             self._roll(BATCH_HEADER.size + size)
@@ -89,7 +93,7 @@ class Wal:
         self._file.close()
 
     def _roll(self, needed: int) -> None:
-        """Switches to the next segment. Everything in the current one is already durable."""
+        """Switches to the next segment. Everything in the current segment is already durable."""
         header = SegmentHeader(self._salt, self.segment + 1, self.sequence + 1, self.checksum)
         file = self._segments.activate(header, needed)
         self._file.close()

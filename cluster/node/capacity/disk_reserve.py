@@ -1,10 +1,10 @@
 """Handles a node that is low on disk, meaning that it has less free space than `disk.reserve_mib`.
 
 - A node that is low on disk keeps running as a follower, and transfers leadership of its groups to voters that have enough space.
-- If a majority of a group's voters is low on disk, commands that add data are refused. All other commands still work, and snapshots free
-  the space of deleted data.
-- None of this state is stored or replicated. The node notifies its peers at every check, and they forget the condition when the
-  notifications stop.
+- If a majority of a group's voters is low on disk, commands that add data are refused. All other commands still work, and snapshots reclaim
+  the space used by deleted data.
+- The low-disk state is neither stored nor replicated. A node that is low on disk notifies its peers at every check, and the peers clear the
+  state when the notifications stop.
 """
 
 import asyncio
@@ -20,20 +20,32 @@ from quorate.logs import logger
 from quorate.protocols.core import NodeId
 
 CHECK_S = 0.25
-"""The interval between checks. A log that grows by 100 MiB per second uses a tenth of the default reserve in this time."""
+"""The interval between checks of the free disk space.
+
+In this time, a log that grows by 100 MiB per second uses a tenth of the default reserve.
+"""
 NOTIFICATION_TTL_MS = 2_000
 """How long a peer is considered low on disk after its last notification."""
 RECOVERY_FACTOR = 1.125
-"""The multiple of the reserve that must be free before a node recovers. Without this hysteresis, every small file could flip the state."""
+"""A node stops being low on disk once its free space reaches the reserve multiplied by this factor.
+
+Without this hysteresis, creating or deleting a small file could flip the state.
+"""
 TRANSFER_TIMEOUT_S = 2.0
 TRANSFER_INTERVAL_S = 5.0
-"""The interval between leadership transfer attempts. A group accepts no writes during a transfer, and a successor may refuse every time."""
+"""The interval between attempts to transfer leadership.
+
+Attempts are spaced out because a group accepts no writes during a transfer, and the chosen successor might refuse every attempt.
+"""
 SNAPSHOT_INTERVAL_S = 10.0
-"""The interval between snapshots. Deletes free their space after two intervals. A group that has not changed takes no snapshot."""
+"""The interval between snapshots while writes are refused.
+
+The space used by deleted data is reclaimed after two intervals. A group that has not changed takes no snapshot.
+"""
 
 
 class DiskReserve:
-    """Monitors free disk space. `free_bytes` returns None if the amount is unknown."""
+    """Monitors free disk space. The `free_bytes` callback returns the free space, or None if the amount is unknown."""
 
     def __init__(self, node: HostingNode, config: NodeConfig, free_bytes: Callable[[], int | None]) -> None:
         self.is_low = False
@@ -50,7 +62,10 @@ class DiskReserve:
         self._peers_low_until_ms[peer] = self._node.clock.now_ms() + NOTIFICATION_TTL_MS
 
     async def watch(self, notify_peers: Callable[[], None]) -> None:
-        """Checks the disk until it is cancelled. `notify_peers` is called after each check at which this node is low on disk."""
+        """Checks the free disk space periodically until the task is cancelled.
+
+        `notify_peers` is called after each check that finds this node low on disk.
+        """
         while True:
             self._check_disk()
             if self.is_low:
@@ -100,7 +115,10 @@ class DiskReserve:
                     return
 
     async def _keep_compacting(self) -> None:
-        """Takes snapshots periodically. They are normally triggered by log growth, but the log barely grows while writes are refused."""
+        """Takes snapshots periodically to reclaim disk space.
+
+        Snapshots are normally triggered by log growth, but the log barely grows while writes are refused.
+        """
         while True:
             await asyncio.sleep(SNAPSHOT_INTERVAL_S)
             for replica in list(self._refusing):

@@ -12,7 +12,10 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
-"""The limit files for each file system type. Above memory.high, the kernel throttles a process so much that its peers consider it down."""
+"""The names of the files that hold memory limits, by cgroup file system type.
+
+memory.high counts as a limit because the kernel throttles a process above it so heavily that peers consider the node down.
+"""
 M_ARENA_MAX = -8
 """The parameter of mallopt(3) that limits the number of arenas."""
 THREAD_STACK_BYTES = 2 << 20
@@ -24,7 +27,7 @@ class MemoryLimit(NamedTuple):
     size_bytes: int
     source: str
     is_shared: bool = False
-    """True if other nodes on this machine share the same memory."""
+    """True if the limit applies to the combined memory use of all nodes on this machine."""
 
 
 def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
@@ -34,9 +37,9 @@ def memory_limits(root: Path = Path("/")) -> list[MemoryLimit]:
 
 
 def conserve_address_space() -> None:
-    """Gives new threads small stacks and one shared malloc arena if the address space is limited.
+    """Configures new threads to use small stacks and one shared malloc arena, if the process has an address space limit.
 
-    Otherwise glibc reserves 72 MiB of address space for each thread, and the quota would rely on memory that the node cannot use.
+    Otherwise glibc reserves 72 MiB of address space for each thread, and the storage quota would count on memory that the node cannot use.
     """
     if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
         import ctypes

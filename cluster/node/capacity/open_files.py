@@ -11,20 +11,23 @@ from contextlib import suppress
 from quorate.logs import logger
 
 RESERVED_MAX = 1_000
-"""The number of descriptors that client connections may not use. One more is reserved for each group's snapshot files, and the total is
-capped at a quarter of the limit.
+"""The base number of file descriptors that are reserved and unavailable to client connections.
+
+One more descriptor per group is reserved for snapshot files. The total reserve is capped at a quarter of the open file limit.
 """
 BACKLOG_MAX = 100
 RESERVED_PARTS = {"client": 1.0, "http": 0.75, "peer": 0.5}
-"""The fraction of the reserve that the connections on each port must leave free. /health still responds when clients have used their share,
-and peers can still connect when HTTP clients have used theirs.
+"""The fraction of the reserved file descriptors that the connections on each port must leave free.
+
+The fractions differ so that /health still responds after clients have exhausted their share of descriptors, and peers can still connect
+after HTTP clients have exhausted their share.
 """
 WARNING_INTERVAL_S = 10.0
 """The minimum interval between warnings about refused connections. A persistent client retries many times per second."""
 
 
 def raise_limit() -> None:
-    """Raises the limit on open files to the hard limit. The usual 1,024 would be exhausted by about a thousand clients."""
+    """Raises the soft limit on open files to the hard limit. About a thousand clients would exhaust the usual soft limit of 1,024."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         with suppress(ValueError, OSError):  # Some systems report "unlimited" but enforce a lower limit.
@@ -39,8 +42,10 @@ class ConnectionLimit:
         self._files_max = limit if limit != resource.RLIM_INFINITY else 1 << 30
         self._reserved = min(RESERVED_MAX + group_count, self._files_max // 4)
         self.backlog = max(1, min(BACKLOG_MAX, self._reserved // 4))
-        """The listen backlog of each port. The event loop accepts all pending connections in one iteration, and can refuse them only in the
-        next.
+        """The listen backlog of each port.
+
+        The backlog must fit into the reserved descriptors, because the event loop accepts all pending connections in one iteration and
+        cannot refuse them until the next iteration.
         """
         self._warned_at = -WARNING_INTERVAL_S
         self.refused_count = 0
@@ -52,7 +57,7 @@ class ConnectionLimit:
         return self.refuse(f"this process is limited to {self._files_max} open files, and the remaining ones are reserved for its log")
 
     def refuse(self, reason: str) -> str:
-        """Counts a refusal, and logs it unless another one was logged recently."""
+        """Counts a refused connection and returns `reason`. A warning is logged unless one was logged recently."""
         self.refused_count += 1
         now = get_running_loop().time()
         if now - self._warned_at >= WARNING_INTERVAL_S:

@@ -1,13 +1,13 @@
-"""The storage quota, which keeps the state of all groups within a node's memory.
+"""The storage quota, which keeps the state of all groups small enough to fit in a node's memory.
 
-Every node hosts every group, so a leader measures the whole store locally and enforces the smallest quota of the voters. None of this is
-stored or replicated. The rules are:
+Every node hosts every group, so a leader can measure the whole store locally. The leader enforces the smallest quota of any voter. The
+quota state is neither stored nor replicated. The rules are:
 
-- Once the data has reached the quota, commands that add data are refused. Coordination commands (locks, leases, queue workers) may use a
-  small reserve above the quota, because applications need them in order to remove data.
-- Data takes priority over history. The leaders trim history to a fraction of the unused quota, so a delete always frees memory.
-- Proposals in flight and the log since the last snapshot are also held in memory, and are bounded in proportion to the quota. If they or
-  untrimmed history use up the available memory, a write is refused only briefly, and the client retries it.
+- Once the data has reached the quota, commands that add data are refused. Coordination commands (locks, leases, queue workers) can use a
+  small reserve above the quota, because applications need these commands in order to remove data.
+- Current data takes priority over history. The leaders trim history to a fraction of the unused quota, so a delete always frees memory.
+- Proposals in flight and the log since the last snapshot are also held in memory. Both are bounded in proportion to the quota. If
+  proposals, log or untrimmed history use up the available memory, writes are refused only briefly, and clients retry them.
 """
 
 import asyncio
@@ -33,29 +33,36 @@ MIB = 1 << 20
 PROCESS_BYTES = 128 * MIB
 """The memory that the default quota leaves for the interpreter, its libraries, thread stacks and connection buffers."""
 MEMORY_PER_QUOTA = 4
-"""The memory needed per byte of quota. A node that installs a snapshot holds the store twice, and the log and allocator fragmentation use
-up to as much again.
+"""The number of bytes of memory that a node needs per byte of quota.
+
+A node that installs a snapshot holds two copies of the store. The log and allocator fragmentation can double that amount.
 """
 DEFAULT_BYTES_MIN = 16 * MIB
 
 RESERVE_SHARE = 1 / 16
-"""The fraction of the quota that coordination commands may add to a full store."""
+"""The extra space that coordination commands can use once the store is full, as a fraction of the quota."""
 HISTORY_SHARE = 1 / 4
 """The fraction of the unused quota that history may use."""
 TRIMMED_SHARE = 3 / 4
 """History is trimmed to this fraction of its budget, so that the next trim is not due immediately."""
 
 IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 1 / 4, 1 / 8
-"""The fractions of the working memory for proposals in flight, the log size that triggers a snapshot, the log retained before snapshots,
-and one segment.
+"""The shares of the working memory, in this order: proposals in flight, the log size that triggers a snapshot, the log that is retained
+after a snapshot, and one log segment.
 """
 WORKING_BYTES_MIN = 32 * MIB
-"""The minimum working memory. It normally equals the quota, but a tiny quota must not throttle the cluster."""
+"""The minimum working memory, which is the budget for proposals in flight and the log.
+
+The working memory normally equals the quota. This minimum keeps a tiny quota from throttling the cluster.
+"""
 
 CHECK_S = 1.0
-"""The interval between checks when the write rate is low."""
+"""The interval between quota checks when the write rate is low."""
 UNMEASURED_SNAPSHOT_S = 10.0
-"""While the quota is exceeded, a state machine that cannot report its size is measured by a snapshot this often."""
+"""The interval between snapshots that are taken to measure a state machine that cannot report its own size.
+
+These snapshots are taken only while the quota is exceeded.
+"""
 
 
 class QuotaLimit(NamedTuple):
@@ -80,12 +87,15 @@ def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> QuotaLimit:
 
 
 def _machine(address: str) -> str:
-    """Returns a name that is the same for all addresses that are known to be on the same machine."""
+    """Returns a name for the machine at `address`. Addresses that are known to be on the same machine get the same name."""
     return "localhost" if is_loopback(address) else split_address(address)[0]
 
 
 def with_bounded_log(config: NodeConfig, limit: QuotaLimit) -> NodeConfig:
-    """Lowers the log settings to fit a small quota. Recovery and the rewriting of idle groups read whole segments into memory."""
+    """Returns the configuration with its log sizes reduced to fit a small quota.
+
+    The segment size matters because whole segments are read into memory during recovery and when the records of idle groups are rewritten.
+    """
     if not limit.size_bytes:
         return config
     working_mib = max(limit.size_bytes, WORKING_BYTES_MIN) // MIB
@@ -110,7 +120,7 @@ class _GroupUsage:
     trimming: asyncio.Task[None] | None = None
 
     def measure(self) -> bool:
-        """Returns whether anything has changed since the last call."""
+        """Updates the group's measurements, and returns True if the group has changed since the last call."""
         applied, snapshots = self.replica.applier.index, self.replica.snapshots
         if self.measured_at == (now := (applied, snapshots.index, snapshots.uncovered_bytes)):
             return False
@@ -121,13 +131,13 @@ class _GroupUsage:
 
 
 class Quota(AdmissionControl):
-    """Measures the store of one node, and admits or refuses the proposals of the groups that it leads."""
+    """Measures the store of one node, and admits or refuses proposals in the groups that the node leads."""
 
     def __init__(self, node: HostingNode, own: QuotaLimit, peer_limits: Callable[[], Mapping[NodeId, int]]) -> None:
-        """`peer_limits` returns the quotas in bytes that the peers have announced."""
+        """Creates the quota. `peer_limits` returns the quota in bytes that each peer has announced."""
         self.own = own
         self.limit_bytes = own.size_bytes
-        """The smallest quota of this node and the voters, or 0 if none of them has one."""
+        """The smallest quota among this node and the voters, or 0 if none of these nodes has a quota."""
         self.limiting_node = node.name
         self._node = node
         self._log = logger()
@@ -137,11 +147,14 @@ class Quota(AdmissionControl):
         self._unchecked_bytes = 0
         self._was_exceeded = False
         self._reserve_start_bytes: int | None = None
-        """The smallest data size that a coordination command has seen since the quota was exceeded."""
+        """The baseline to which the reserve for coordination commands is added.
+
+        It is the smallest data size measured for any coordination command since the quota was exceeded.
+        """
         self._next_unmeasured_snapshot_ms = 0
 
     def add(self, replica: Replica, service: Service) -> None:
-        """Puts a hosted group under the quota. `service` owns the group's state machine."""
+        """Starts enforcing the quota on a hosted group. `service` is the service that owns the group's state machine."""
         self._groups[replica.group] = _GroupUsage(
             replica, service, replica.machine if isinstance(replica.machine, MeasuredMachine) else None
         )
@@ -187,13 +200,15 @@ class Quota(AdmissionControl):
                 quota_bytes=self.limit_bytes,
             )
         room = self._room(limit)
-        # A single write may overshoot. Otherwise a write that is larger than the available memory could never be admitted.
+        # A single write is allowed to exceed the available memory. Otherwise a very large write could never be admitted.
         if room <= 0 or (self.in_flight_bytes and self.in_flight_bytes + size > room):
             raise Overloaded(f"{self._node.name} is freeing memory to stay within its storage quota; retry shortly")
 
     def _limit_with_reserve(self, replica: Replica) -> int:
-        """Returns the limit including the reserve. The reserve is added on top of the data, which can be far above the quota after an
-        upgrade or a move to a smaller machine.
+        """Returns the size limit for coordination commands, which includes their reserve.
+
+        The reserve is added to the data size rather than to the quota, because the data can be far above the quota after an upgrade or a
+        move to a smaller machine.
         """
         start = max(self.limit_bytes, min(self._data_bytes, self._reserve_start_bytes or self._data_bytes))
         if self._was_exceeded and replica.serving:  # A new leader may not have applied its log yet.
@@ -201,7 +216,7 @@ class Quota(AdmissionControl):
         return start + int(self.limit_bytes * RESERVE_SHARE)
 
     def on_applied(self, size: int) -> None:
-        # Growth through other leaders must count too, so that the next proposal triggers a measurement.
+        # Writes in groups that other nodes lead must count too, so that the next local proposal triggers a measurement.
         self.in_flight_bytes += size
         self._unchecked_bytes += size
         if self._unchecked_bytes > self._working_bytes * IN_FLIGHT_SHARE:
@@ -219,7 +234,7 @@ class Quota(AdmissionControl):
     # Measuring and freeing memory.
 
     async def watch(self) -> None:
-        """Checks the quota periodically until it is cancelled."""
+        """Checks the quota periodically until the task is cancelled."""
         self._log.info("storage quota", quota_mib=self.own.size_bytes // MIB, source=self.own.source)
         while True:
             self._check()
@@ -291,7 +306,10 @@ async def _trim(group: _GroupUsage, keep_bytes: int) -> None:
 
 
 def fair_share(sizes: Iterable[int], budget: int) -> int:
-    """Returns the largest cap under which the sizes fit into the budget, so that a busy group does not evict the history of quiet ones."""
+    """Returns the largest per-group cap that makes the sum of the capped `sizes` fit into `budget`.
+
+    A common cap keeps a busy group from evicting the history of quiet groups.
+    """
     ordered = sorted(sizes)
     for index, size in enumerate(ordered):
         if size * (len(ordered) - index) > budget:

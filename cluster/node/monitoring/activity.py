@@ -1,7 +1,7 @@
 """Keeps the last ten minutes of a node's activity in memory for the dashboard's charts and alarms.
 
-Time is divided into slots of the wall clock, so that the points of different nodes line up. A node that is down or paused records no point,
-which the charts show as a gap.
+Wall-clock time is divided into fixed time slots, so that the data points of different nodes line up. A node that is down or paused records
+no data points, and the charts show a gap for that period.
 """
 
 import asyncio
@@ -20,13 +20,15 @@ from quorate.protocols.core import Status
 METHOD = "dashboard_activity"
 SLOT_MS = 2_000
 SLOT_COUNT = 300
-"""The number of slots in ten minutes."""
+"""The number of time slots in ten minutes."""
 LEADER_CHANGES_COUNT, LEADER_CHANGES_MS = 3, 3_600_000
-"""A group is unstable if its leader changes this often within this time, as in deploy/alerts.yaml."""
+"""A group is unstable if its leader changes `LEADER_CHANGES_COUNT` times within `LEADER_CHANGES_MS`. The values match
+deploy/alerts.yaml.
+"""
 
 
 class Totals(NamedTuple):
-    """Counters since the node started, or their increase within one slot."""
+    """A set of counters, holding either the totals since the node started or the increase within one time slot."""
 
     write_count: int = 0
     read_count: int = 0
@@ -47,27 +49,33 @@ class Readings(NamedTuple):
 
 
 class Point(NamedTuple):
-    """The activity of one node in the `duration_ms` before `slot` began. Later releases may only append fields."""
+    """The activity of one node during the `duration_ms` milliseconds before the time slot `slot` began.
+
+    For compatibility, later releases must add new fields only at the end.
+    """
 
     slot: int
     duration_ms: int = SLOT_MS
     increase: Totals = Totals()
     write_latencies: Sequence[Sequence[int]] = ()
-    """The index and count of each non-empty bucket of LATENCY_NS_BOUNDS."""
+    """The write latency histogram, as a pair of bucket index and count for each non-empty bucket of `LATENCY_NS_BOUNDS`."""
     read_latencies: Sequence[Sequence[int]] = ()
     store_bytes: int = 0
     lags: Mapping[str, int] = {}
-    """The lag in committed entries by node: this node's unapplied entries, and those that its followers lack. Unresponsive followers are
-    omitted.
+    """The replication lag of each node, in committed entries.
+
+    For this node, the lag is the number of unapplied entries. For a follower of this node, it is the number of entries that the follower is
+    missing. Unresponsive followers are omitted.
     """
     entry_count: int = 0
-    """The number of entries appended to the logs of all groups. Every replica sees them, so this measure of load survives the loss of a
-    leader.
+    """The number of entries appended to the logs of all groups.
+
+    Every replica sees these entries, so this measure of load remains available after a leader is lost.
     """
 
 
 class Activity(NamedTuple):
-    """The response to METHOD. Later releases may only append fields."""
+    """The response to a `dashboard_activity` request. For compatibility, later releases must add new fields only at the end."""
 
     unix_ms: int
     points: Sequence[Point] = ()
@@ -75,7 +83,7 @@ class Activity(NamedTuple):
 
     @staticmethod
     def decode(reply: object) -> "Activity":
-        """Decodes a response. Raises TypeError or ValueError if it is malformed."""
+        """Decodes a response. Raises `TypeError` or `ValueError` if the response is malformed."""
         if not isinstance(reply, list):
             raise TypeError(f"the reply to {METHOD} must be a list, got {reply!r:.100}")
         unix_ms, rows, *rest = reply[: len(Activity._fields)]
@@ -84,7 +92,7 @@ class Activity(NamedTuple):
 
 
 class ActivityRecorder:
-    """Records one point for each slot."""
+    """Records one data point of the node's activity in each time slot."""
 
     def __init__(self, node: HostingNode, meters: RequestMeters, read: Callable[[], Readings]) -> None:
         self._node = node
@@ -157,7 +165,10 @@ class ActivityRecorder:
 
 
 def _add_lags(replica: Replica, status: Status, lags: Counter[str]) -> None:
-    """Adds the lags that this replica knows of. Only a leader knows a follower's lag, because the follower's own commit index lags too."""
+    """Adds the replication lags that this replica knows about to `lags`.
+
+    Only the leader knows how far behind a follower is, because the follower's own commit index is behind too.
+    """
     lags[replica.node] += replica.applier.backlog
     if replica.is_leader:
         for name, progress in status.progress.items():

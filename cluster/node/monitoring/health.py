@@ -5,13 +5,14 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import BUILT_IN_GROUPS
 
 STOPPED_GROUPS_SHOWN = 10
-"""The maximum number of groups that /health lists. A faulty state machine may have stopped thousands."""
+"""The maximum number of stopped groups that /health lists. A faulty state machine can stop thousands of groups."""
 
 
 def health(node: WiredNode) -> tuple[bool, str]:
-    """Returns whether the node is healthy, and a reason that also lists individual stopped groups.
+    """Returns a pair: True if the node is healthy, and a message that describes any failure and lists the stopped groups.
 
-    A node is unhealthy if only a restart can help, because its log has failed or all groups other than service groups have stopped.
+    A node is unhealthy if it needs a restart. That is the case if its log has failed, or if all groups other than service groups have
+    stopped.
     """
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
@@ -21,7 +22,10 @@ def health(node: WiredNode) -> tuple[bool, str]:
 
 
 def ready(node: WiredNode) -> tuple[bool, str]:
-    """Returns whether the node has caught up with the leader of every group and is not shutting down, and the reason if it is not ready."""
+    """Returns a pair: True if the node is ready, and the reason if it is not ready.
+
+    A node is ready if it has caught up with the leader of every group and is not shutting down.
+    """
     if node.stopping.is_set():
         return False, "stopping"
     if node.opened.journal.failed is not None:
@@ -37,9 +41,10 @@ def ready(node: WiredNode) -> tuple[bool, str]:
 
 
 def is_ignored(node: WiredNode, replica: Replica) -> bool:
-    """Returns whether this is a third-party service group that has stopped, or that too few nodes host yet to elect a leader.
+    """Returns True if the readiness check should ignore the replica's group.
 
-    A faulty service must not make all nodes unready, and the rolling restart that installs a service must be able to continue.
+    A third-party service group is ignored if it has stopped, or if too few nodes host it so far to elect a leader. A faulty service must
+    not make all nodes unready, and the rolling restart that installs a service must be able to continue.
     """
     if replica.group not in node.service_groups or replica.group in BUILT_IN_GROUPS:
         return False

@@ -1,7 +1,7 @@
-"""The Prometheus metrics of a node. They are listed in docs/reference/metrics.md, which a test compares with METRICS.
+"""The Prometheus metrics of a node. They are listed in docs/reference/metrics.md, and a test checks that list against `METRICS`.
 
-Names follow the Prometheus conventions for base units and their suffixes. Counters get the suffix `_total` when they are exported. A metric
-that was renamed since the previous release is also exported under its old name (OLD_NAMES).
+Names follow the Prometheus conventions for base units and unit suffixes. Counters get the suffix `_total` when they are exported. A metric
+that was renamed since the previous release is also exported under its old name (`OLD_NAMES`).
 """
 
 import os
@@ -110,7 +110,7 @@ OLD_NAMES = {
 """The previous name of each renamed metric, and the factor that converts the new unit to the old one."""
 
 Reading = tuple[str, Mapping[str, str], float | Distribution]
-"""A metric's name without the prefix, its labels and its value."""
+"""One metric value, as a tuple of the metric's name without the prefix, its labels and its value."""
 
 
 def samples(readings: Iterable[Reading]) -> Iterator[Sample]:
@@ -156,7 +156,10 @@ class RecentSyncs:
         self._before = self._last = [0] * len(counters.sync_counts)
 
     def p99_us(self, now_ms: int) -> int:
-        """Returns the upper bound of the bucket that contains the 99th percentile, or 0 if there were no writes."""
+        """Returns the 99th percentile of recent sync latency in microseconds, or 0 if there were no writes.
+
+        The value is the upper bound of the histogram bucket that contains the percentile.
+        """
         counts = list(self._counters.sync_counts)
         if now_ms - self._read_ms >= RECENT_MS:
             self._read_ms, self._before, self._last = now_ms, self._last, counts
@@ -202,7 +205,7 @@ def log_readings(counters: Counters) -> Iterator[Reading]:
 
 
 def spare_voters(status: Status) -> int:
-    """Returns how many more voters can fail, based on the leader's view of its followers."""
+    """Returns the number of additional voter failures that the group can tolerate, based on the leader's view of its followers."""
     voters = [member.name for member in status.configuration.members if member.voter]
     counting = [
         name for name in voters if (progress := status.progress.get(name)) is None or (progress.recently_active and progress.caught_up)

@@ -1,13 +1,13 @@
 """Tracks whether this node has caught up with the leader of each group. `/ready`, systemd's READY=1 and `quorate status` rely on this.
 
-A node's own commit index cannot show it, because it is bounded by the entries that the node has received. The node therefore regularly runs
-a read barrier (ReadIndex, Ongaro's thesis 6.4), which completes once the node has applied everything that the leader had committed when the
-barrier began.
+A node cannot tell from its own commit index whether it has caught up, because that index never exceeds the entries that the node has
+received. The node therefore regularly runs a read barrier (ReadIndex, Ongaro's thesis 6.4). A barrier completes once the node has applied
+everything that the leader had committed when the barrier began.
 
-Lag is measured in time, because under load a healthy follower is always many entries behind. A group has caught up when a barrier completes
-within the tolerance. It has fallen behind when a barrier takes twice as long, when no leader is known, or when the process was paused. A
-group that has caught up runs further barriers only while its log advances or its readiness is queried, so an idle group costs only its
-heartbeats.
+Lag is measured in time, because under load even a healthy follower is always many entries behind. A group counts as caught up when a
+barrier completes within a time limit, called the tolerance. The group falls behind when a barrier takes twice the tolerance, when no leader
+is known, or when the process has been paused. A group that has caught up runs further barriers only while its log advances or its readiness
+is being queried, so an idle group costs nothing beyond its heartbeats.
 """
 
 import asyncio
@@ -22,22 +22,35 @@ from quorate.errors import QuorateError
 from quorate.protocols.core import HearsPrimary
 
 TOLERANCE_MS_MIN = 1_000
-"""The minimum tolerance. The actual tolerance is the longest of this value, the election timeout and TOLERANCE_HEARTBEATS heartbeats."""
+"""The lower bound of the tolerance, which is the time within which a read barrier must complete for a group to count as caught up.
+
+The tolerance is the longest of this value, the election timeout and `TOLERANCE_HEARTBEATS` heartbeat intervals.
+"""
 TOLERANCE_HEARTBEATS = 8
-"""The minimum tolerance in heartbeats, which leaves room for SETTLING_HEARTBEATS."""
+"""The minimum time that a read barrier is allowed to take, in heartbeat intervals. It must exceed `SETTLING_HEARTBEATS`."""
 SETTLING_HEARTBEATS = 3
-"""With log shipping, a primary needs the responses to two heartbeats to notice that a replica lacks entries, and only then ships them."""
+"""The number of heartbeats that a log shipping replica waits for before it relies on the commit index that the primary announces.
+
+A primary needs the responses to two heartbeats to notice that a replica lacks entries, and only then ships those entries.
+"""
 BARRIER_INTERVAL_MS = 500
 BARRIER_INTERVAL_MS_PER_GROUP = 20
-"""A node with many groups checks each one less often, about 50 per second in total. The default group keeps the shortest interval."""
+"""The interval between a group's read barriers grows by this amount for each hosted group.
+
+This limits a node to about 50 barriers per second in total. The default group always uses `BARRIER_INTERVAL_MS`.
+"""
 BARRIERS_MAX = 100
-"""The maximum number of concurrent barriers. Without a limit, the barriers of 1,000 groups delay each other on a busy node and must be
-retried.
+"""The maximum number of concurrent read barriers.
+
+Without a limit, the barriers of 1,000 groups would delay each other on a busy node and would have to be retried.
 """
 POLL_S, CATCHING_UP_POLL_S = 0.25, 0.02
-"""The polling interval in normal operation, and while a group that has a leader is catching up."""
+"""The normal polling interval, and the shorter interval that is used while a group with a leader is catching up."""
 POLL_S_PER_GROUP = 0.0001
-"""A node with many groups polls less often while they catch up, so that polling does not compete with them."""
+"""The polling interval per hosted group while groups are catching up.
+
+A node with many groups polls less often, so that polling does not take CPU time away from catching up.
+"""
 
 
 class Readiness:
@@ -61,7 +74,7 @@ class Readiness:
         return lag.check()
 
     async def run(self) -> None:
-        """Starts barriers as they become due, until it is cancelled."""
+        """Starts read barriers as they become due, until the task is cancelled."""
         while True:
             self._detect_pause()
             self._polled_ms = self._clock.now_ms()
@@ -77,8 +90,9 @@ class Readiness:
             await asyncio.sleep(min(POLL_S, max(CATCHING_UP_POLL_S, POLL_S_PER_GROUP * len(self._lags))) if is_waiting else POLL_S)
 
     def _detect_pause(self) -> None:
-        """Resets readiness after the process was paused, because the node may be far behind even though every group still knows
-        its leader.
+        """Marks the groups as not caught up if the process has been paused.
+
+        After a pause, the node can be far behind even though every group still knows its leader.
         """
         now_ms = self._clock.now_ms()
         if now_ms - self._polled_ms > self._tolerance_ms:
@@ -88,7 +102,7 @@ class Readiness:
 
 
 class _Lag:
-    """Runs the barriers of one group, one at a time, and acts as their Responder."""
+    """Tracks the lag of one group by running one read barrier at a time. It receives the barriers' results as a `Responder`."""
 
     takes_more = True
 
@@ -107,11 +121,15 @@ class _Lag:
         """The time at which the latest barrier began."""
         self._is_pending = False
         self._waiting_since_ms: int | None = None
-        """The start time of the first barrier after the last completed one. A refusal and its retry do not reset it."""
+        """The start time of the first read barrier since the last completed barrier. Retrying a refused barrier does not reset
+        this time.
+        """
         self._steps: Iterator[None] = iter(())
 
     def check(self) -> bool:
-        """Returns whether the group has caught up. Once it has fallen behind, only a new barrier can make this true again."""
+        """Returns True if the group has caught up. Once the group has fallen behind, the result stays False until a new barrier
+        completes.
+        """
         is_overdue = self._waiting_since_ms is not None and self._clock.now_ms() - self._waiting_since_ms > 2 * self._tolerance_ms
         if is_overdue or not self._has_leader:
             self._is_caught_up = False
@@ -126,11 +144,14 @@ class _Lag:
 
     @property
     def is_in_flight(self) -> bool:
-        """True if a barrier counts against BARRIERS_MAX. An overdue barrier does not count, because it may never complete."""
+        """True if this group has a pending barrier that counts against `BARRIERS_MAX`.
+
+        An overdue barrier does not count, because it might never complete.
+        """
         return self._is_pending and self._clock.now_ms() - self.began_ms <= 2 * self._tolerance_ms
 
     def poll(self, interval_ms: int, *, may_begin: bool) -> bool:
-        """Starts a barrier if one is due, and returns whether it did."""
+        """Starts a read barrier if one is due. Returns True if a barrier was started."""
         now_ms, is_caught_up = self._clock.now_ms(), self.check()
         if self._is_pending:
             next(self._steps, None)
@@ -175,8 +196,9 @@ class _Lag:
             self.fail(0, error)
 
     def _barrier_from_heartbeats(self, core: HearsPrimary) -> Iterator[None]:
-        """Emulates a read barrier for a log shipping replica, which waits until it has stored and acknowledged what its primary
-        announced.
+        """Emulates a read barrier on a log shipping replica.
+
+        The barrier waits until the replica has stored and acknowledged all entries up to the commit index that the primary announced.
         """
         replica, first, term = self._replica, core.primary_report, self._replica.core.status.term
         announced = None

@@ -1,4 +1,4 @@
-"""Builds a node's identity and status for clients, using only plain types, and its samples for /metrics."""
+"""Builds a node's identity and status responses, which contain only built-in types, and the node's samples for /metrics."""
 
 from collections.abc import Iterator
 
@@ -49,8 +49,9 @@ def status(node: WiredNode) -> dict[str, object]:
 
 
 def status_of(node: WiredNode, group: str) -> dict[str, object]:
-    """Returns the status of a single group, which is omitted if it is not hosted. A full status of a thousand groups would delay other
-    requests.
+    """Returns the node's status for a single group. If the node does not host the group, the status contains no group details.
+
+    This is a cheaper alternative to the full status, which would delay other requests on a node with a thousand groups.
     """
     replica = node.groups.get(group)
     if replica is None:
@@ -73,7 +74,7 @@ def _group_status(node: WiredNode, replica: Replica) -> dict[str, object]:
 
 
 def group_status(replica: Replica) -> dict[str, object]:
-    """Returns the status fields of a group that depend only on its replica."""
+    """Returns the status fields of a group that can be computed from the replica alone."""
     status = replica.core.status
     leader = status.configuration.get(status.leader) if status.leader else None
     members: list[dict[str, object]] = []

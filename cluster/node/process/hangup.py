@@ -1,7 +1,7 @@
-"""Handles SIGHUP, which logrotate and `systemctl reload` send. A server keeps running and reopens its log file.
+"""Handles SIGHUP, which logrotate and `systemctl reload` send. On SIGHUP, a server keeps running and reopens its log file.
 
-The log, audit lines and tracebacks all go to standard error, so that is the file descriptor that is reopened. Only Quorate's own processes
-use this module. An embedded node leaves signals to the host program.
+Log messages, audit records and tracebacks all go to standard error, so standard error is the file descriptor that is reopened. Only
+Quorate's own processes use this module. An embedded node leaves signal handling to the host program.
 """
 
 import os
@@ -13,22 +13,29 @@ from contextlib import contextmanager, suppress
 
 STANDARD_OUTPUT, STANDARD_ERROR = 1, 2
 LOG_MODE = 0o640
-"""The permissions of a new log file. Audit lines contain user names and keys, so the file is not world-readable."""
+"""The permissions of a new log file. Audit records contain user names and keys, so the file is not world-readable."""
 
 _log_path: str | None = None
-"""The path of the standard error file before any rotation. It is empty if standard error is not a file, and None until that is known."""
+"""The original path of the file that standard error is written to, before any log rotation.
+
+The value is an empty string if standard error is not a file, and None if the path has not been determined yet.
+"""
 
 
 def block_signal() -> None:
-    """Keeps SIGHUP pending until a thread waits for it. New threads and child processes inherit the mask, so the signal cannot
-    kill them.
+    """Blocks SIGHUP, so that the signal stays pending until a thread waits for it.
+
+    New threads and child processes inherit the signal mask, so SIGHUP cannot kill them either.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     _remember_log_path()
 
 
 def log_to(path: "os.PathLike[str]") -> None:
-    """Redirects standard error to this file, now and after each `reopen_log`. Raises OSError if the file cannot be opened."""
+    """Redirects standard error to the file at `path`, which `reopen_log` reopens from then on.
+
+    Raises `OSError` if the file cannot be opened.
+    """
     global _log_path
     _redirect(os.path.abspath(path), [STANDARD_ERROR])
     _log_path = os.path.abspath(path)
@@ -55,8 +62,10 @@ def reopen_log() -> str:
 
 @contextmanager
 def surviving_hangup() -> Iterator[None]:
-    """Makes SIGHUP reopen the log inside the block, for servers other than nodes. A server that logs to a terminal still exits when it
-    closes.
+    """Installs a SIGHUP handler that reopens the log file, for the duration of the `with` block.
+
+    This is meant for servers other than nodes. No handler is installed if the server logs to a terminal, so such a server still exits when
+    the terminal closes.
     """
     if os.isatty(STANDARD_ERROR) or threading.current_thread() is not threading.main_thread():
         yield

@@ -24,20 +24,25 @@ from quorate.cluster.node.process.startup import resume_garbage_collection
 from quorate.errors import QuorateError
 
 YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS = 10_000, 2, 50_000
-"""The garbage collector's thresholds. A collection scans 30,000 objects in about 3 ms, during which requests wait. The state is large and
-acyclic, so a full collection, which takes seconds, is deferred until a billion objects have been allocated.
+"""The garbage collector's thresholds for its three generations.
+
+A partial collection scans 30,000 objects in about 3 ms, and requests wait during that time. A full collection takes seconds because the
+node's state is large. The state has no reference cycles, so full collections are deferred until a billion objects have been allocated.
 """
 SWITCH_INTERVAL_S = 0.0005
-"""How long the event loop may hold the GIL while the log thread is waiting. That thread needs it for microseconds after each sync."""
+"""The longest time for which the event loop can hold the GIL while the log thread is waiting for it.
+
+The log thread needs the GIL for a few microseconds after each sync.
+"""
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 STOP_WITHIN_S = 8.0
 """The maximum time from the stop signal until the process exits, even if the disk hangs. Docker kills a container after 10 s."""
 
 
 def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
-    """Calls `stop` when one of STOP_SIGNALS arrives, and exits the process if it is still running `within_s` seconds later.
+    """Calls `stop` when one of `STOP_SIGNALS` arrives, and forces the process to exit if it is still running `within_s` seconds later.
 
-    A thread waits for the signal, because the event loop may be blocked on an unresponsive disk.
+    A separate thread waits for the signal, because the event loop might be blocked on an unresponsive disk.
     """
 
     def wait() -> None:
@@ -46,7 +51,7 @@ def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
             stop()
         sleep_blocking(within_s)
         reason = f"still running {within_s:g} s after the stop signal; the disk may be unresponsive"
-        # The log file may be on that disk too.
+        # Log from another thread, because the log file might be on the unresponsive disk too.
         logging = Thread(target=logs.logger().error, args=("exiting without a clean shutdown",), kwargs={"reason": reason}, daemon=True)
         logging.start()
         logging.join(1)
@@ -56,7 +61,10 @@ def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
 
 
 def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
-    """Reopens the log and reloads the certificates on each SIGHUP. The signal has its own thread, because opening a file can block."""
+    """Reopens the log and reloads the certificates on each SIGHUP.
+
+    A dedicated thread handles the signal, because opening a file can block.
+    """
     log = logs.logger().bind(node=node.name)
 
     def reload(log_file: str) -> None:
@@ -72,7 +80,7 @@ def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
 
 
 def check_log_file(config: NodeConfig) -> None:
-    """Raises ConfigError if `logging.file` cannot be written. Creates nothing."""
+    """Raises `ConfigError` if `logging.file` cannot be written. The check does not create the file."""
     if (file := config.logging.file) is None:
         return
     if file.is_dir() or not (os.access(file, os.W_OK) if file.exists() else file.parent.is_dir() and os.access(file.parent, os.W_OK)):
@@ -82,7 +90,10 @@ def check_log_file(config: NodeConfig) -> None:
 def run(
     config: NodeConfig, environment: Environment | None = None, *, stop_within_s: float = STOP_WITHIN_S, warnings: Sequence[str] = ()
 ) -> int:
-    """Runs one node until SIGTERM or SIGINT, and returns the exit code. `warnings` about its settings are logged first."""
+    """Runs one node until SIGTERM or SIGINT, and returns the exit code.
+
+    `warnings` are messages about the node's settings. They are logged before the node starts.
+    """
     # Blocked signals stay pending until the signal thread takes them. New threads inherit the mask.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     hangup.block_signal()
@@ -94,7 +105,7 @@ def run(
     conserve_address_space()
     for what in unknown_variables():
         logs.logger().warning("unknown variable", what=what)
-    # One of the warnings may report a new, empty data directory, which no log level may hide.
+    # A warning might report a new, empty data directory, so these warnings must be visible at every log level.
     report = logs.logger().error if config.logging.level == "error" else logs.logger().warning
     for what in warnings:
         report("check the settings", what=what)

@@ -1,7 +1,7 @@
 """Reduces the CPU time that Quorate's own processes spend on imports. A program that embeds Quorate is never affected.
 
-Imports create many objects and almost no garbage, so the garbage collector is paused during them. The objects are then frozen, which keeps
-later collections, including those at exit, from traversing them.
+Imports create many objects and almost no garbage, so the garbage collector is paused while modules are imported. The objects are then
+frozen with `gc.freeze`, so that later collections, including those at exit, do not traverse them.
 """
 
 import gc
@@ -30,7 +30,7 @@ def resume_garbage_collection() -> None:
 
 @contextmanager
 def hiding_module(name: str) -> Iterator[None]:
-    """Makes importing the module fail inside the block, so that a library skips an optional dependency."""
+    """Makes imports of the module `name` fail within the `with` block, so that a library skips an optional dependency."""
     if name in sys.modules:
         yield
         return

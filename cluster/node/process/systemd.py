@@ -44,8 +44,10 @@ WantedBy=multi-user.target
 
 
 def unit(program: Path, config: Path, *, data: Path, node: str, cluster: str, user: str) -> str:
-    """Returns the text of the unit file. If `data` is relative, the unit keeps the current working directory, which systemd expects
-    unquoted.
+    """Returns the text of the systemd unit file.
+
+    If `data` is a relative path, the unit sets `WorkingDirectory` to the current directory. That value is not quoted, because systemd does
+    not accept quotes there.
     """
     working_directory = "" if data.is_absolute() else f"WorkingDirectory={str(Path.cwd()).replace('%', '%%')}\n"
     paths = {"program": _quoted(program), "config": _quoted(config), "data": _quoted(data)}
@@ -61,7 +63,7 @@ async def notify_when_ready(is_ready: Callable[[], bool]) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
-    while not is_ready():  # noqa: ASYNC110  # readiness depends on time, so no event announces it
+    while not is_ready():  # noqa: ASYNC110  # Readiness depends on time, so there is no event to wait for.
         await asyncio.sleep(POLL_S)
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:

@@ -1,7 +1,7 @@
-"""Terminates Quorate's own processes on a signal, on request, or when the process that started them exits.
+"""Terminates Quorate's own processes on a signal, on request, or when the parent process exits.
 
-The first process of a container (PID 1) is special. The kernel ignores every signal for which it has no handler (man 7 pid_namespaces),
-including a SIGKILL that it sends to itself.
+The first process of a container (PID 1) is a special case. The kernel discards every signal for which PID 1 has no handler (man 7
+pid_namespaces), including a SIGKILL that the process sends to itself.
 """
 
 import os
@@ -12,11 +12,11 @@ from types import FrameType
 KILLED = 128 + signal.SIGKILL
 """The exit status that shells and container engines report for a killed process."""
 STOP_TIMEOUT_S = 20.0
-"""How long a process may take to stop before it is killed."""
+"""How long a process is given to stop before it is killed."""
 
 
 def exit_on_signals() -> None:
-    """Makes SIGTERM and SIGHUP terminate PID 1 like any other process, until it installs its own handlers."""
+    """Makes SIGTERM and SIGHUP terminate this process even if it runs as PID 1. The process can install its own handlers later."""
     if os.getpid() == 1:
         for number in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, _exit)
@@ -33,16 +33,19 @@ def kill_self() -> None:
 
 
 def exit_when_stdin_closes() -> None:
-    """Stops this process when standard input is closed. Only the parent process holds the other end."""
+    """Stops this process when standard input is closed.
+
+    Only the parent process holds the other end of the pipe, so this happens when the parent exits.
+    """
 
     def watch() -> None:
         while os.read(0, 4096):
             pass
         os.kill(os.getpid(), signal.SIGTERM)
-        threading.Event().wait(STOP_TIMEOUT_S)  # Every command imports this module first, so it avoids quorate.clock.
+        threading.Event().wait(STOP_TIMEOUT_S)  # quorate.clock is not used here, because every command imports this module first.
         kill_self()
 
-    # The signal must reach the main thread, which stops the node gracefully, so it is blocked in the mask that the new thread inherits.
+    # The signal must reach the main thread, which stops the node gracefully. The new thread therefore starts with the signal blocked.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGTERM, signal.SIGINT))
     threading.Thread(target=watch, name="stdin watcher", daemon=True).start()
     signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -1,8 +1,8 @@
 """Serves backups by returning the state of a group in chunks that the client requests.
 
-The state is frozen at one index, which includes everything that was committed when the request arrived. It is encoded as the client reads
-it, so a slow client blocks nobody. Data that is overwritten in the meantime is kept twice, until the last chunk has been read or the
-connection closes.
+The state is frozen at one log index, and includes everything that was committed when the request arrived. The state is encoded as the
+client reads it, so a slow client does not block other requests. If data is overwritten during the backup, both versions stay in memory
+until the last chunk has been read or the connection closes.
 """
 
 import asyncio
@@ -20,24 +20,27 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded
 
 CHUNK_BYTES = 256 << 10
-"""The size of a chunk. It is small enough not to delay other responses, and large enough to make the round trip negligible."""
+"""The size of a backup chunk. It is small enough not to delay other responses, and large enough to make the round trip negligible."""
 READERS_MAX = 4
-"""The maximum number of concurrent backups. Each may keep a copy of overwritten data in memory, up to the size of the state."""
+"""The maximum number of concurrent backups. Each backup can keep overwritten data in memory, up to the size of the whole state."""
 BUSY_ENTRIES = 16
-"""A node is considered busy if it has applied this many entries since the last chunk."""
+"""A node is considered busy if it has applied this many entries since it sent the previous chunk of a backup."""
 THROTTLE_FACTOR = 30
-"""A busy node waits this many times as long as a chunk took to encode, so a backup gets a thirtieth of its time."""
+"""Between chunks, a busy node waits for the last chunk's encoding time multiplied by this factor.
+
+A backup therefore uses about a thirtieth of a busy node's time.
+"""
 THROTTLE_S_MAX = 0.25
-"""The maximum wait, which is far below the client's timeout for a chunk."""
+"""The maximum delay between chunks on a busy node. It is far below the client's timeout for a chunk."""
 BARRIER_S = 10.0
-"""How long to wait for a leader, which is enough for a few failovers."""
+"""How long a backup request waits for a leader. The time is long enough for a few failovers."""
 
 
 class FrozenState:
     """The state of a group at one index, encoded one chunk at a time."""
 
     def __init__(self, parts: Iterator[bytes], applied_count: Callable[[], int], cpu_s: Callable[[], float] = thread_time) -> None:
-        """`applied_count` returns the number of entries that the node has applied in all groups."""
+        """Creates the frozen state. `applied_count` returns the total number of entries that the node has applied in all groups."""
         self._applied_count = applied_count
         self._last_count = applied_count()
         self._cpu_s = cpu_s
@@ -49,7 +52,7 @@ class FrozenState:
         self._is_complete = False
 
     async def next(self) -> bytes | dict[str, object]:
-        """Returns the next chunk or, after the last one, the {size, digest} of the entire state."""
+        """Returns the next chunk. After the last chunk, returns a dictionary with the `size` and `digest` of the entire state."""
         await self._throttle()
         while len(self._ready) < CHUNK_BYTES and not self._is_complete:
             began = self._cpu_s()
@@ -77,18 +80,23 @@ class FrozenState:
 
 
 class BackupService:
-    """Provides the backup methods. A connection reads one group at a time.
+    """Provides the RPC methods for backups. Each connection reads one group at a time.
 
-    `backup` starts reading a group and returns {machine, index, term}. `backup_piece` returns the next chunk.
+    `backup` starts reading a group and returns the group's `machine`, `index` and `term`. `backup_piece` returns the next chunk.
     """
 
     def __init__(self, node: HostingNode, machine_of: Callable[[str], str], record: Callable[[int], None]) -> None:
-        """`machine_of` returns the name of a group's state machine. `record` stores the time at which a client called `backup_done`."""
+        """Creates the service.
+
+        `machine_of` returns the name of a group's state machine. `record` stores the time at which a client called `backup_done`.
+        """
         self._node = node
         self._record = record
         self._machine_of = machine_of
         self._reading: dict[ServerConnection, FrozenState | None] = {}
-        """The state that each backup connection is reading, or None if it is between two groups."""
+        """The state that each backup connection is reading. The value is None if the connection has finished one group and not begun the
+        next.
+        """
 
     def methods(self) -> dict[str, Method]:
         return {

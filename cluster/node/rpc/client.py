@@ -27,7 +27,7 @@ class ServingNode(HostingNode):
     """A node that also reports its identity and status to clients."""
 
     def service_of(self, group: str) -> Service:
-        """Returns the service that provides the group's state machine, or a base `Service` if the machine has none."""
+        """Returns the service that provides the group's state machine, or a base `Service` if no service provides it."""
         return Service(self, NoSettings())
 
     @abstractmethod
@@ -73,7 +73,7 @@ class ClientService:
     def _query(self, connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
         if not 0 <= consistency < len(CONSISTENCIES):
             known = ", ".join(f"{level.value} {level.name.lower()}" for level in CONSISTENCIES)
-            raise BadRequest(f"unknown consistency {consistency}; known: {known}")
+            raise BadRequest(f"unknown consistency level {consistency}; the valid levels are {known}")
         asked = query if connection.caller is None else self._log_permissions.restricted(group, query, connection.caller)
         self._node.replica(group).read_for(connection, id, asked, CONSISTENCIES[consistency])
 
@@ -125,7 +125,7 @@ def decode_change(row: list[object]) -> MembershipChange:
         case ["promote_by_hand", str(name)]:
             return ForcePrimary(name)
         case _:
-            raise BadRequest(f"not a membership change: {row!r:.200}; known: add, promote, remove, move, promote_by_hand")
+            raise BadRequest(f"invalid membership change {row!r:.200}; the valid kinds are add, promote, remove, move and promote_by_hand")
 
 
 def _check_addresses(name: str, addresses: dict[str, str]) -> None:
@@ -134,7 +134,7 @@ def _check_addresses(name: str, addresses: dict[str, str]) -> None:
 
 
 def _check_member(member: Member) -> None:
-    """Validates a new member before it is proposed, because every node applies it once it is in the log."""
+    """Validates a new member before the change is proposed, because every node must apply the change once it is in the log."""
     try:
         checked_name(member.name)
     except ValueError as error:
@@ -143,14 +143,17 @@ def _check_member(member: Member) -> None:
     _check_addresses(member.name, {"peer address": member.peer_address, **client})
     if not 1 <= member.number <= NUMBER_MAX:
         raise BadRequest(f"member {member.name}: number must be between 1 and {NUMBER_MAX}, got {member.number}")
-    if not 1 <= len(member.storage) <= STORAGE_LENGTH_MAX:
+    if len(member.storage) > STORAGE_LENGTH_MAX:
+        raise BadRequest(f"member {member.name}: a storage id must be at most {STORAGE_LENGTH_MAX} characters, got {len(member.storage)}")
+    if not member.storage:
         raise BadRequest(f"member {member.name}: a storage id is required; `quorate status` shows the id of the node")
 
 
 async def digest(replica: Replica) -> dict[str, object]:
-    """Returns the digest of all sessions and the entire state, which is equal on replicas that have applied the same entries.
+    """Returns a digest of the replica's entire state, including client sessions, together with the index and term of that state.
 
-    The state is frozen at one index, and encoded in slices between other work. Raises Unavailable if the replica has stopped.
+    Replicas that have applied the same entries return the same digest. The state is frozen at one index and encoded incrementally, so that
+    other work can continue. Raises `Unavailable` if the replica has stopped.
     """
     applier = replica.applier
     async with applier.paused():

@@ -1,4 +1,7 @@
-"""Determines the permissions for `propose` and `query`. The session must belong to the caller, and the group's service decides the rest."""
+"""Determines the permissions that the `propose` and `query` methods require.
+
+A command's client session must belong to the caller. All other permissions are determined by the group's service.
+"""
 
 from collections.abc import Callable, Iterable
 from functools import cache, lru_cache
@@ -17,10 +20,10 @@ from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_
 SESSIONS_PER_USER_MAX = SESSIONS_MAX // 2
 """The maximum number of sessions per user, so that one user cannot use up all sessions."""
 NO_SESSION = 0
-"""A session id that never exists, because no entry has this index."""
+"""A session id that is never in use. A session's id is the index of the log entry that opened it, and no entry has index 0."""
 
 _SESSION_PREFIX = Struct("<BQ")
-"""The prefix of every envelope that refers to a session."""
+"""The header of every proposal that refers to a client session: the kind of proposal, followed by the session id."""
 _DONE = bytes((Status.DONE,))
 
 
@@ -64,7 +67,8 @@ class LogPermissions:
                 raise Overloaded(f"this user has reached the limit of {SESSIONS_PER_USER_MAX} sessions; close unused clients")
             return [group, envelope[:1] + owned_nonce(owner, envelope[1 : 1 + NONCE_BYTES]) + envelope[1 + NONCE_BYTES :]]
         if kind != PLAIN and len(envelope) >= _SESSION_PREFIX.size and sessions.get(_SESSION_PREFIX.unpack_from(envelope)[1]) is None:
-            # The session has ended, or another user is opening it right now. A serving leader knows every session that a client knows.
+            # The session has expired or closed, or another user is opening it right now. A serving leader knows every session whose id has
+            # been returned to a client.
             if not replica.serving:
                 raise replica.not_leader()
             return [group, _SESSION_PREFIX.pack(kind, NO_SESSION) + envelope[_SESSION_PREFIX.size :]]
@@ -75,7 +79,10 @@ class LogPermissions:
         return [group, envelope if claimed is None else envelope[:begins] + claimed]
 
     def written_key(self, owner: bytes, group: str, envelope: bytes) -> tuple[str, bytes] | None:
-        """Returns the group and key if this is a plain write in the caller's own session, as nearly all writes are."""
+        """Returns the group and key if the command is a simple write in the caller's own session, and None otherwise.
+
+        This is a fast path for the access check that covers nearly all writes.
+        """
         if len(envelope) <= COMMAND_OFFSET:
             return None
         _, sessions, service = self._hosted(group)
@@ -93,7 +100,10 @@ class LogPermissions:
 
 
 class _RedactingResponder:
-    """Passes the result of a command through its service's `redacted`, including stored results that a session replays."""
+    """Filters the result of a command through `Service.redacted` before it is sent.
+
+    This also applies to cached results that a session returns for a retried command.
+    """
 
     __slots__ = ("_caller", "_connection", "_group", "_service")
 

@@ -153,9 +153,9 @@ def test_membership_changes_are_read_from_their_rows() -> None:
         (["add", "n4", 4, "disk-4", True, "nowhere", "h:2"], "host:port"),
         (["add", "n4", 4, "disk-4", True, "h:99999", "h:2"], "host:port"),
         (["add", "n4", 4, "disk-4", True, "h:1", "nowhere"], "host:port"),
-        (["add", "n4", 4, "disk-4"], "not a membership change"),
-        (["remove", 4], "not a membership change"),
-        ([], "not a membership change"),
+        (["add", "n4", 4, "disk-4"], "invalid membership change"),
+        (["remove", 4], "invalid membership change"),
+        ([], "invalid membership change"),
     ],
 )
 def test_a_member_that_makes_no_sense_never_reaches_the_log(row: list[object], complaint: str) -> None:

@@ -57,7 +57,7 @@ def test_after_the_mark_an_unknown_command_stops_the_replica() -> None:
     machine.apply(entry(1, MARK))
 
     for command in (plain(UNKNOWN), bytes((99,))):
-        with pytest.raises(UnknownCommands, match="the log contains an"):
+        with pytest.raises(UnknownCommands, match=r"the log contains (an operation|a command of kind)"):
             machine.apply(entry(2, command))
 
 
@@ -100,7 +100,7 @@ def test_an_unknown_command_is_refused_before_it_is_proposed(enveloped) -> None:
 
 def test_a_client_cannot_mark_the_log_nor_found_a_group() -> None:
     for envelope in (MARK, create_group_envelope("_own", MEMBERS), bytes((99,))):
-        with pytest.raises(BadRequest, match="clients may not propose"):
+        with pytest.raises(BadRequest, match="clients cannot propose internal commands"):
             GroupMachine(Words()).check(envelope)
 
 

@@ -50,7 +50,7 @@ def test_a_new_incarnation_can_be_drawn_while_running(tmp_path: Path) -> None:
 def test_the_last_incarnation_is_refused_rather_than_wrapped(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as directory:
         directory.incarnation = INCARNATION_MAX
-        with pytest.raises(StorageError, match="is the maximum"):
+        with pytest.raises(StorageError, match="has reached the maximum incarnation number"):
             directory.next_incarnation()
 
 

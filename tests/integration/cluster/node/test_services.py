@@ -118,7 +118,7 @@ def test_a_group_gets_the_machine_of_the_service_that_it_names(install_tally: In
         ("tally", "tally:Missing", "service 'tally' .* cannot be imported: .*Missing.*; fix or uninstall"),
         ("tally", "nowhere:TallyService", "cannot be imported: No module named 'nowhere'"),
         ("tally", "tally:NoService", "is not a subclass of quorate.services.Service"),
-        ("count", "tally:TallyService", "has the name 'tally'; its entry point must have the same name"),
+        ("count", "tally:TallyService", "has the name 'tally', which differs from the name of its entry point"),
     ],
 )
 def test_an_entry_point_that_names_no_service_is_told_with_the_cure(install_tally: Install, name: str, value: str, complaint: str) -> None:
