@@ -1,8 +1,8 @@
 """The engine interface: a core consumes events and produces effects.
 
-Every engine implements `Core`, so the driver and the simulator can run any of them. A turn is one iteration of the driver: it passes events
-to the core and then calls `take`. The safety rules of the interface are in docs/internals/writing-an-engine.md, and each has an ablation
-test.
+Every engine implements `Core`, so the driver and the simulator can run any of them. In each iteration, the driver passes a batch of inputs
+to the core and then calls `take` to collect the effects. The safety rules of the interface are in docs/internals/writing-an-engine.md, and
+each rule has a test that disables it and checks that an invariant breaks.
 """
 
 from collections.abc import Callable, Mapping
@@ -36,7 +36,7 @@ class ReadReady:
 
 
 class Reason(Enum):
-    """The reason why a core refused a request. Every refusal is definite: nothing was written, and nothing will be."""
+    """The reason why a core refused a request. A refused request has had no effect and never will."""
 
     NOT_LEADER = "not leader"
     """This node is not the leader, or is transferring its leadership."""
@@ -116,7 +116,7 @@ class Effects:
     packed: bytes = b""
     """`entries` packed into one blob by `protocols.shared.log.pack`. Messages to followers and the log share this object."""
     snapshot: Snapshot | None = None
-    """The snapshot after which the log begins from now on. It is a local one after `compact`, and a peer's after `received`."""
+    """The snapshot that replaces the start of the log, or None. It comes from `Core.compact` (local) or `Core.received` (from a peer)."""
     rollback: bool = False
     """True if entries that were committed on this node have been discarded. Only log shipping sets this.
 
@@ -156,7 +156,7 @@ class Progress:
     """The replication progress of one peer, as seen by the leader."""
 
     match: int
-    """The highest index up to which the peer's log is known to match the leader's durably."""
+    """The highest index up to which the peer's log is known to be durable and to match the leader's log."""
     state: str
     """The engine's name for the replication state, such as `probe`, `replicate` or `snapshot`."""
     recently_active: bool = True
@@ -212,7 +212,7 @@ class Core(Protocol):
         """Advances logical time.
 
         Args:
-            elapsed: The number of ticks since the last call. Election timers count at most one of them.
+            elapsed: The number of ticks since the last call. Election timers advance by at most one tick per call.
         """
 
     def receive(self, sender: NodeId, message: Message) -> None:
@@ -237,12 +237,12 @@ class Core(Protocol):
     def propose(self, data: bytes, token: Token) -> None:
         """Proposes a command for replication.
 
-        The result is either a committed entry whose origin is `token`, or a refusal in `Effects.refused`. If neither arrives, the outcome
-        is uncertain.
+        The result is either a committed entry whose `Entry.origin` equals `token`, or a refusal in `Effects.refused`. If neither arrives,
+        the outcome is uncertain.
 
         Args:
             data: The encoded command.
-            token: The origin of the proposal, as returned by `origin`.
+            token: The unique ID of the proposal, as returned by `origin`.
         """
 
     def read(self, token: Token, *, lease: bool = False) -> None:
@@ -313,11 +313,13 @@ class Core(Protocol):
 
 @runtime_checkable
 class Idling(Core, Protocol):
-    """A core that does not need to be ticked while none of its timers is due. Any other core is called on every tick."""
+    """A core that does not need to be ticked while none of its timers is due. Cores that do not implement this protocol are called on every
+    tick.
+    """
 
     @property
     def due_ticks(self) -> int:
-        """The number of ticks until the first one that may do more than advance time. A value of 1 means the next tick.
+        """The number of ticks until the core's next timer is due. A value of 1 means the next tick.
 
         The value is valid after a call of `take`, until the core receives another event.
         """
@@ -327,7 +329,7 @@ class Idling(Core, Protocol):
 
         Args:
             elapsed: The number of ticks since the last call.
-            turns: The number of times that the runtime checked its clock during those ticks. Election timers count one tick for each.
+            turns: The number of times that the runtime checked its clock during those ticks. Election timers advance by one tick per check.
         """
 
 
@@ -340,7 +342,7 @@ class PrimaryReport:
     commit: int = 0
     """The highest commit index that the primary has announced with its entries."""
     acknowledged: int = 0
-    """The commit index of the latest heartbeat, which is bounded by what this replica has acknowledged."""
+    """The commit index in the latest heartbeat. The primary caps this index at the last entry that this replica has acknowledged."""
 
 
 @runtime_checkable
@@ -349,7 +351,7 @@ class HearsPrimary(Core, Protocol):
 
     @property
     def primary_report(self) -> PrimaryReport:
-        """The information that this node has received from its primary. All values are 0 unless it is a replica."""
+        """The information that this node has received from its primary. All values are 0 unless the node is a replica."""
 
 
 class CoreFactory(Protocol):
@@ -370,7 +372,7 @@ class CoreFactory(Protocol):
 
         Args:
             node: The name of this node.
-            members: The initial configuration, which applies until the snapshot or the log contains another.
+            members: The initial configuration, which applies until the snapshot or the log contains a newer one.
             options: An instance of the engine's options class.
             rng: The core's only source of randomness.
             incarnation: A number that is higher after each restart of the node.

@@ -37,14 +37,14 @@ class StateMachine(Protocol):
         """Returns the commands that are due, such as those that expire leases.
 
         The runtime calls this method about every 100 ms, only on the serving leader, and proposes the returned commands. Deadlines are
-        local to the leader and are not replicated. They restart whenever `term` differs from that of the previous call.
+        local to the leader and are not replicated. All deadlines restart whenever `term` differs from that of the previous call.
 
         Args:
             now_ms: The current time of a monotonic clock, in milliseconds.
             term: The leader's current term.
 
         Returns:
-            The encoded commands to propose. The default implementation returns none.
+            The encoded commands to propose. The default implementation returns an empty tuple.
         """
         return ()
 
@@ -58,14 +58,14 @@ class StateMachine(Protocol):
     def restore(self, chunks: Iterable[bytes]) -> Iterator[None]:
         """Restores the state from a snapshot, in steps of about 2 ms.
 
-        Build the new state separately, and swap it in during the last step. A generator may return another iterator whose steps free the
-        replaced state, because freeing a large state all at once is slow.
+        Build the new state alongside the old one, and swap it in during the last step. A generator may return another iterator whose steps
+        free the replaced state, because freeing a large state all at once is slow.
 
         Args:
             chunks: The bytes that the function returned by `freeze` produced.
 
         Returns:
-            An iterator that performs one step for each item.
+            An iterator that performs one step of the restore each time it is advanced.
         """
 
 
@@ -101,8 +101,8 @@ class RenumberedMachine(StateMachine, Protocol):
     def begin_anew(self, index: int) -> None:
         """Advances the machine's numbering after its state has been restored from a backup.
 
-        The machine must never reissue a number that an earlier cluster may have issued. All of those numbers are at most `index`. A single
-        restore calls this method more than once, with ascending indexes.
+        The machine must never reissue a number that an earlier cluster may have issued. No number that an earlier cluster issued is greater
+        than `index`. A single restore calls this method more than once, with ascending indexes.
 
         Args:
             index: The index after which the log of the new cluster begins.
@@ -114,7 +114,7 @@ class ShrinkingMachine(StateMachine, Protocol):
     """A state machine with commands that are accepted even while the cluster is low on disk space or over its storage quota."""
 
     def adds_data(self, command: bytes) -> bool:
-        """Returns whether a command may increase the size of the state.
+        """Returns True if a command may increase the size of the state.
 
         Args:
             command: The encoded command. It has not been proposed yet, and it may be malformed.
@@ -135,7 +135,7 @@ class MemoryUse(NamedTuple):
 
 @runtime_checkable
 class MeasuredMachine(StateMachine, Protocol):
-    """A state machine that reports its size to the storage quota. For any other machine, the quota uses the size of its newest snapshot."""
+    """A state machine that reports its size to the storage quota. Other machines are measured by their newest snapshot."""
 
     def memory_use(self) -> MemoryUse:
         """Returns the current size of the state. The quota calls this method often, so it must not iterate over all items."""

@@ -1,7 +1,8 @@
-"""Messages between cores. Each is a frozen, slotted dataclass of plain fields, with a tag that identifies it on the wire.
+"""Messages between cores. Each message is a frozen, slotted dataclass of plain fields, with a tag that identifies it on the wire.
 
-On the wire, a message is the array [tag, *fields]. The codec in cluster/wire checks the tag, arity and types when it decodes one. The tag
-table is part of the protocol. A test freezes it, so a tag is never reused and a field never moves.
+On the wire, a message is the array [tag, *fields]. The codec in cluster/wire checks the tag, arity and types when it decodes a message. The
+tag table is part of the protocol. A test compares it with a recorded copy, which ensures that a tag is never reused and a field never
+moves.
 """
 
 from collections.abc import Callable

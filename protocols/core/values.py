@@ -6,35 +6,35 @@ from enum import IntEnum
 from struct import Struct
 
 NodeId = str
-"""The name of a node, as shown to users and sent on the wire. Its compact numeric form is `Member.number`."""
+"""The name of a node, as shown to users and sent on the wire. Each member also has a numeric ID, `Member.number`."""
 
 Token = int
-"""The identifier of a request to a core. The token of a proposal is its origin (see `origin`). Other tokens only need to be unique."""
+"""The identifier of a request to a core. For a proposal, it is the ID that `origin` returns. Other tokens only need to be unique."""
 
 COUNTER_BITS = 36
-"""The width of the counter in an origin, in bits.
+"""The width of the counter in a proposal ID (see `origin`), in bits.
 
 At 20,000 proposals per second, the counter lasts 39 days. The runtime then starts a new incarnation.
 """
 INCARNATION_BITS = 20
 NUMBER_BITS = 8
 COUNTER_MAX = (1 << COUNTER_BITS) - 1
-"""The highest counter that an origin can contain."""
+"""The highest counter value that fits in a proposal ID (see `origin`)."""
 INCARNATION_MAX = (1 << INCARNATION_BITS) - 1
-"""The highest incarnation that an origin can contain."""
+"""The highest incarnation number that fits in a proposal ID (see `origin`)."""
 NUMBER_MAX = (1 << NUMBER_BITS) - 1
-"""The highest number that a member can have."""
+"""The highest numeric ID that a member can have."""
 NO_ORIGIN = 0
-"""The origin of entries that the engine creates itself, such as no-ops and configurations."""
+"""The value of `Entry.origin` in entries that the engine creates itself, such as no-ops and configurations."""
 
 
 def origin(number: int, incarnation: int, counter: int) -> int:
     """Returns the 64-bit identifier of a proposal.
 
-    The origin of an entry never changes, even if the entry is proposed again in another ballot or slot.
+    The identifier is stored in `Entry.origin`. It never changes, even if the entry is proposed again in another ballot or slot.
 
     Args:
-        number: The member number of the proposing node, from 1 to `NUMBER_MAX`.
+        number: The numeric ID of the proposing node, from 1 to `NUMBER_MAX`.
         incarnation: The incarnation of that node, from 1 to `INCARNATION_MAX`.
         counter: The number of the proposal within the incarnation, from 1 to `COUNTER_MAX`.
     """
@@ -86,7 +86,7 @@ _FIRST_TERM = Struct("<Q")
 FAST = 0x40
 """A flag in `Entry.kind` that marks a vote in a fast round, where the acceptor chooses the slot itself.
 
-The data begins with the number of that round within the term. Committed entries never have this flag.
+The entry's data begins with the number of the fast round within its ballot. Committed entries never have this flag.
 """
 
 FAST_ROUND = Struct("<I")
@@ -138,7 +138,7 @@ class Member:
     name: NodeId
     """The name of the node."""
     number: int
-    """A small integer that identifies the member in proposals and ballots. It is at most 255 and is never reused."""
+    """The numeric ID that identifies the member in proposals and ballots. It is at most 255 and is never reused."""
     storage: str = ""
     """The storage ID of the member's disk. Votes and acknowledgements from any other disk are not counted."""
     voter: bool = True
@@ -171,15 +171,15 @@ class Configuration:
     index: int = 0
     """The index of the log entry that contains the configuration, or 0 for the bootstrap configuration."""
     former: tuple[int, ...] = field(default=(), metadata=OPTIONAL_TRAILING)
-    """The numbers of former members, in ascending order.
+    """The numeric IDs of former members, in ascending order.
 
-    A number is never reused. A new member with the same number would count its incarnations from 1 again, so its proposals would have the
-    same origins as those of the former member.
+    An ID is never reused. A new member with the same ID would count its incarnations from 1 again, so its proposals could not be
+    distinguished from those of the former member.
     """
     voters: frozenset[NodeId] = field(init=False, compare=False, repr=False)
     """The names of the voting members."""
     term: int = field(default=0, init=False, compare=False, repr=False)
-    """The term in which the configuration was proposed, or the term of the snapshot if the entry has been compacted.
+    """The term in which the configuration was proposed, or the term of the snapshot if the configuration's log entry has been compacted.
 
     The term is 0 for the bootstrap configuration. It is also 0 in engines where a configuration takes effect only after it has been
     decided, because the index alone then identifies the configuration.
@@ -222,7 +222,7 @@ class Configuration:
         return next((member for member in self.members if member.name == name), None)
 
     def has_voter(self, name: NodeId, storage: str) -> bool:
-        """Returns whether a node is a voter with the given disk.
+        """Returns True if a node is a voter and still has the disk that the configuration records for it.
 
         Args:
             name: The name of the node.
@@ -233,7 +233,7 @@ class Configuration:
 
     @property
     def free_number(self) -> int | None:
-        """A member number that has never been used, or None if all numbers have been used."""
+        """A numeric member ID that has never been used, or None if all IDs have been used."""
         taken = {member.number for member in self.members}.union(self.former)
         highest = max(taken, default=0)
         return highest + 1 if highest < NUMBER_MAX else next((number for number in range(1, NUMBER_MAX) if number not in taken), None)
@@ -248,7 +248,7 @@ class Configuration:
         return self._followed_by((*rest, member))
 
     def without(self, name: NodeId) -> "Configuration":
-        """Returns a copy of the configuration without a member. The member's number is added to `former`.
+        """Returns a copy of the configuration without a member. The member's numeric ID is added to `former`.
 
         Args:
             name: The name of the member to remove.
@@ -322,7 +322,7 @@ class RemoveMember:
 
 @dataclass(frozen=True, slots=True)
 class MoveMember:
-    """A membership change that updates the addresses of a member. The member keeps its disk, its number and its vote."""
+    """A membership change that updates the addresses of a member. The member keeps its disk, its numeric ID and its voting status."""
 
     name: NodeId
     """The name of the member."""
@@ -353,13 +353,13 @@ class Snapshot:
     index: int
     """The index of the last entry that the snapshot includes."""
     term: int
-    """The term of that entry."""
+    """The term of the last entry that the snapshot includes."""
     configuration: Configuration
-    """The configuration as of that entry."""
+    """The configuration as of the last entry that the snapshot includes."""
     size: int = 0
-    """The size of the contents, in bytes."""
+    """The size of the snapshot's data, in bytes."""
     checksum: int = 0
-    """The checksum of the contents."""
+    """The checksum of the snapshot's data."""
 
 
 NOTHING = Snapshot("", 0, 0, Configuration())

@@ -1,6 +1,6 @@
 """The coordinator: starts and ends fast rounds, detects collisions and lost votes, and recovers from both.
 
-See Fast Paxos, sections 2.2 (Any), 2.3 (coordinated recovery) and 2.4 (when to switch between fast and classic rounds).
+See Fast Paxos, sections 2.2 (the `Any` message), 2.3 (coordinated recovery) and 2.4 (when to switch between fast and classic rounds).
 
 A loser is a value that received votes in a fast round but won no slot. No acceptor votes for it again in that round (see "One slot per
 value" in the package docstring). The round therefore has to end, or the value would wait for as long as the round lasts.
@@ -24,19 +24,19 @@ from quorate.protocols.shared.progress import REPLICATE, SNAPSHOT
 
 
 class LoserDetector:
-    """Detects losers during one ballot."""
+    """Detects values that received votes in a fast round but won no slot. Such values are called losers."""
 
     def __init__(self, state: FastState) -> None:
         self.state = state
         self._before: set[int] = set()
-        """The losers at the previous check."""
+        """The IDs of the values that had votes but no slot at the previous check."""
         self._next_check_at = 0
 
     def remain(self, stage: Stage, *, is_idle: bool) -> bool:
-        """Returns whether the round should end because of losers.
+        """Returns True if the fast round should end because a value has received votes but won no slot.
 
-        If no slot is undecided (`is_idle`), nothing will change, so any loser ends the round. Otherwise a value must also have been a loser
-        at the previous check.
+        If all slots are decided (`is_idle`), nothing will change, so one such value is enough. Otherwise the value must also have been
+        without a slot at the previous check.
         """
         state = self.state
         if not stage.data or not (is_idle or state.timer >= self._next_check_at):
@@ -54,8 +54,8 @@ class LoserDetector:
 BACKOFF_DOUBLINGS_MAX = 6
 # Earlier failures are forgotten once a fast round has chosen this many slots.
 STEADY_SLOTS = 64
-# With fewer chosen slots per collision, going through the leader is faster. A redirect costs two delays, and a collision costs two or
-# three.
+# If fewer slots than this are chosen per collision, going through the leader is faster. A redirect costs two message delays, and a
+# collision costs two or three.
 CHOSEN_PER_COLLISION = 3
 # The maximum number of membership changes that wait for a fast round to end. Further ones are refused as overloaded.
 CHANGES_MAX = 16
@@ -97,20 +97,20 @@ class Coordinator:
         """Resets the state for a new ballot, which has no fast round yet."""
         self.announced_at = 0
         self.message: Any | None = None
-        """The most recent announcement."""
+        """The most recent `Any` message that this coordinator sent."""
         self.open = False
         """True during a fast round, in which the acceptors assign the slots above `Leader.opened`."""
         self.closing: ClosingRound | None = None
         self.tails: dict[NodeId, int] = {}
         """The highest slot in which each acceptor has reported a vote in the current fast round."""
         self.since: int | None = None
-        """The timer tick since which the next slot has had votes without being chosen."""
+        """The timer tick at which the next slot was first seen to have votes but no chosen value, or None."""
         self.fast_at = 0
         """The timer tick before which no fast round starts."""
         self.losses = self.collisions = self.steady = 0
         """`losses` counts consecutive fast rounds that lost votes or collided too often.
 
-        `collisions` and `steady` count what the current round has decided with and without a collision.
+        `collisions` and `steady` count the current round's collisions, and the slots that it has chosen without a collision.
         """
         self.losers = LoserDetector(self.state)
         self.recovered = 0
@@ -126,7 +126,7 @@ class Coordinator:
         self.waiting_changes.clear()
         self.begin()
 
-    # Once per turn
+    # Work at the end of each batch of inputs
 
     def turn(self, me: Leader) -> None:
         state = self.state
@@ -156,7 +156,7 @@ class Coordinator:
     # Choosing between fast and classic rounds
 
     def _should_use_fast_round(self, me: Leader) -> bool:
-        """Returns whether a fast round is appropriate: the configuration is stable and a fast quorum of it is alive."""
+        """Returns True if a fast round is appropriate, which requires a stable configuration and a live fast quorum."""
         state, configuration = self.state, self.state.configuration
         if not state.fast_options.fast or self.waiting_changes or self.handover.running is not None:
             return False
@@ -211,7 +211,9 @@ class Coordinator:
         self.broadcast_round(me)
 
     def broadcast_round(self, me: Leader) -> None:
-        """Announces the current round to all peers. This is repeated with each periodic heartbeat, because the message may be lost."""
+        """Announces the current round to all peers. The announcement is repeated with each periodic heartbeat, because the message may be
+        lost.
+        """
         self.announced_at = self.state.now
         if self.message is not None:
             for name in me.peers:
@@ -220,7 +222,7 @@ class Coordinator:
             self._request_reports(self.closing)
 
     def _queue_own(self, me: Leader) -> None:
-        """Queues this node's own losers for a slot in a classic round, like the losers that other nodes forward."""
+        """Queues this node's own values that won no slot in a fast round, so that they get a slot in a classic round."""
         stage = self.voting.stage
         if stage is None or stage.is_fast or not self.proposer.pending:
             return
@@ -228,7 +230,7 @@ class Coordinator:
             self._queue(me, value)
 
     def on_values(self, me: Leader, message: Values, values: list[Entry]) -> None:
-        """Queues the losers that a proposer forwards to the leader during classic rounds."""
+        """Queues values that won no slot in a fast round. Their proposers forward them to the leader during classic rounds."""
         if self.message is not None and message.stage == self.message.stage and not self.open and self.closing is None:
             for value in values:
                 self._queue(me, value)
@@ -244,7 +246,7 @@ class Coordinator:
     # During a fast round
 
     def _watch(self, me: Leader) -> None:
-        """Adopts the chosen values in order, and starts recovery when a slot cannot be decided or takes too long."""
+        """Adopts the chosen values in slot order, and starts recovery for a slot that has collided or has stayed undecided for too long."""
         state, voting = self.state, self.voting
         before = me.opened
         while self.proposals.is_within_reach(me, slot := me.opened + 1):
@@ -285,7 +287,7 @@ class Coordinator:
         self.fast_at = self.state.timer + (self.state.fast_options.pause_ticks << (self.losses - 1))
 
     def _chosen(self, slot: int) -> tuple[int, set[NodeId]] | None:
-        """Returns the origin that a fast quorum has chosen for the slot, with the acceptors that voted for it, or None."""
+        """Returns the ID of the value that a fast quorum chose for the slot, paired with the acceptors that voted for it, or None."""
         stage, voters = self.voting.stage, self.state.governing(slot).voters
         assert stage is not None, self.state
         found = stage.chosen_at(slot, voters, self.state.fast_rules)
@@ -295,7 +297,7 @@ class Coordinator:
         return origin, {name for name, voted in votes.items() if voted == origin}
 
     def _adopt(self, me: Leader, slot: int, origin: int, voters: set[NodeId]) -> bool:
-        """Adopts a value that a fast round chose as this ballot's proposal for the slot. Returns False if its data never arrived."""
+        """Makes a value that a fast round chose this ballot's proposal for the slot. Returns False if the value's data never arrived."""
         state = self.state
         value = self.voting.value(slot, origin)
         if value is None:
@@ -322,7 +324,7 @@ class Coordinator:
                 peer.acked(peer.match + 1)
 
     def _recover(self, me: Leader, slot: int) -> bool:
-        """Performs coordinated recovery. If votes have collided, they serve as the phase 1b messages of the next round."""
+        """Performs coordinated recovery from a collision, using the fast votes as phase 1b messages. Returns True if it proposed values."""
         state, stage = self.state, self.voting.stage
         assert stage is not None, state
         if state.fast_options.uncoordinated or not stage.has_collided(slot, state.governing(slot).voters, state.fast_rules):
@@ -411,7 +413,7 @@ class Coordinator:
         self.closing = None
         self.recovered = end
         self.proposals.blocked = False
-        # The decided values get their slots first. Losers are forwarded to the leader until the next fast round.
+        # The decided values get their slots first. Until the next fast round, values that won no slot are forwarded to the leader.
         self._announce(me, end + 1, end)
 
     # Reads

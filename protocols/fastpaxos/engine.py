@@ -1,4 +1,4 @@
-"""The Fast Paxos core: Multi-Paxos, with the additions that fast rounds make to its transition table and its turn.
+"""The Fast Paxos core: Multi-Paxos, extended with the message handlers and the per-batch work of fast rounds.
 
 An acceptor casts a fast vote on its own, but only in a ballot that it has promised and in a fast round that the ballot's owner started. The
 vote is announced to all nodes once it is durable.
@@ -29,7 +29,7 @@ class FastPaxos(MultiPaxos):
     """One node of a Fast Paxos group. The package docstring describes the protocol."""
 
     rules = FastRules()
-    """The safety rules. Ablation tests replace them in a subclass."""
+    """The safety rules. A test can replace them in a subclass, to show that each rule is necessary."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class FastPaxos(MultiPaxos):
         self.announced_commit = (0, 0)
         """The highest commit index that a leader has announced, as (ballot, slot)."""
         self.snapshots: list[Snapshot] = []
-        """The local snapshots whose slots must not be compacted yet."""
+        """The local snapshots for which compaction has been postponed."""
 
     # Events
 
@@ -91,7 +91,7 @@ class FastPaxos(MultiPaxos):
             case Leader() as me, Promise() if not self._is_report_wanted(me, sender):
                 pass  # Everything that this acceptor could report has been decided without it.
             case _, Closed() | FastHeartbeatReply():
-                pass  # A late reply to a previous role or ballot.
+                pass  # A late reply that was meant for a previous role or ballot.
             case _, Accept() | Heartbeat() | Chosen():
                 super().receive(sender, message)
                 commit = message.index if isinstance(message, Chosen) else message.commit
@@ -101,9 +101,10 @@ class FastPaxos(MultiPaxos):
                 super().receive(sender, message)
 
     def _is_report_wanted(self, me: Leader, sender: NodeId) -> bool:
-        """Returns whether a late report is still useful.
+        """Returns True if a late phase 1 report is still useful.
 
-        It matters only for slots of a configuration that has not promised yet. Neither phase 1 nor any fast round has covered those slots.
+        A report is useful only for the slots of a configuration in which no quorum has promised yet. Neither phase 1 nor any fast round has
+        covered those slots.
         """
         state = self.state
         if not state.rules.may_open(me.opened + 1, state.commit, state.options.alpha):
@@ -116,7 +117,7 @@ class FastPaxos(MultiPaxos):
         if message.ballot != state.ballot:
             return
         values = values_of(message)
-        # A node that sends values has received Any, so its message can substitute for the coordinator's.
+        # A node that sends values has received the `Any` message, so its own message can replace a lost `Any`.
         stage = self.voting.stage
         if stage is None or message.stage > stage.number:
             stage = self.voting.on_announcement(Any(message.ballot, message.stage, message.first, message.through))
@@ -169,12 +170,12 @@ class FastPaxos(MultiPaxos):
         self._drop_covered()
 
     def _drop_covered(self) -> None:
-        """Compacts the slots that a snapshot covers, once no node can need to know which origins won them."""
+        """Compacts the slots that a snapshot covers, once no node can need to know which values were chosen in them."""
         state, stage, (ballot, announced_commit) = self.fast_state, self.voting.stage, self.announced_commit
         if isinstance(state.role, Leader):
             known = state.commit
         else:
-            # The leader of a fast round may know less than this node, and will request its votes.
+            # The leader of a fast round might know less than this node, and will request this node's votes.
             known = max(0 if stage is None else stage.first - 1, announced_commit if ballot == state.ballot else 0)
         window = state.fast_options.fast_window
         droppable = [
@@ -226,8 +227,8 @@ class FastPaxos(MultiPaxos):
             return
         role = self.state.role
         if isinstance(role, Leader):
-            # Advance the window over the slots that the coordinator has just adopted, so that it does not lag a turn behind the other
-            # nodes.
+            # Commit the slots that the coordinator has just adopted. Otherwise the leader's window would lag one batch of inputs behind the
+            # windows of the other nodes.
             self.proposals.choose(role)
         self.voting.vote_for_waiting()
 

@@ -1,4 +1,4 @@
-"""The changes that fast rounds make to a leader's heartbeats and reads. Any is repeated with each heartbeat.
+"""The changes that fast rounds make to a leader's heartbeats and reads. The `Any` message is repeated with each heartbeat.
 
 In a fast round, other nodes learn a chosen value no later than the leader does, so the leader's lease cannot be used for reads. A read
 waits not only for the leader's commit index, but for every slot in which any acceptor of the confirming quorum had voted.
@@ -18,13 +18,13 @@ from quorate.protocols.shared.reads import Reads
 
 
 class FastAcceptor(Acceptor):
-    """Handles the classic rounds of other nodes."""
+    """An acceptor for classic rounds that also keeps this node's fast-round state up to date."""
 
     voting: FastVoting
 
     def on_accept(self, me: Follower, message: Accept) -> None:
         super().on_accept(me, message)
-        # Only FastHeartbeatReply confirms a round, because the confirmation must come with the tail.
+        # Only `FastHeartbeatReply` may confirm a heartbeat round, because the leader also needs the highest slot with a fast vote.
         me.round = 0
         last = max([me.upto, *(last for _, last in me.beyond)])
         self.voting.accepted(last)
@@ -60,7 +60,7 @@ class FastLeaderHandler(PaxosLeaderHandler):
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
         coordinator = self.coordinator
         if any(peer.commit_sent < coordinator.recovered for peer in me.peers.values()):
-            # The proposer cannot determine that its value was chosen, and is waiting for the commit index.
+            # After a collision, the proposer cannot tell from the votes that its value was chosen, so it is waiting for the commit index.
             me.commit_sent_at = min(me.commit_sent_at, self.state.now - self.state.options.commit_ticks)
         whole = not batch or (batch[-1].index - batch[0].index + 1 == len(batch) and not any(entry.kind & FAST for entry in batch))
         if whole:

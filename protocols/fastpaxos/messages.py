@@ -1,6 +1,8 @@
-"""The hard state of Fast Paxos, and its messages in addition to those of Multi-Paxos. It owns tags 200 to 249. A tag is never reused.
+"""The hard state of Fast Paxos, and its messages in addition to those of Multi-Paxos. Fast Paxos uses the wire tags 200 to 249. A tag is
+never reused.
 
-See Lamport, "Fast Paxos" (2006), section 2. A fast round is identified by its ballot and its stage (see the package docstring).
+See Lamport, "Fast Paxos" (2006), section 2. A fast round is identified by its `ballot` and its `stage`, which is the number of the round
+within the ballot.
 """
 
 from quorate.protocols.core import Message, message
@@ -10,7 +12,8 @@ from quorate.protocols.core import Message, message
 class FastPromised(Message):
     """The hard state. `ballot`, `chosen` and `number` are as in Multi-Paxos.
 
-    In this ballot, the acceptor casts no vote in a fast round below `stage`. After a restart, it casts none in `stage` either.
+    In this ballot, the acceptor casts no vote in any fast round whose number is below `stage`. After a restart, it does not vote in round
+    `stage` either.
     """
 
     ballot: int
@@ -34,7 +37,7 @@ class Any(Message):
 
 @message(202)
 class Values(Message):
-    """A proposer's packed values, with slot numbers of zero, for the fast round that Any(ballot, stage, first, through) started."""
+    """A proposer's packed values for a fast round. The values have no slots yet, and the other fields repeat the round's `Any` message."""
 
     ballot: int
     stage: int
@@ -45,9 +48,9 @@ class Values(Message):
 
 @message(203)
 class Voted(Message):
-    """Phase 2b of a fast round: the origins that the sender has durably voted for in the slots from `first` on.
+    """Phase 2b of a fast round: the IDs of the values that the sender has durably voted for in the slots from `first` on.
 
-    Zero means that the sender has not voted in that slot, and will not do so in this round.
+    An ID of 0 means that the sender has not voted in that slot, and will not do so in this round.
     """
 
     ballot: int
@@ -58,7 +61,9 @@ class Voted(Message):
 
 @message(204)
 class Close(Message):
-    """Phase 1a of the round after a fast round. The receiver stops voting in the fast round and reports its votes from slot `first` on."""
+    """Phase 1a of the round that follows a fast round. The receiver stops voting in the fast round and reports its votes from slot `first`
+    on.
+    """
 
     ballot: int
     stage: int
@@ -69,7 +74,7 @@ class Close(Message):
 class Closed(Message):
     """Phase 1b: the sender has stopped voting in the round, and reports its packed votes for the slots `first` to `through`.
 
-    Its votes extend to slot `last`. The coordinator must request those above `through` separately.
+    The acceptor's highest vote is in slot `last`. The coordinator must request the votes above `through` separately.
     """
 
     ballot: int

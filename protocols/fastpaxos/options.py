@@ -15,21 +15,25 @@ class FastPaxosOptions(MultiPaxosOptions):
     uncoordinated: bool = False
     """If True, each acceptor resolves a collision by itself. Otherwise the coordinator resolves it."""
     fast_window: int = 256
-    """The maximum distance between an acceptor's commit index and a slot in which it casts a fast vote. Compaction lags by as
-    many slots.
+    """The maximum distance between an acceptor's commit index and a slot in which it casts a fast vote.
+
+    Log compaction is delayed by the same number of slots.
     """
     stage_slots: int = 8_192
     """The number of slots after which a fast round ends. Acceptors remember their votes for the duration of a round."""
     recovery_ticks: int = 3
-    """The time after which a slot that has fast votes but no chosen value is recovered."""
+    """The number of ticks after which the coordinator starts recovery for a slot that has fast votes but no chosen value."""
     repropose_ticks: int = 10
     """The time after which a proposer resends a value that has not been chosen."""
     live_ticks: int = 30
-    """The time after which a silent acceptor no longer counts towards a fast quorum, which can force classic rounds until it returns."""
+    """The number of ticks after which a silent acceptor no longer counts towards a fast quorum.
+
+    If too few acceptors remain, the group uses classic rounds until the silent acceptor returns.
+    """
     pause_ticks: int = 20
     """How long classic rounds are used after a fast round has lost votes. The time doubles with each consecutive failure."""
     collisions_max: int = 16
-    """The number of collisions after which a fast round is replaced by a new one, in which the acceptors are back in step."""
+    """The number of collisions after which the coordinator starts a new fast round, so that all acceptors assign the same slots again."""
 
     def __post_init__(self) -> None:
         MultiPaxosOptions.__post_init__(self)

@@ -4,13 +4,14 @@ Fast Paxos, section 2.2, rule O4 ("Observation 4"): let k be the highest round i
 value v may have been chosen in k only if there is a k-quorum R such that every acceptor in both Q and R voted for v in k. At most one value
 satisfies this, because quorums intersect. If there is such a v, it is proposed. Otherwise any value is safe.
 
-In a log, the rule is applied to many slots at once with the same Q, and a value must also win at most one slot. An acceptor votes for an
-origin once per fast round, which leads to two further rules:
+In a log, the rule is applied to many slots at once with the same Q, and a value must also win at most one slot. An acceptor votes for a
+value once per fast round, which leads to two further rules:
 
-- If an origin has votes in several slots, only the votes of the highest round may have chosen it (see "One slot per value" in the package
+- If a value has votes in several slots, only the votes of the highest round may have chosen it (see "One slot per value" in the package
   docstring).
 - When any value is safe, a value is picked only if so many acceptors have voted for it in the slots being decided that the rest cannot form
-  a fast quorum. It then cannot be chosen anywhere else. Otherwise the slot gets a no-op, and its losers are proposed again.
+  a fast quorum. It then cannot be chosen anywhere else. Otherwise the slot gets a no-op, and the values that had votes in it are proposed
+  again.
 """
 
 from collections import Counter
@@ -27,7 +28,7 @@ Reports = Mapping[NodeId, Mapping[int, Vote]]
 def pick(slots: range, reports: Reports, count: int, taken: Container[int], rules: FastRules) -> dict[int, Value]:
     """Returns the value to propose for each slot. A slot that is missing from the result gets a no-op.
 
-    `count` is the number of acceptors that decide the slots, and `taken` contains the origins that already have another slot.
+    `count` is the number of acceptors that decide the slots, and `taken` contains the IDs of the values that already have another slot.
     """
     reports = dict(sorted(reports.items()))  # The result must not depend on the order of the reports, even with broken rules.
     latest, voters = _origins(slots, reports)
@@ -66,7 +67,7 @@ def pick(slots: range, reports: Reports, count: int, taken: Container[int], rule
 
 
 def _origins(slots: range, reports: Reports) -> tuple[dict[int, Round], dict[int, set[NodeId]]]:
-    """Returns, for each origin, the highest round in which it has a vote in any slot, and its voters in that round within `slots`."""
+    """Returns two mappings by value ID: the highest round in which the value has a vote, and its voters in that round within `slots`."""
     latest: dict[int, Round] = {}
     voters: dict[int, set[NodeId]] = {}
     for acceptor, report in reports.items():

@@ -1,7 +1,7 @@
-"""The proposer: sends this node's values directly to the acceptors, and resends those that lose until they are chosen.
+"""The proposer: sends this node's values directly to the acceptors, and resends each value until it is chosen.
 
 A value is sent for one fast round at a time. It has lost when all slots below the first slot of a later round are known to be chosen and
-none of them contains it. No earlier vote can choose it any more, so it may be sent again (`may_propose_again` in rules.py).
+none of them contains it. No earlier vote can then choose the value, so it is safe to send it again (`may_propose_again` in rules.py).
 """
 
 from collections.abc import Iterable
@@ -25,7 +25,7 @@ class PendingValue:
     data: bytes
     since: int
     sent_for: tuple[int, int] | None = None
-    """The round for which the value was last sent, as (ballot, stage)."""
+    """The round for which the value was last sent, as (ballot, round number)."""
     sent_at: int = 0
 
 
@@ -58,7 +58,7 @@ class Proposer:
             self.voting.chosen.clear()
 
     def on_snapshot_installed(self) -> None:
-        """Abandons all pending values after a snapshot was installed. The snapshot may contain any of them, so their outcome is
+        """Abandons all pending values after a snapshot was installed. The snapshot may contain any of these values, so their outcome is
         uncertain.
         """
         self.pending.clear()
@@ -71,8 +71,9 @@ class Proposer:
             self.bytes -= len(pending.data) + HEADER_SIZE
 
     def due(self, stage: Stage) -> list[Token]:
-        """Returns the values to send in this turn: the new ones and, periodically, those that are overdue or were sent for an earlier
-        round.
+        """Returns the tokens of the values to send now.
+
+        New values are always included. Values that are overdue, or that were sent for an earlier round, are included periodically.
         """
         state, current = self.state, (stage.ballot, stage.number)
         fresh, self._fresh = self._fresh, []
@@ -92,12 +93,12 @@ class Proposer:
                     state.note("value_proposed_again", origin=token)
                 due.append(token)
         self._next_check_at = state.timer + max(1, state.fast_options.repropose_ticks // 2)
-        # Until losers may be resent, the check is repeated in every turn.
+        # Until it is safe to resend the values that won no slot, the check is repeated after every batch of inputs.
         self._checked_round = current if lost else None
         return due
 
     def flush(self) -> None:
-        """Sends the values that are due. This is called once per turn."""
+        """Sends the values that are due. It is called once per batch of inputs."""
         state, stage = self.state, self.voting.stage
         if not self.pending or stage is None or (state.serving is not None and not stage.is_fast):
             return

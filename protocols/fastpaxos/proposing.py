@@ -46,9 +46,7 @@ class FastProposals(Proposals):
         self.picked_to = 0
         """The slot up to which the values of reported slots have been picked."""
         self.sent_before: set[Token] = set()
-        """The values that have waited for or received a slot since the last fast round. They were sent for a fast round and may arrive
-        again.
-        """
+        """The IDs of the resent values that have been queued for a slot since the last fast round. They are kept to detect duplicates."""
         self.never_sent_fast: set[Token] = set()
         """This node's own proposals that were never sent for a fast round. Each gets at most one slot."""
 
@@ -60,16 +58,14 @@ class FastProposals(Proposals):
         return len(data) + HEADER_SIZE
 
     def is_within_reach(self, me: Leader, slot: int) -> bool:
-        """Returns whether the slot may be assigned at all: it is within the window, and a quorum of its acceptors has promised
-        this ballot.
-        """
+        """Returns True if the slot is within the window of open slots and a quorum of its acceptors has promised this ballot."""
         return super().may_open(me, slot)
 
     def may_open(self, me: Leader, slot: int) -> bool:
         if self.blocked or self.picked_to < slot <= me.phase.end:
             return False
         if me.waiting and me.waiting[0][0] in self.sent_before and slot > me.phase.end:
-            # As in a fast round, a value that has votes elsewhere may get a slot only within the fast window.
+            # As in a fast round, a value that has votes elsewhere may get a slot only within `fast_window` slots of the commit index.
             return slot <= self.state.commit + self.fast_state.fast_options.fast_window and self.is_within_reach(me, slot)
         return self.is_within_reach(me, slot)
 
@@ -81,7 +77,7 @@ class FastProposals(Proposals):
             super().open_all(me)
 
     def _pick_reported(self, me: Leader) -> None:
-        """Applies rule O4 to each slot that phase 1 reported, as far as one configuration governs the slots."""
+        """Picks a value by rule O4 for each slot that phase 1 reported. It stops where another configuration begins to govern."""
         state, phase = self.fast_state, me.phase
         low = max(me.opened, self.picked_to) + 1
         if low > phase.end or not self.is_within_reach(me, low):
@@ -102,7 +98,7 @@ class FastProposals(Proposals):
         if not self.sent_before:
             super()._open_run(me, first)
             return
-        # Values are opened one at a time, because the fast window may apply to any of them.
+        # Values get their slots one at a time, because the `fast_window` limit might apply to any of them.
         token, data = me.waiting.popleft()
         me.batch_bytes += self.size(data)
         self._open(me, Entry(first, self.state.ballot, token, Kind.COMMAND, data))
@@ -115,7 +111,7 @@ class FastProposals(Proposals):
             self.fast_chosen.discard(commit)
         if commit > state.commit:
             state.choose(commit)
-            super().choose(me)  # The chosen slots above it can now be committed too.
+            super().choose(me)  # Later slots that are already chosen can now be committed too.
 
     def open_picked(self, me: Leader, entry: Entry) -> None:
         """Proposes the entry in the next slot."""
@@ -125,8 +121,8 @@ class FastProposals(Proposals):
     def stop(self, me: Leader, ballot: int) -> None:
         """Settles the proposals after this node has stepped down.
 
-        A proposal that was never sent for a fast round is refused if it has no slot, and can otherwise be chosen only in its slot. All
-        other values are resent by their proposers.
+        A proposal that was never sent for a fast round is refused if it has no slot, and otherwise remains pending in its slot. All other
+        values are resent by their proposers.
         """
         state, log = self.state, self.state.log
         for token, _ in me.waiting:

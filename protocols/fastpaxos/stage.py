@@ -8,13 +8,13 @@ from quorate.protocols.core import Entry, NodeId
 from quorate.protocols.fastpaxos.rules import FastRules
 
 VoteTable = dict[int, dict[NodeId, int]]
-"""The origin voted for, by slot and acceptor. Zero means that the acceptor has not voted in that slot and will not do so in this round."""
+"""The ID of the value that each acceptor voted for, by slot. An ID of 0 means that the acceptor has skipped the slot in this round."""
 NO_VOTES: Mapping[NodeId, int] = {}
 
 
 @dataclass(slots=True)
 class Stage:
-    """The fast round that Any(ballot, number, first, through) started, together with its recovery round, `number` + 1."""
+    """The state of the fast round `number` within `ballot`, and of its recovery round, which is numbered `number` + 1."""
 
     ballot: int
     number: int
@@ -25,26 +25,26 @@ class Stage:
     votes_here: bool = False
     """True if the local acceptor votes in this round."""
     slots: dict[int, int] = field(default_factory=dict)
-    """The slot in which the local acceptor voted for each origin."""
+    """The slot in which the local acceptor voted for each value, by value ID."""
     recovered: set[int] = field(default_factory=set)
-    """The origins that the local acceptor has voted for in the recovery round."""
+    """The IDs of the values that the local acceptor has voted for in the recovery round."""
     recovered_slots: set[int] = field(default_factory=set)
     tail: int = 0
-    """The highest slot in which the local acceptor has voted, in either round."""
+    """The highest slot in which the local acceptor has voted, in the fast round or in its recovery round."""
     waiting: deque[Entry] = field(default_factory=deque)
     """The values that have no slot yet, in order of arrival."""
     waiting_bytes: int = 0
     data: dict[int, bytes] = field(default_factory=dict)
-    """The data of the values that have arrived and are not chosen yet, by origin."""
+    """The data of the values that have arrived and are not chosen yet, by value ID."""
     chosen: set[int] = field(default_factory=set)
-    """The origins that were chosen in a slot from `first` on."""
+    """The IDs of the values that were chosen in a slot from `first` on."""
     proposed: set[int] = field(default_factory=set)
-    """The origins that this node has seen the coordinator propose after a collision."""
+    """The IDs of the values that this node has seen the coordinator propose after a collision."""
     votes: VoteTable = field(default_factory=dict)
     recovery_votes: VoteTable = field(default_factory=dict)
     """The votes of the recovery round."""
     voted: dict[NodeId, set[int]] = field(default_factory=dict)
-    """The origins that each acceptor has voted for in the fast round, each in one slot."""
+    """The IDs of the values that each acceptor has voted for in the fast round. An acceptor votes for a value in only one slot."""
     highest: int = 0
     """The last slot in `votes`."""
 
@@ -53,7 +53,7 @@ class Stage:
         return self.through >= self.first
 
     def record(self, acceptor: NodeId, stage: int, first: int, origins: Sequence[int], above: int) -> None:
-        """Records the durable votes that an acceptor has announced, for the slots above `above`."""
+        """Records the durable votes that an acceptor has announced. Votes in slots up to and including `above` are ignored."""
         first_round = stage == self.number
         table = self.votes if first_round else self.recovery_votes
         if first_round:
@@ -70,7 +70,7 @@ class Stage:
                     self.highest = slot
 
     def chosen_at(self, slot: int, voters: Collection[NodeId], rules: FastRules) -> tuple[int, Mapping[NodeId, int]] | None:
-        """Returns the origin that a fast quorum of `voters` has chosen for the slot, with all votes of the round that chose it, or None."""
+        """Returns the ID of the value that a fast quorum chose for the slot, paired with the slot's votes in that round, or None."""
         needed = rules.fast_quorum(len(voters))
         for table in (self.votes, self.recovery_votes):
             row = table.get(slot, NO_VOTES)
@@ -81,7 +81,7 @@ class Stage:
         return None
 
     def has_collided(self, slot: int, voters: Collection[NodeId], rules: FastRules) -> bool:
-        """Returns whether the votes are so divided that no value can reach a fast quorum in this slot.
+        """Returns True if the votes are split so that no value can reach a fast quorum in this slot.
 
         An acceptor that has voted for a value in another slot will not vote for it in this one.
         """
@@ -93,7 +93,9 @@ class Stage:
         return max([len(silent), *able]) < rules.fast_quorum(len(voters))
 
     def complete_prefix(self, low: int, voters: Collection[NodeId], needed: int) -> tuple[int, list[NodeId]]:
-        """Returns the highest slot up to which `needed` acceptors have announced all their votes from `low` on, and those acceptors."""
+        """Returns a pair: the highest slot up to which `needed` acceptors have announced every vote from slot `low` on, and those
+        acceptors.
+        """
         ends: dict[NodeId, int] = {}
         for name in voters:
             slot = low
@@ -111,7 +113,7 @@ class Stage:
 
 
 def _counts(row: Mapping[NodeId, int], voters: Collection[NodeId]) -> dict[int, int]:
-    """Returns the number of votes from `voters` for each origin."""
+    """Returns the number of votes from `voters` for each value, by value ID."""
     counts: dict[int, int] = {}
     for name, origin in row.items():
         if origin and name in voters:

@@ -1,7 +1,7 @@
-"""The node state of Multi-Paxos, plus the stage below which this acceptor no longer votes in the fast rounds of its ballot.
+"""The node state of Multi-Paxos, plus the number of the lowest fast round in which this acceptor may still vote.
 
-The promised ballot and stage, and the highest-round vote in each slot, are persistent. They are durable before any response depends on
-them.
+The promised ballot, that round number, and the highest-round vote in each slot, are persistent. They are durable before any response
+depends on them.
 """
 
 from random import Random
@@ -34,8 +34,8 @@ class FastState(PaxosState):
         self.fast_options = options
         self.fast_rules = rules
         self.stage = promise.stage if promise else 0
-        """The lowest fast round of the current ballot in which this acceptor may vote. Only the incarnation that entered it may
-        vote in it.
+        """The lowest fast round of the current ballot in which this acceptor may vote. After a restart, the acceptor may vote only in
+        higher rounds.
         """
 
     def set_ballot(self, ballot: int) -> None:

@@ -1,8 +1,9 @@
 """The votes of Fast Paxos: the ordering of rounds and values, and the quorum sizes.
 
-A round is (ballot, stage). The stages of a ballot are its fast rounds in order, and its classic round ranks above all of them. A slot that
-has a classic vote in a ballot therefore takes no further part in that ballot's fast rounds. Even stages are fast rounds that the
-coordinator starts with Any. The odd stage after each is the round for uncoordinated recovery from its collisions.
+A round is (ballot, stage). The stage is the number of a fast round within its ballot. The ballot's classic round ranks above all of its
+fast rounds. A slot that has a classic vote in a ballot therefore takes no further part in that ballot's fast rounds. Even stages are fast
+rounds that the coordinator starts with an `Any` message. Each is followed by an odd stage, which is used for uncoordinated recovery from
+collisions.
 
 The Fast Quorum Requirement (Fast Paxos, section 2.2) says that any two fast quorums and any classic quorum have an acceptor in common.
 Otherwise a coordinator that hears from only a classic quorum could find two values that a fast round may have chosen. If classic quorums
@@ -18,10 +19,10 @@ from quorate.protocols.shared.quorum import majority
 CLASSIC = 1 << 32
 
 Round = tuple[int, int]
-"""A round, as (ballot, stage)."""
+"""A round, as (ballot, number of the round within the ballot)."""
 
 Value = tuple[int, int]
-"""The identity of a value within its slot, as (original ballot, origin)."""
+"""The identity of a value within its slot, as (original ballot, proposal ID)."""
 
 
 class Vote(NamedTuple):
@@ -57,7 +58,7 @@ def fast_quorum_size(count: int) -> int:
 
 
 def intersect(count: int, classic: int, fast: int) -> bool:
-    """Returns whether all quorums of these sizes among `count` acceptors intersect as required."""
+    """Returns True if all quorums of these sizes among `count` acceptors intersect as required."""
     two_classic = 2 * classic > count
     classic_and_fast = classic + fast > count
     classic_and_two_fast = classic + 2 * fast > 2 * count

@@ -18,9 +18,10 @@ from quorate.protocols.shared.log import pack, packed_size, unpack_received
 
 # Votes are announced as ranges of slots. A gap that is longer than this starts a new message.
 GAP_MAX = 64
-# Votes are kept for this many windows below the commit index. They show that followers whose acknowledgements lag have the chosen values.
+# Votes are kept for this many times `fast_window` slots below the commit index. They prove that a follower has a chosen value even if its
+# acknowledgement is late.
 WINDOWS_KEPT = 2
-# A vote stores its stage in 32 bits, which must also fit the number of the following recovery round.
+# A vote stores its round number in 32 bits. The number of the recovery round, which is one higher, must fit too.
 STAGE_MAX = (1 << 32) - 1
 
 
@@ -32,15 +33,15 @@ class FastVoting:
         self.acceptor = acceptor
         self._stage: Stage | None = None
         self.fresh: list[tuple[int, int, int]] = []
-        """The votes cast in this turn, as (stage, slot, origin)."""
+        """The votes cast during the current batch of inputs, as (round number, slot, value ID)."""
         self.noted = state.commit
         """The slot up to which chosen values have been recorded."""
         self.chosen: list[int] = []
-        """The origins that were chosen since the proposer last checked."""
+        """The IDs of the values that were chosen since the proposer last checked."""
         self._pruned = state.commit
         cast = [(entry.term, stage_of(entry) & ~1, entry.index) for entry in state.log.entries if entry.kind & FAST]
         self._last_vote_before_restart = max((vote for vote in cast if vote[0] == state.ballot), default=(0, 0, 0))
-        """The local acceptor's last fast vote before the restart, as (ballot, stage, highest slot)."""
+        """The local acceptor's last fast vote before the restart, as (ballot, round number, highest slot)."""
         self._announced_at = 0
 
     @property
@@ -51,7 +52,7 @@ class FastVoting:
 
     @property
     def tail(self) -> tuple[int, int]:
-        """The last fast round in which the local acceptor voted and its highest slot, as (stage, slot)."""
+        """A pair of the last fast round in which the local acceptor voted and the highest slot in which it voted in that round."""
         stage = self.stage
         kept = self._last_vote_before_restart[1:] if self._last_vote_before_restart[0] == self.state.ballot else (0, 0)
         if stage is None or stage.number == kept[0]:
@@ -60,7 +61,7 @@ class FastVoting:
 
     @property
     def is_full(self) -> bool:
-        """True if values are waiting for the window to advance."""
+        """True if values are waiting because all slots within `fast_window` of the commit index are taken."""
         stage = self.stage
         return stage is not None and bool(stage.waiting)
 
@@ -76,8 +77,8 @@ class FastVoting:
         stage = self._stage = Stage(message.ballot, message.stage, message.first, message.through, following=message.first)
         self.note_chosen()
         if stage.is_fast and state.fast_rules.may_enter(stage.number, state.stage) and state.decides(state.present):
-            # The acceptor must know the values that were chosen in this round's slots before it joined, because a late value may be among
-            # them.
+            # The acceptor must know the values that were chosen in this round's slots before it joined, because one of those values might
+            # still arrive and must not get a second slot.
             known = [state.log.get(slot) for slot in range(max(stage.first, state.log.base), state.commit + 1)]
             stage.votes_here = all(entry is not None for entry in known)
             stage.chosen.update(entry.origin for entry in known if entry is not None)
@@ -85,7 +86,7 @@ class FastVoting:
         return stage
 
     def vote(self, values: Iterable[Entry]) -> None:
-        """Votes for values in order of arrival. A value that does not fit in the window waits, as if it were still in transit."""
+        """Votes for values in order of arrival. A value waits if no slot within `fast_window` of the commit index is free."""
         stage = self.stage
         if stage is None or not stage.votes_here:
             return
@@ -101,7 +102,7 @@ class FastVoting:
         self.vote_for_waiting()
 
     def vote_for_waiting(self) -> None:
-        """Assigns slots to waiting values as far as the window allows. This is called again whenever more slots are chosen."""
+        """Assigns slots to waiting values up to the `fast_window` limit. This method is called again whenever more slots are chosen."""
         state, stage = self.state, self.stage
         if stage is None or not stage.waiting or not stage.votes_here:
             return
@@ -126,20 +127,23 @@ class FastVoting:
             stage.waiting_bytes -= packed_size(value)
 
     def accepted(self, slot: int) -> None:
-        """Records a vote for the coordinator's proposals up to this slot, so that the next value gets a higher slot."""
+        """Records that the coordinator's proposals fill all slots up to `slot`, so that the next arriving value gets a higher slot."""
         stage = self.stage
         if stage is not None:
             stage.following = max(stage.following, slot + 1)
 
     def note_proposed(self, last: int) -> None:
-        """Marks the coordinator's proposals up to slot `last` as needing no fast vote. A late one would put this acceptor out of step."""
+        """Records that the values which the coordinator proposed up to slot `last` need no fast vote.
+
+        If such a value arrived late and got a slot, this acceptor would assign different slots from the other acceptors from then on.
+        """
         stage, log = self.stage, self.state.log
         if stage is not None and stage.votes_here:
             entries = (log.get(slot) for slot in range(self.state.commit + 1, last + 1))
             stage.proposed.update(entry.origin for entry in entries if entry is not None and proposed_in(entry, stage.ballot))
 
     def close(self, message: Close) -> bool:
-        """Stops voting in a fast round. Returns whether the round belongs to the current ballot."""
+        """Stops voting in a fast round. Returns True if the round belongs to the current ballot."""
         state, stage = self.state, self.stage
         if message.ballot != state.ballot:
             return False
@@ -151,14 +155,15 @@ class FastVoting:
         return True
 
     def cast(self, stage: int, slot: int) -> Entry | None:
-        """Returns the local vote in the slot if it was cast in `stage` or a higher round of this ballot, which includes votes for chosen
-        values.
+        """Returns this node's vote in the slot if it was cast in round `stage` or a higher round of this ballot, and None otherwise.
+
+        A value that this node has learned to be chosen also counts as such a vote.
         """
         entry = self.state.log.get(slot)
         return entry if entry is not None and entry.term == self.state.ballot and stage_of(entry) >= stage else None
 
     def on_close(self, sender: NodeId, message: Close) -> None:
-        """Reports the local votes in the round, in several parts if there are many. The reply is sent once the closing is durable."""
+        """Reports the local votes in the round, in several parts if there are many. The reply is sent once the end of voting is durable."""
         state, log = self.state, self.state.log
         if not self.close(message) or not state.rules.can_report(message.first, log.base):
             return
@@ -177,7 +182,7 @@ class FastVoting:
     # Announcing votes
 
     def flush(self) -> None:
-        """Announces this turn's votes to all members once they are durable."""
+        """Announces the newly cast votes to all members. The messages are sent once the votes are durable."""
         if not self.fresh:
             return
         runs: list[tuple[int, int, list[int]]] = []
@@ -235,14 +240,15 @@ class FastVoting:
     # Learner
 
     def chosen_at(self, slot: int) -> int:
-        """Returns the origin that a fast quorum has voted for in the slot, or NO_ORIGIN if none is known."""
+        """Returns the ID of the value that a fast quorum has voted for in the slot, or NO_ORIGIN if none is known."""
         stage = self.stage
         found = None if stage is None else stage.chosen_at(slot, self.state.governing(slot).voters, self.state.fast_rules)
         return NO_ORIGIN if found is None else found[0]
 
     def value(self, slot: int, origin: int) -> Entry | None:
-        """Returns the value as this ballot's proposal for the slot, or as the local fast vote in it. Returns None if its data has not
-        arrived.
+        """Returns an entry that places the value with ID `origin` in the slot, or None if the value's data has not arrived.
+
+        If the local log already has that value in the slot, the existing entry is returned.
         """
         stage, entry = self.stage, self.state.log.get(slot)
         assert stage is not None, self.state
@@ -271,7 +277,7 @@ class FastVoting:
             self.acceptor.advance(state.role)
 
     def note_chosen(self) -> None:
-        """Records the origins of newly chosen values, and drops the votes that are no longer needed."""
+        """Records the IDs of newly chosen values, and drops the votes that are no longer needed."""
         state, stage = self.state, self.stage
         if state.commit == self.noted:
             return
@@ -291,7 +297,7 @@ class FastVoting:
             self._pruned = state.commit
 
     def on_snapshot_installed(self) -> None:
-        """Stops voting in this fast round, because an installed snapshot has replaced slots whose origins are now unknown."""
+        """Stops voting in this fast round, because an installed snapshot has replaced slots whose values are now unknown."""
         if self._stage is not None:
             self._stage.votes_here = False
             self._stage.waiting.clear()
@@ -321,14 +327,14 @@ class FastVoting:
         return pick(slots, reports, len(state.governing(slots[0]).voters), self.origins_below(slots[0]), state.fast_rules)
 
     def origins_below(self, slot: int) -> set[int]:
-        """Returns the origins that were chosen, or proposed in this ballot, for a slot below `slot`."""
+        """Returns the IDs of the values that were chosen, or proposed in this ballot, for a slot below `slot`."""
         log = self.state.log
         low = max(log.base, slot - 1 - 2 * self.state.options.alpha)
         return {entry.origin for at in range(low + 1, slot) if (entry := log.get(at)) is not None and entry.origin}
 
     def recover(self) -> None:
-        """Performs uncoordinated recovery. Where votes have collided, it votes in the recovery round for the values that a quorum's votes
-        allow.
+        """Performs uncoordinated recovery. In each slot that has collided, the acceptor picks a value from a quorum's votes and votes for
+        it.
         """
         state, stage = self.state, self.stage
         if stage is None or not stage.votes_here or not state.fast_options.uncoordinated:
@@ -358,5 +364,5 @@ def values_of(message: Values) -> list[Entry]:
     """Returns the validated values in the message."""
     values = unpack_received(message.values)
     if any(value.kind != Kind.COMMAND or value.origin == NO_ORIGIN for value in values):
-        raise InvalidMessage("a proposed value must be a command with an origin")
+        raise InvalidMessage("a proposed value must be a command with a non-zero proposal ID")
     return values

@@ -1,4 +1,6 @@
-"""The queue of updates to broadcast. Each is sent a limited number of times, and the least-sent update goes first (SWIM, section 4.1)."""
+"""The queue of updates to broadcast. Each update is sent a limited number of times, and the least-sent update goes first (SWIM, section
+4.1).
+"""
 
 from collections.abc import Hashable
 
@@ -9,7 +11,7 @@ BROADCAST_BYTES_MAX = 1_150
 networks.
 """
 QUEUED_BROADCASTS_MAX = 10_000
-"""The maximum number of queued updates. The next Sync repairs any that are dropped."""
+"""The maximum number of queued updates. Further updates are dropped, and spread with the next full state exchange (`Sync`)."""
 
 
 class BroadcastQueue:
@@ -24,8 +26,9 @@ class BroadcastQueue:
         return len(self._count)
 
     def put(self, subject: Hashable, message: Broadcast) -> None:
-        """Queues a message and replaces any earlier one about the subject. A message that is too large for a datagram is left to the next
-        Sync.
+        """Queues a message, replacing any earlier message about the same subject.
+
+        A message that is too large for a datagram is not queued. The next full state exchange (`Sync`) delivers it instead.
         """
         count = self._count.pop(subject, None)
         if count is not None:

@@ -1,4 +1,4 @@
-"""A node's view of the members: it merges claims, expires suspicions and refutes claims about itself."""
+"""A node's member list. It merges membership updates (`Claim`), expires suspicions, and refutes false reports about the node itself."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -17,7 +17,7 @@ MEMBERS_MAX = 10_000
 At the limit, a new member replaces one that is down. If none is down, the new member is ignored.
 """
 NAME_CONFLICTS_MAX = 100
-"""The maximum number of other processes with this node's name that are reported to the application."""
+"""The maximum number of name conflicts that are reported to the application. A conflict is another process with this node's name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,27 +41,27 @@ class GossipOptions:
     fanout: int = 3
     """The number of random members that receive pending updates in each round of gossip."""
     transmissions: int = 4
-    """The retransmission multiplier. Each node sends an update this many times, multiplied by log10 of the number of members."""
+    """The retransmission multiplier. Each node sends an update `transmissions` * log10(member count) times."""
     suspicion_ms_min: int = 6_000
     """The lower bound of the suspicion timeout, in milliseconds.
 
     A suspicion spreads through a small group immediately, but a process that is paused for a few seconds should not be declared dead.
     """
     suspicion_multiplier: int = 3
-    """The minimum suspicion timeout in probe intervals, which is also scaled by log10 of the number of members."""
+    """The minimum suspicion timeout, in probe intervals. The value is multiplied by log10 of the member count."""
     suspicion_factor_max: int = 6
     """The factor by which the suspicion timeout exceeds its minimum when no other member confirms the suspicion."""
     confirmations: int = 3
     """The number of independent confirmations that reduce the suspicion timeout to its minimum."""
     sync_ms: int = 30_000
-    """The interval between full state exchanges with a random member, in milliseconds. It grows in proportion beyond 100 members."""
+    """The interval between full state exchanges with a random member, in milliseconds. Above 100 members, it grows with the group size."""
     reunion_ms: int = 10_000
     """The interval between attempts to contact a dead member or an unresponsive join address, in milliseconds.
 
     These attempts reunite the group after a partition.
     """
     kept_ms: int = 86_400_000
-    """How long a member that is down is remembered and retried, in milliseconds."""
+    """How long a node remembers a member that is down, and tries to reconnect to it if it died, in milliseconds."""
     phi: float = 0
     """The threshold of the phi accrual failure detector, or 0 to disable the detector. A typical value is 8.
 
@@ -168,7 +168,7 @@ class Membership:
         self._announce(replace(self.claim, tags=tuple(sorted(tags)), incarnation=self.claim.incarnation + 1))
 
     def leave(self) -> None:
-        """Announces that this node is leaving. From then on, it does not refute claims about itself."""
+        """Announces that this node is leaving. From then on, the node does not refute reports that it has failed."""
         self._announce(replace(self.claim, status=Status.LEFT))
 
     @property
@@ -186,11 +186,13 @@ class Membership:
         if known is None or claim.order > known.order:
             self._apply_claim(claim, known)
         elif claim.order == known.order and claim.status is Status.SUSPECT and self._suspicions[claim.name].confirm(claim.by):
-            # Queued separately from the first suspicion, because every node needs to see several confirmations.
+            # Each confirmation is queued under its own key, because every node needs to see several confirmations.
             self._claims.put((claim.name, claim.by), claim)
 
     def _has_room(self) -> bool:
-        """Returns whether another member fits, after evicting the one that has been down the longest if necessary."""
+        """Returns True if there is room for another member. If the list is full, it first evicts the member that has been down
+        the longest.
+        """
         if len(self.members) >= MEMBERS_MAX and self._down_ms:
             self._forget(next(iter(self._down_ms)))
         return len(self.members) < MEMBERS_MAX
@@ -238,13 +240,16 @@ class Membership:
         del self._down_ms[name], self.members[name]
 
     def _refute(self, claim: Claim) -> None:
-        """Refutes a claim that overrides this node's own. Either this node is suspected, or another process has or had the same name."""
+        """Refutes a `Claim` about this node by announcing a higher incarnation.
+
+        The `Claim` either reports that this node has failed, or describes another process that has or had the same name.
+        """
         own, replaces = self.claim, 0
         if claim.boot == own.boot:
             self.awareness.change(1)
         else:
             replaces = claim.boot
-            if claim.replaces == own.boot:  # The other process has refuted this one's claim, so it is running.
+            if claim.replaces == own.boot:  # The other process has overridden this process's announcement, which proves that it is running.
                 if claim.boot not in self._name_conflicts and len(self._name_conflicts) < NAME_CONFLICTS_MAX:
                     self._name_conflicts.add(claim.boot)
                     self._events.append(NameTaken(claim.peer))
@@ -259,5 +264,7 @@ class Membership:
 
 
 def _fingerprint(claim: Claim) -> int:
-    """Returns a hash of the claim. It is 0 for a member that is down, because not every node remembers such members."""
+    """Returns a hash of a member's name, boot ID and incarnation. It is 0 for a member that is down, which some nodes may have
+    forgotten.
+    """
     return hash_of(f"{claim.name}/{claim.boot}/{claim.incarnation}".encode()) if claim.is_live else 0

@@ -9,7 +9,7 @@ from quorate.protocols.gossip.store import Cell, Digest
 
 NAME_BYTES_MAX = 128
 TAGS_BYTES_MAX = 512
-"""The maximum total size of a member's tag names and values. Together with its name and address, they always fit in one datagram."""
+"""The maximum total size of a member's tag names and values. The limit keeps a member's name, address and tags within one datagram."""
 
 
 class Status(IntEnum):
@@ -47,13 +47,15 @@ class Claim(Message):
     incarnation: int
     status: Status
     by: str
-    """The node that made the claim. Each node's suspicion is counted once."""
+    """The node that made this statement. It is recorded so that each node's suspicion is counted only once."""
     replaces: int = 0
-    """The boot ID of the process with the same name whose claim this incarnation overrode, or 0 if there was none."""
+    """The boot ID of an earlier process with the same name that this incarnation overrides, or 0 if there is none."""
 
     @property
     def order(self) -> tuple[int, int, int]:
-        """The sort key of claims about one member, of which the greatest wins. `boot` breaks ties between processes with the same name."""
+        """The sort key that decides which of two statements about a member wins. `boot` breaks ties between processes with the
+        same name.
+        """
         return self.incarnation, self.status, self.boot
 
     @property
@@ -94,14 +96,14 @@ class Ack(Message):
 
 @dataclass(frozen=True, slots=True)
 class Nack(Message):
-    """The response to a `PingRequest` when the helper cannot reach the target either."""
+    """The response to a `PingRequest` when the responding member cannot reach the target either."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat(Message):
-    """A sign of life from a process. `number` counts the heartbeats that it has sent."""
+    """A heartbeat for the phi accrual failure detector. `number` counts the heartbeats that the process has sent."""
 
     name: str
     boot: int
@@ -125,7 +127,7 @@ class Look(Message):
 
 @dataclass(frozen=True, slots=True)
 class Delta(Message):
-    """The cells that the receiver is missing. After merging them, it has every write up to the stamps in `reached`."""
+    """The store items that the receiver is missing. After merging them, the receiver has every write up to the timestamps in `reached`."""
 
     reached: Digest
     cells: tuple[Cell, ...]

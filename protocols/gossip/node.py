@@ -33,20 +33,22 @@ TICK_MS = 100
 """The interval at which `tick` should be called."""
 TICK_MS_MAX = 2 * TICK_MS
 RELAYS_MAX = 1_000
-"""The maximum number of pending indirect probes. Further requests are ignored, because the requester has also asked other helpers."""
+"""The maximum number of pending indirect probes. Further requests are ignored, because the requester has also asked other members."""
 NACK_PERCENT = 60
-"""The percentage of the timeout after which a helper sends a Nack. It is low enough for the Nack to arrive before the requester
-gives up.
+"""The percentage of the probe timeout after which an indirect probe is answered with a `Nack`.
+
+The value is low enough for the `Nack` to arrive before the requester gives up.
 """
 REPAIR_MS = 1_000
 REPAIR_MS_PER_MEMBER = 10
-"""The minimum interval between two Syncs that a hash mismatch triggers, per member.
+"""The minimum interval between two full state exchanges that a hash mismatch triggers. It is multiplied by the member count.
 
-Nodes always differ while an update is spreading, and a Sync is expensive because it lists all members.
+Hashes always differ while an update is spreading, and an exchange is expensive because it lists all members.
 """
 SYNC_MEMBERS = 100
-"""The group size above which the Sync interval grows in proportion. A Sync lists all members, so this keeps each member's
-traffic constant.
+"""The group size above which the interval between full state exchanges grows in proportion to the group size.
+
+Each exchange lists all members, so the longer interval keeps each member's traffic constant.
 """
 COLLECT_MS = 60_000
 LEAVE_SYNC_COUNT = 2
@@ -121,9 +123,9 @@ class GossipNode(Membership):
         """The sequence number of the last ping."""
         self._is_leave_synced = False
         self._round: list[str] = []
-        """The members still to be probed in this round, in reverse order."""
+        """The members that remain to be probed in the current pass over the member list, in reverse order."""
         self._prioritized: set[str] = set()
-        """The members that were moved to the front of this round."""
+        """The members that were moved to the front of the probe order during the current pass over the member list."""
         self._is_neighbours_turn = False
         self._probe: Probe | None = None
         self._relays: dict[int, Relay] = {}
@@ -241,10 +243,10 @@ class GossipNode(Membership):
             self._probe = None
 
     def _next_probe_target(self) -> str | None:
-        """Returns the next member to probe, alternating between a random member and the successor by name.
+        """Returns the next member to probe, alternating between a random member and the member whose name sorts next after this node's.
 
-        Every member is therefore probed by some node within two probe intervals. With only random targets, one member in twenty would wait
-        for three.
+        Every member is therefore probed by some node within two probe intervals. With only random targets, one member in twenty would go
+        unprobed for three intervals.
         """
         self._is_neighbours_turn = not self._is_neighbours_turn
         names = [peer.name for peer in self.live()]
@@ -259,7 +261,10 @@ class GossipNode(Membership):
         return self._round.pop() if self._round else None
 
     def _prioritize(self, name: str) -> None:
-        """Moves a member to the front of the round, at most once per round, so that others are still probed under heavy packet loss."""
+        """Moves a member to the front of the probe order.
+
+        This happens at most once per pass over the member list, so that the other members are still probed under heavy packet loss.
+        """
         if name not in self._prioritized:
             self._prioritized.add(name)
             self._round.append(name)
@@ -275,7 +280,7 @@ class GossipNode(Membership):
 
     def _fail_probe(self, probe: Probe) -> None:
         self._probe = None
-        # If helpers do not even send a Nack, this node may be the faulty one.
+        # If the members that were asked to probe indirectly do not even send a `Nack`, this node might be the faulty one.
         self.awareness.change(max(0, probe.helpers - probe.nacks) if probe.helpers else 1)
         if self._is_live(probe.name) and not self.options.phi:
             self._suspect(probe.name)
@@ -316,7 +321,7 @@ class GossipNode(Membership):
             relay = self._relays.pop(number)
             self._send(relay.requester, Nack(relay.number))
             if relay.name in self.members and self.members[relay.name].status is Status.ALIVE:
-                self._prioritize(relay.name)  # This confirms a suspicion sooner.
+                self._prioritize(relay.name)  # Probing the member soon confirms the requester's suspicion earlier.
 
     # --- Dissemination ---
 
@@ -354,7 +359,8 @@ class GossipNode(Membership):
 
     def _on_sync(self, sender: str, sync: Sync) -> None:
         for claim in sync.claims:
-            # The sender may have been partitioned from a member that this node can reach, so that member gets time to refute the claim.
+            # The sender might have been partitioned from a member that this node can reach, so the member gets time to refute the report of
+            # its death.
             is_doubtful = claim.status is Status.DEAD and self._is_live(claim.name)
             self.on_claim(replace(claim, status=Status.SUSPECT) if is_doubtful else claim)
         reached, cells = self.store.missing(sync.digest, sync.hashes)
@@ -365,7 +371,7 @@ class GossipNode(Membership):
         self._is_leave_synced |= self.is_leaving and sync.is_answer
 
     def _repair(self, address: str) -> None:
-        """Starts a Sync with a member whose state differs, unless one was started recently."""
+        """Starts a full state exchange with a member whose state differs, unless an exchange was started recently."""
         if self.now_ms >= self._repair_due_ms:
             self._repair_due_ms = self.now_ms + max(REPAIR_MS, REPAIR_MS_PER_MEMBER * len(self.members))
             self._sync(address)
@@ -384,7 +390,7 @@ class GossipNode(Membership):
 
     @property
     def _root(self) -> int:
-        """A hash of the member list and the store. A prober whose own hash differs starts a Sync."""
+        """A hash of the member list and the store. A node that sees a different hash in an `Ack` starts a full state exchange."""
         return self.view ^ self.store.root
 
     def _is_live(self, name: str) -> bool:

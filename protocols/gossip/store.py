@@ -1,18 +1,22 @@
 """A leaderless replicated store: any replica may be written, and replicas converge once they have exchanged state.
 
-The store consists of cells. Of two versions of a cell, the greater one wins regardless of the order of arrival. Merging is therefore
-idempotent and independent of order (the cells form a join semilattice).
+The store consists of cells, which are its smallest replicated items. Of two versions of a cell, the greater one wins regardless of the
+order of arrival. Merging is therefore idempotent and independent of order (the cells form a join semilattice).
 
-    kind     one cell per                   the greater version is
-    map      key                            the later write (last writer wins)
-    counter  writer, with its running sum   the writer's latest sum; the counter is the total over all writers
-    set      element and adding writer      the later addition; a removal overrides only the additions that it has seen (OR-set)
+There are three data types:
 
-"Later" refers to a Lamport clock: the stamp of a write is greater than every stamp that the writer has seen. Wall clocks are not used.
+- A map has one cell per key. The later write wins (last writer wins).
+- A counter has one cell per writer, which holds that writer's running sum. The counter's value is the total over all writers.
+- A set has one cell for each element and each writer that added it. The later addition wins, and a removal overrides only the additions
+  that it has seen (OR-set).
 
-Two stores are compared in two ways. A digest lists, for each writer, the stamp up to which a store has all writes, so the other store sends
-only newer ones (Scuttlebutt). A two-level Merkle tree with LEAVES leaves shows whether and where the stores differ. The hashes also find
-what digests miss: a write that was overwritten at the sender by another write, which was then lost together with the sender.
+"Later" refers to a Lamport clock: the timestamp of a write is greater than every timestamp that the writer has seen. Wall clocks are not
+used.
+
+Two stores are compared in two ways. A digest lists, for each writer, the timestamp up to which a store has all of that writer's writes, so
+the other store sends only newer writes (Scuttlebutt). A two-level Merkle tree with LEAVES leaves shows whether and where the stores differ.
+The hashes also find what digests miss: a write that a replica never forwarded because a second write had overwritten it, if the second
+write was later lost with that replica.
 
 A cell without a value is a tombstone. It is kept for TOMBSTONE_TTL_S, during which every replica should receive it.
 """
@@ -29,14 +33,14 @@ HASH_BYTES = 8
 TOMBSTONE_TTL_S = 86_400
 """How long a tombstone is kept. A replica that was disconnected for longer may resurrect deleted items."""
 DELTA_BYTES_MAX = 1 << 20
-"""The maximum size of the cells in one exchange. The rest are sent in the next exchange, a second later."""
+"""The maximum size of the store items (`Cell`) in one exchange. The rest are sent in the next exchange, a second later."""
 COUNT_MAX = 1 << 62
 """The maximum absolute total that one writer may add to one counter. The total has to fit in 64 bits."""
 UPDATES_MAX = 10_000
-"""The maximum number of changed cells that wait to be broadcast. The next comparison finds any others."""
+"""The maximum number of changes that wait to be broadcast. Further changes spread when two stores are next compared."""
 
 Digest = tuple[tuple[int, int], ...]
-"""Sorted pairs of a writer and the stamp up to which the store has all of that writer's writes."""
+"""Sorted pairs of a writer and the Lamport timestamp up to which the store has all of that writer's writes."""
 
 
 class Kind(IntEnum):
@@ -51,7 +55,7 @@ Table = dict[bytes, dict[int, "Cell"]]
 
 @dataclass(frozen=True, slots=True)
 class Cell(Message):
-    """One version of one cell."""
+    """One version of a replicated item, which is a map entry, one writer's share of a counter, or one writer's addition to a set."""
 
     kind: Kind
     name: str
@@ -61,13 +65,13 @@ class Cell(Message):
     owner: int
     """The writer that incremented the counter or added the element. It is 0 in a map."""
     rank: int
-    """The stamp of the write. For a removal from a set, it is the stamp of the addition that is removed."""
+    """The Lamport timestamp of the write. For a removal from a set, it is the timestamp of the addition that is removed."""
     stamp: int
     writer: int
     value: bytes | int | None
     """The value, or None for a tombstone."""
     age_s: int = 0
-    """The age of a tombstone."""
+    """The age of a tombstone, in seconds."""
 
     @property
     def order(self) -> tuple[int, bool, int, int]:
@@ -117,7 +121,9 @@ class GossipStore:
         own = self._table(Kind.COUNTER, name).get(b"", {}).get(self.writer)
         added = amount + (own.value if own is not None and isinstance(own.value, int) else 0)
         if abs(added) > COUNT_MAX:
-            raise OverflowError(f"the total that one process adds to a counter must not exceed {COUNT_MAX:,} in magnitude")
+            raise OverflowError(
+                f"the total that one process adds to a counter must be between -{COUNT_MAX:,} and {COUNT_MAX:,}, got {added:,}"
+            )
         stamp = self._next_stamp()
         self._write(Cell(Kind.COUNTER, name, b"", self.writer, stamp, stamp, self.writer, added))
 
@@ -160,7 +166,7 @@ class GossipStore:
         return tuple(sorted(self._reached.items()))
 
     def merge(self, cell: Cell) -> bool:
-        """Merges a cell from another replica, and returns whether it changed the store."""
+        """Merges a `Cell` from another replica. Returns True if the store changed."""
         cell_id = cell.kind, cell.name, cell.key, cell.owner
         address = hash_of(f"{cell.kind}/{cell.name}/{cell.owner}/".encode() + cell.key)
         leaf = address % LEAVES
@@ -183,7 +189,10 @@ class GossipStore:
         return True
 
     def missing(self, digest: Digest, hashes: bytes) -> tuple[Digest, tuple[Cell, ...]]:
-        """Returns what the store with this digest and these hashes is missing, as its digest after merging and the cells to send."""
+        """Compares this store with another store's digest and hashes.
+
+        Returns a pair: the digest that the other store will have after the exchange, and the items to send to it.
+        """
         own, size = self.hashes(), HASH_BYTES
         offsets = range(0, LEAVES * size, size)
         differing = [leaf for leaf, at in zip(self._leaves, offsets) if hashes[at : at + size] != own[at : at + size]]
@@ -199,12 +208,12 @@ class GossipStore:
         return tuple((writer, min(stamp, cells[count].stamp - 1)) for writer, stamp in self.digest()), self._with_ages(cells[:count])
 
     def reach(self, reached: Digest) -> None:
-        """Records that all writes of these writers up to these stamps have been merged."""
+        """Records that this store has merged each listed writer's writes up to the listed timestamp."""
         for writer, stamp in reached:
             self._reached[writer] = max(stamp, self._reached.get(writer, 0))
 
     def collect(self, now_s: int) -> None:
-        """Advances time, and drops expired tombstones and writers that have no cells left."""
+        """Advances time, drops expired tombstones, and forgets writers that have no items left in the store."""
         self._now_s = now_s
         old = [cell_id for cell_id, removed_s in self._removed_s.items() if now_s - removed_s >= TOMBSTONE_TTL_S]
         for cell_id in old:
@@ -251,7 +260,7 @@ def hash_of(data: bytes) -> int:
 
 
 def _version_hash(address: int, cell: Cell) -> int:
-    """Returns the hash of a version. The stamp and the writer identify a write, so the value is not hashed.
+    """Returns the hash of one version of an item. The timestamp and the writer identify a write, so the value is not hashed.
 
     A tombstone counts as absent, because replicas do not all drop it at the same moment.
     """

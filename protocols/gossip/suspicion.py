@@ -1,4 +1,4 @@
-"""Decides when a silent member is suspected, how long it stays suspect, and how far a node trusts its own health.
+"""Decides when a silent member is suspected, how long it stays suspect, and how much a node extends its timeouts when it is unhealthy.
 
 Sources: Lifeguard, sections IV.A and IV.B; Hayashibara and others, "The phi Accrual Failure Detector" (2004).
 """
@@ -47,8 +47,9 @@ class Suspicion:
 
 
 class Awareness:
-    """The local health score. It is 0 while this node receives the expected responses, and each point adds one base timeout to
-    its waits.
+    """The local health score from Lifeguard.
+
+    The score is 0 while this node receives the expected responses. The node's timeouts are multiplied by the score plus one.
     """
 
     def __init__(self) -> None:
@@ -83,7 +84,9 @@ class PhiAccrual:
         return True
 
     def phi(self, now_ms: int) -> float:
-        """Returns phi, which is 1 if a live member would be silent this long with a probability of 10%, 2 for 1%, and so on."""
+        """Returns phi, the suspicion level. It is 1 if a live member has a 10% chance of being silent for this long, 2 for a 1% chance, and
+        so on.
+        """
         deviation_ms = max(self._deviation_ms_min, pstdev(self._intervals_ms))
         late = (now_ms - self._last_ms - fmean(self._intervals_ms)) / deviation_ms
         chance = erfc(late / sqrt(2)) / 2

@@ -1,4 +1,5 @@
-"""The KRaft core: the transition table for fetching. Elections, requests and the end of a turn are in protocols/shared/voting/core.
+"""The KRaft core: the transition table for fetching. Elections, requests and the end of a batch of inputs are in
+protocols/shared/voting/core.
 
 A node sends nothing in an epoch that it started until that epoch and its own vote are durable. A leader therefore always has a durable
 epoch, and may serve fetches while its own log is still being synced.
@@ -35,7 +36,7 @@ class KRaft(TermCore[Fetcher]):
     """One node of a KRaft group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """The safety rules. Ablation tests replace them in a subclass."""
+    """The safety rules. A test can replace them in a subclass, to show that each rule is necessary."""
     from_leader = (Fetched, Diverging, SnapshotId, BeginQuorumEpoch)
     leading: KRaftLeaderHandler
     following: KRaftFollowerHandler
@@ -107,11 +108,14 @@ class KRaft(TermCore[Fetcher]):
             case Leader(), Fetched() | Diverging() | SnapshotId() | BeginQuorumEpoch():
                 raise InvalidMessage(f"{sender} claims to be the leader of epoch {state.term}, but this node is its leader")
             case _:
-                pass  # A late response to a previous role. A new leader tells its followers to fetch without being asked.
+                # A late message that was meant for a previous role. It is safe to ignore, because a new leader announces itself to its
+                # followers.
+                pass
 
     def _on_end(self, message: EndQuorumEpoch) -> None:
-        """Handles a resignation or a leadership transfer. The preferred successor campaigns immediately, and the other voters shortly
-        after.
+        """Handles the leader's resignation or a leadership transfer.
+
+        The preferred successor starts an election immediately. The other voters do so after a short delay.
         """
         if message.preferred and message.preferred[0] == self.state.node:
             self.succession.on_handover()
@@ -119,7 +123,7 @@ class KRaft(TermCore[Fetcher]):
             self._lose_leader()
 
     def _lose_leader(self) -> None:
-        """Schedules a quick election. The epoch has no leader any more, so there is nothing to fetch until the next one."""
+        """Schedules an election after a short delay. The epoch has lost its leader, so there is nothing to fetch until the next epoch."""
         self.succession.become_follower(self.state.term, None)
         self.elections.leader_lost()
 

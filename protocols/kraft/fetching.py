@@ -1,8 +1,8 @@
 """KRaft follower: fetch and append records, truncate a diverging log, and request a snapshot when needed (KIP-595, KIP-630).
 
-The next fetch is sent as soon as records arrive, while they are still being synced. It requests records from the end of the log and
-acknowledges the durable offset. When that offset advances, the same fetch is repeated with the new offset, which requests no further
-records.
+The next fetch is sent as soon as records arrive, while they are still being synced. That fetch requests records from the end of the log and
+acknowledges the durable offset. When that offset advances, the same fetch is repeated with the new offset. The repeated fetch requests no
+further records.
 """
 
 from collections import deque
@@ -17,7 +17,7 @@ from quorate.protocols.shared.voting import core
 
 
 class KRaftFollowerHandler(core.FollowerHandler):
-    """Keeps a follower's log in sync with the leader's."""
+    """Keeps a follower's log in sync with the leader's log."""
 
     def __init__(self, state: KRaftState, snapshots: Snapshots) -> None:
         self.state = state
@@ -28,7 +28,7 @@ class KRaftFollowerHandler(core.FollowerHandler):
         self.unsynced_bytes = 0
 
     def flush(self) -> None:
-        """Sends a fetch if none is outstanding, or else reports a new durable offset. This is called once per turn."""
+        """Sends a fetch if none is outstanding, or else reports a new durable offset. It is called once per batch of inputs."""
         state, log = self.state, self.state.log
         me = state.following
         if me is None or me.leader is None:
@@ -37,7 +37,7 @@ class KRaftFollowerHandler(core.FollowerHandler):
         before = me.fetch
         if before is not None and before.offset < log.last:
             # A late response to an earlier fetch arrived first, so the outstanding fetch requests records that are already here. If
-            # responses take longer than the retry interval, waiting for its response would halve the throughput.
+            # responses take longer than the retry interval, waiting for the outstanding fetch would halve the throughput.
             me.is_fetch_pending = False
         if before is None or not me.is_fetch_pending or state.timer - me.fetched_at >= state.options.fetch_retry_ticks:
             self.fetch_count += 1
@@ -69,9 +69,7 @@ class KRaftFollowerHandler(core.FollowerHandler):
             me.is_fetch_pending = False
 
     def on_begin(self, me: Follower) -> None:
-        """Treats any outstanding fetch as lost, because the leader sends BeginQuorumEpoch only to followers whose fetch it does
-        not have.
-        """
+        """Treats any outstanding fetch as lost. The leader sends `BeginQuorumEpoch` only if it has no pending fetch from this follower."""
         me.is_fetch_pending = False
 
     def on_fetched(self, me: Follower, sender: NodeId, message: Fetched) -> None:

@@ -2,10 +2,10 @@
 
 Commits are counted in protocols/shared/voting/commit_tracker.
 
-A fetch is parked until there are new records, the high watermark advances, or a round starts. A round starts every heartbeat_ticks and for
-reads. Responses carry the round number, and the next fetches return it. This proves, for reads and the lease, that a quorum still regarded
-this node as its leader after the round started. The arrival of a fetch would not prove that, because the fetch may have been delayed for a
-long time.
+The leader parks (holds) a fetch until there are new records, the high watermark advances, or a heartbeat round starts. A round starts every
+`heartbeat_ticks`, and whenever reads are waiting. Responses carry the round number, and the next fetches return it. This proves, for reads
+and the lease, that a quorum still regarded this node as its leader after the round started. The arrival of a fetch would not prove that,
+because the fetch may have been delayed for a long time.
 """
 
 from quorate.protocols.core import Entry, InvalidMessage, NodeId
@@ -26,7 +26,7 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     # Fetches
 
     def on_fetch(self, me: KRaftLeader, sender: NodeId, message: Fetch) -> None:
-        """Records the offset that a fetch acknowledges, and parks the fetch. Responses are sent at the end of the turn."""
+        """Records the offset that a fetch acknowledges, and holds the fetch. Responses are sent after the current batch of inputs."""
         peer, state = me.peers.get(sender), self.state
         if message.offset < 0 or message.last_epoch < 0:
             raise InvalidMessage(
@@ -47,7 +47,7 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
             peer.id, peer.parked = message.id, message
 
     def replicate(self, me: KRaftLeader, batch: list[Entry], packed: bytes) -> None:
-        """Responds to every parked fetch for which there is something new.
+        """Responds to every pending fetch for which there are new records or other updates.
 
         `batch` holds the entries that are about to be written to the log, and `packed` is their encoding.
         """
@@ -72,7 +72,7 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     def _send_records(
         self, me: KRaftLeader, name: NodeId, fetch: Fetch, shared: dict[tuple[int, int], bytes], *, may_send_commit: bool
     ) -> bool:
-        """Sends new records, a new high watermark or a new round, and returns whether anything was sent."""
+        """Responds to a fetch if there are new records, a new high watermark or a new heartbeat round. Returns True if it responded."""
         state, log = self.state, self.state.log
         records = b""
         if fetch.offset < log.last and fetch.room > 0:
@@ -90,8 +90,9 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
         return True
 
     def _send_divergence_or_snapshot(self, me: KRaftLeader, name: NodeId, peer: Fetcher, fetch: Fetch) -> bool:
-        """Tells a follower whose last entry is not in the leader's log to truncate or to fetch a snapshot. Returns whether a response was
-        sent.
+        """Responds to a follower whose last entry is not in the leader's log. Returns True if it responded.
+
+        The response tells the follower either to truncate its log or to fetch a snapshot.
         """
         state, log, snapshot = self.state, self.state.log, self.state.snapshot
         end = min(fetch.offset, log.last_at_most(fetch.last_epoch, fetch.offset))
@@ -109,7 +110,9 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     # Snapshots
 
     def on_fetch_snapshot(self, me: KRaftLeader, sender: NodeId, message: FetchSnapshot) -> None:
-        """Starts a snapshot transfer unless one is running. The follower repeats its request in every round until it has the snapshot."""
+        """Starts a snapshot transfer unless one is running. The follower repeats its request with every heartbeat until it has the
+        snapshot.
+        """
         peer, state, snapshot = me.peers.get(sender), self.state, self.state.snapshot
         if peer is None or snapshot is None or state.timer < peer.transfer.retry_at:
             return
@@ -123,15 +126,16 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     # Rounds
 
     def start_round(self, me: KRaftLeader, round_: int) -> None:
-        """Starts a round, which the parked fetches receive at the end of this turn. Members that are not fetching get BeginQuorumEpoch
-        again.
+        """Starts a heartbeat round, whose number is sent in the responses to all pending fetches.
+
+        Members that are not fetching receive `BeginQuorumEpoch` again.
         """
         state = self.state
         self.commits.open_round(me, round_)
         for name, peer in me.peers.items():
             if peer.parked is None and state.timer - peer.heard >= 2 * state.options.heartbeat_ticks:
                 peer.knows_leader = False
-            # This has its own timer, because when reads start a round in every turn, none of the rounds is a periodic one.
+            # `BeginQuorumEpoch` has its own timer, because frequent reads can start rounds so often that no periodic round is ever due.
             if not peer.knows_leader and state.timer >= peer.begin_at:
                 peer.begin_at = state.timer + state.options.heartbeat_ticks
                 state.send(name, BeginQuorumEpoch(state.term))
@@ -147,7 +151,10 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     # Removal
 
     def _notify_removed(self, me: KRaftLeader, name: NodeId, fetch: Fetch) -> None:
-        """Sends a removed member the high watermark of its own log, which eventually covers its removal. It receives no records."""
+        """Sends a removed member the high watermark, capped at the end of that member's log, so that it can learn of its removal.
+
+        The member receives no further records.
+        """
         state = self.state
         if state.rules.meets(state.log, fetch.offset, fetch.last_epoch) and min(state.commit, fetch.offset) > fetch.high_watermark:
             state.send(name, Fetched(state.term, fetch.id, fetch.offset, fetch.last_epoch, state.commit, me.round, b""))
@@ -165,7 +172,7 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     def end_epoch(self, me: KRaftLeader) -> None:
         """Lets the voters elect a new leader without waiting for a timeout, preferring the most up-to-date ones (KIP-595, EndQuorumEpoch).
 
-        Lease promises do not delay that election, so the lease is dropped.
+        That election does not wait for the lease to expire, so the leader drops its lease.
         """
         state = self.state
         if state.rules.drops_lease_before_hand_over():

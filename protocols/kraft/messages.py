@@ -1,4 +1,4 @@
-"""The messages of KRaft, which owns tags 100 to 149. A tag is never reused.
+"""The messages of KRaft, which uses the wire tags 100 to 149. A tag is never reused.
 
 The election messages (tags 1 to 5) are in protocols/shared/voting/ballots, and the read messages (13 and 14) are in protocols/shared/reads.
 See KIP-595 (Fetch, BeginQuorumEpoch and EndQuorumEpoch), KIP-630 (snapshot ID and FetchSnapshot) and KIP-1166 (the high watermark in
@@ -14,8 +14,8 @@ from quorate.protocols.core import Message, NodeId, message
 class Fetch(Message):
     """A request for the records after (offset, last_epoch).
 
-    The follower's log is on disk up to `durable`, and is known to be committed up to `high_watermark`. The follower has seen `round` and
-    can accept `room` bytes. A fetch that repeats an `id` requests no further records.
+    The follower's log is on disk up to `durable`, and is known to be committed up to `high_watermark`. The follower has seen heartbeat
+    round `round` and can accept `room` bytes. A fetch that repeats an `id` requests no further records.
     """
 
     epoch: int
@@ -93,6 +93,8 @@ class EndQuorumEpoch(Message):
 
 @message(107)
 class Fenced(Message):
-    """Rejects a fetch from a node that is not the leader of that epoch, or a leader whose epoch is stale. `epoch` is the sender's own."""
+    """Rejects a fetch that reached a node other than the leader, or a message whose epoch is stale. `epoch` is the sender's
+    current epoch.
+    """
 
     epoch: int

@@ -10,7 +10,7 @@ from quorate.protocols.shared.voting.options import TermOptions
 class KRaftOptions(TermOptions):
     """The options of KRaft. All except `priority` must be the same on all nodes. Raises ValueError if the values are inconsistent.
 
-    `heartbeat_ticks` is the longest time for which the leader parks a fetch.
+    `heartbeat_ticks` is the longest time for which the leader holds a fetch before responding.
     """
 
     fetch_bytes_max: int = 1 << 20
@@ -25,6 +25,6 @@ class KRaftOptions(TermOptions):
         require_positive(self, "fetch_bytes_max window_bytes")
         require(
             self.heartbeat_ticks < self.fetch_retry_ticks < self.election_ticks,
-            f"fetch_retry_ticks ({self.fetch_retry_ticks}) must be greater than heartbeat_ticks ({self.heartbeat_ticks}), for "
-            f"which a fetch may be parked, and less than election_ticks ({self.election_ticks})",
+            f"fetch_retry_ticks ({self.fetch_retry_ticks}) must be greater than heartbeat_ticks ({self.heartbeat_ticks}) and "
+            f"less than election_ticks ({self.election_ticks}), because the leader can hold a fetch for one heartbeat interval",
         )

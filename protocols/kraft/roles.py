@@ -18,7 +18,7 @@ class Follower(state.Follower):
     fetched_at: int = 0
     """The timer tick at which the current fetch ID was first sent."""
     round: int = 0
-    """The highest round received from this leader."""
+    """The number of the latest heartbeat round received from this leader."""
 
 
 @dataclass(slots=True)

@@ -1,9 +1,9 @@
 """Decides when a write is committed: once it is on the primary's disk, or once it is also on the disks of `acks` replicas.
 
 The semi-synchronous mode follows MySQL's plugin with AFTER_SYNC. A write is logged and shipped, but it is neither applied nor acknowledged
-to the client until the replicas have acknowledged it. If they do not within the timeout, the primary falls back to the asynchronous mode
-until enough replicas have caught up. It falls back immediately if the group has too few members. In the meantime it acknowledges writes
-that are only on its own disk, so the guarantee of this mode holds only until the timeout expires.
+to the client until the replicas have acknowledged it. If the acknowledgements do not arrive within the timeout, the primary falls back to
+the asynchronous mode until enough replicas have caught up. It falls back immediately if the group has too few members. In the meantime it
+acknowledges writes that are only on its own disk, so the guarantee of this mode holds only until the timeout expires.
 """
 
 from quorate.protocols.logship.roles import Primary
@@ -20,7 +20,7 @@ class Committer:
         self.shipping = shipping
 
     def count(self, me: Primary) -> None:
-        """Advances the commit index, and switches semi-synchronous replication on or off. This is called once per turn."""
+        """Advances the commit index, and switches semi-synchronous replication on or off. It is called once per batch of inputs."""
         state, options = self.state, self.state.options
         waits = me.waiting_since is not None and state.timer - me.waiting_since >= options.ack_timeout_ticks
         if not me.counting_due and not waits:

@@ -1,4 +1,4 @@
-"""The log shipping core: the transition table, and one batch of effects per turn."""
+"""The log shipping core: the transition table, and the collection of effects after each batch of inputs."""
 
 from random import Random
 
@@ -38,7 +38,7 @@ class Logship(NodeCore):
     """One node of a log shipping group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """The safety rules. Ablation tests replace them in a subclass."""
+    """The safety rules. A test can replace them in a subclass, to show that each rule is necessary."""
 
     def __init__(
         self,
@@ -84,7 +84,9 @@ class Logship(NodeCore):
                 self.state.note("message_unknown", sender=sender, type=type(message).__name__)
 
     def _is_of_our_generation(self, sender: NodeId, generation: int, message: Message) -> bool:
-        """Returns whether a message should be processed. Adopts a newer generation, and notifies a stale primary of the current one."""
+        """Returns True if a message should be processed. It also adopts a newer generation, and notifies a stale primary of the current
+        one.
+        """
         state = self.state
         if state.rules.steps_down(generation, state.generation):
             check_term(generation, state.generation)
@@ -97,7 +99,7 @@ class Logship(NodeCore):
 
     def _follow(self, generation: int, primary: NodeId | None) -> None:
         self.transitions.follow(generation, primary)
-        # The outcome of a change that was appended here can no longer be determined, so its caller receives no response.
+        # This node can no longer determine the outcome of a membership change that it appended, so the requester receives no response.
         self.membership.pending.clear()
 
     def _dispatch(self, sender: NodeId, message: Message) -> None:
@@ -201,7 +203,7 @@ class Logship(NodeCore):
         if isinstance(self.state.role, Primary):
             self.shipping.on_transferred(self.state.role, to, snapshot.index, ok=ok)
 
-    # The end of a turn
+    # The end of a batch of inputs
 
     def take(self) -> Effects | None:
         state = self.state

@@ -12,7 +12,7 @@ from quorate.protocols.shared.log import unpack_run
 
 
 class ReplicaHandler:
-    """Keeps a replica's log in sync with the primary's."""
+    """Keeps a replica's log in sync with the primary's log."""
 
     def __init__(self, state: LogshipState) -> None:
         self.state = state
@@ -55,7 +55,8 @@ class ReplicaHandler:
     def _on_ship_below(self, me: Replica, sender: NodeId, message: Ship) -> None:
         """Handles entries that start inside the local snapshot.
 
-        If the local log is known to match the primary's, they are duplicates. Otherwise the replica can only report where its log begins.
+        If the local log is known to match the primary's, the entries are duplicates. Otherwise the replica can only report where its log
+        begins.
         """
         state, log = self.state, self.state.log
         if me.aligned >= log.base:
@@ -65,13 +66,14 @@ class ReplicaHandler:
             state.send_after_sync(sender, reply)
 
     def _acknowledge(self, me: Replica, match: int) -> None:
-        """Schedules one acknowledgement for all entries of this turn. It is sent after they have been synced."""
+        """Schedules one acknowledgement for all entries in the current batch of inputs. It is sent once they are durable."""
         if me.ack is None or match > me.ack:
             me.ack = match
 
     def _reject(self, me: Replica, sender: NodeId, previous: int) -> None:
-        """Rejects entries. The reply has the conflicting generation and its first index, so that the primary can skip a generation at a
-        time.
+        """Rejects entries that do not match the log.
+
+        The reply names the conflicting generation and its first index, so that the primary can skip back one generation at a time.
         """
         state, log = self.state, self.state.log
         term = log.term_at(previous)
@@ -92,9 +94,10 @@ class ReplicaHandler:
         me.ack = None
 
     def on_heartbeat(self, me: Replica, sender: NodeId, message: Heartbeat) -> None:
-        """Replies immediately, because the reply acknowledges nothing.
+        """Replies to a heartbeat without waiting for the disk, because the reply acknowledges no entries.
 
-        The heartbeat's commit index covers only entries that this replica has acknowledged, although it may have lost them since.
+        The heartbeat's commit index covers only entries that this replica has acknowledged, although the replica might have lost them
+        since.
         """
         state = self.state
         me.acknowledged = message.commit
@@ -108,7 +111,7 @@ class ReplicaHandler:
             state.send_after_sync(sender, reply)
 
     def flush(self, me: Replica) -> None:
-        """Adds this turn's acknowledgement to the effects."""
+        """Sends one acknowledgement for all entries that were received in the current batch of inputs."""
         if me.ack is None or me.primary is None:
             return
         state = self.state
@@ -120,7 +123,9 @@ class ReplicaHandler:
         me.ack = None
 
     def received(self, me: Replica, sender: NodeId, snapshot: Snapshot) -> None:
-        """Installs a received snapshot unless it is outdated. The next entries will show whether it belongs to this primary's history."""
+        """Installs a received snapshot unless it is outdated. The next entries will show whether the snapshot belongs to this primary's
+        history.
+        """
         log = self.state.log
         late = sender != me.primary or me.aligned >= snapshot.index or snapshot.index <= log.base
         # The transfer may date from an earlier generation of the same primary. An entry after a matching position cannot have an older

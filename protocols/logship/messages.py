@@ -1,4 +1,4 @@
-"""The messages of log shipping and the numbering of generations. Log shipping owns tags 250 to 299. A tag is never reused."""
+"""The messages of log shipping and the numbering of generations. Log shipping uses the wire tags 250 to 299. A tag is never reused."""
 
 from quorate.protocols.core import NUMBER_MAX, Message, NodeId, message
 
@@ -12,7 +12,9 @@ assert NUMBER_MAX < GENERATION_STEP
 
 
 def next_generation(known: int, number: int) -> int:
-    """Returns the generation that member `number` starts if `known` is the newest generation that it has seen."""
+    """Returns the generation that the member with ID `number` starts when it is promoted. `known` is the newest generation that it has
+    seen.
+    """
     return (known // GENERATION_STEP + 1) * GENERATION_STEP + number
 
 
@@ -42,7 +44,9 @@ class Ship(Message):
 
 @message(252)
 class Shipped(Message):
-    """Acknowledges that the replica's log durably matches the primary's up to `match`. `round` is the highest round that it has seen."""
+    """Acknowledges that the replica's log is durable and matches the primary's log up to `match`. `round` is the latest heartbeat round
+    that it has seen.
+    """
 
     generation: int
     match: int
@@ -51,11 +55,11 @@ class Shipped(Message):
 
 @message(253)
 class Mismatch(Message):
-    """Reports that the replica's log does not match at `previous_index`. `round` is the highest round that the replica has seen.
+    """Reports that the replica's log does not match at `previous_index`. `round` is the latest heartbeat round that the replica has seen.
 
-    If `index` is at most `previous_index`, then `term` is the replica's generation at that position and `index` is its first index. If the
-    replica's log is shorter, `term` is 0 and `index` marks the end of the log. If `index` is above `previous_index`, the replica's log
-    begins at `index`, after an entry of generation `term`, and earlier entries cannot be compared.
+    If `index` is at most `previous_index`, then `term` is the replica's generation at that position and `index` is the first index of that
+    generation. If the replica's log is shorter, `term` is 0 and `index` marks the end of the log. If `index` is above `previous_index`, the
+    replica's log begins at `index`, after an entry of generation `term`, and earlier entries cannot be compared.
     """
 
     generation: int
@@ -67,7 +71,9 @@ class Mismatch(Message):
 
 @message(254)
 class Heartbeat(Message):
-    """The primary's heartbeat. `commit` never exceeds what the receiver has acknowledged, so it can be adopted without a log check."""
+    """The primary's heartbeat. `commit` never exceeds what the receiver has acknowledged, so the receiver can adopt it without checking its
+    log.
+    """
 
     generation: int
     commit: int
@@ -76,9 +82,7 @@ class Heartbeat(Message):
 
 @message(255)
 class HeartbeatReply(Message):
-    """The reply to a heartbeat. `last` is the replica's last index, durable or not. It reveals lost entries and is not an
-    acknowledgement.
-    """
+    """The reply to a heartbeat. `last` is the replica's last index, durable or not. The primary uses it only to detect lost entries."""
 
     generation: int
     round: int
@@ -87,7 +91,9 @@ class HeartbeatReply(Message):
 
 @message(256)
 class StartOver(Message):
-    """Tells a replica to discard its log and state. Its log begins after (index, term), which this generation's log will never contain."""
+    """Tells a replica to discard its log and state. The replica's log begins after (`index`, `term`), an entry that the primary will never
+    have.
+    """
 
     generation: int
     index: int
@@ -98,7 +104,7 @@ class StartOver(Message):
 class TakeOver(Message):
     """Tells the successor to start the next generation. The sender has stepped down permanently.
 
-    Its log ended at (index, term), and the successor has acknowledged all of it.
+    The sender's log ended at (index, term), and the successor has acknowledged all of it.
     """
 
     generation: int

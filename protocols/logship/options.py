@@ -1,5 +1,5 @@
-"""The options of a log shipping node: the common log options (protocols/shared/options) and the acknowledgements that a primary
-waits for.
+"""The options of a log shipping node: the common log options (protocols/shared/options) and the settings of semi-synchronous
+replication.
 """
 
 from dataclasses import dataclass
@@ -22,7 +22,7 @@ class LogshipOptions(LogOptions):
     silence_ticks: int = 100
     """The time after which a silent replica counts as inactive. This never causes a promotion.
 
-    It also limits a replica's catch-up round and the duration of a switchover.
+    This is also the time limit for a switchover, and the maximum lag at which a learner counts as caught up.
     """
     append_bytes_max: int = 1 << 20
     """The maximum size of one message. A single entry that is larger is still sent."""

@@ -17,9 +17,9 @@ class Replica:
     aligned: int = UNALIGNED
     """The index up to which the log is known to match that of this generation's primary."""
     ack: int | None = None
-    """The index for the next `Shipped`, which covers all entries of a turn."""
+    """The index that the next `Shipped` message will acknowledge. One message covers all entries received in a batch of inputs."""
     round: int = 0
-    """The highest round seen in a `Ship`. A later reply never carries a lower round than an earlier one."""
+    """The highest heartbeat round number seen in a `Ship` message. It never decreases from one reply to the next."""
     announced: int = 0
     """The highest commit index seen in a `Ship`."""
     acknowledged: int = 0
@@ -56,7 +56,7 @@ class Switchover:
     deadline: int
     """The timer tick at which the switchover is aborted."""
     round: int
-    """The first round after the switchover began. A reply to it shows that the successor is alive."""
+    """The first heartbeat round after the switchover began. A reply to that round shows that the successor is alive."""
 
 
 @dataclass(slots=True)
@@ -68,15 +68,13 @@ class Primary(LeaderRole):
     heartbeat_at: int
     peers: dict[NodeId, Peer] = field(default_factory=dict)
     shipped_in: dict[NodeId, int] = field(default_factory=dict)
-    """The round in each replica's latest acknowledgement."""
+    """The heartbeat round number in each replica's latest acknowledgement."""
     round: int = 0
     """The last heartbeat round sent."""
     counting_due: bool = True
     """True if an acknowledgement or a sync has occurred since the commit index was last computed."""
     catch_up: CatchUp = field(default_factory=lambda: CatchUp(0, 0))
-    """The replicas' catch-up rounds during a fallback to the asynchronous mode. A round that is shorter than the timeout ends
-    the fallback.
-    """
+    """Tracks the replicas' lag during a fallback to the asynchronous mode. The fallback ends once the lag is shorter than the timeout."""
     waiting_since: int | None = None
     """The timer tick since which a locally durable entry has been waiting for an acknowledgement."""
     reads: list[Token] = field(default_factory=list)

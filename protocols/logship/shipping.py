@@ -1,8 +1,8 @@
 """Log shipping primary: send entries to the replicas and process their replies.
 
 The primary sends every message only after its own disk has synced. This includes heartbeats, so that a heartbeat cannot overtake the
-entries before it. Entries are pipelined in a window per replica. A batch is packed once, for the log and for every replica that needs this
-batch next. Heartbeat replies reveal lost messages.
+entries before it. Entries are pipelined, with a limit on the unacknowledged data per replica. A batch is packed once, for the log and for
+every replica that needs this batch next. Heartbeat replies reveal lost messages.
 """
 
 from quorate.protocols.core import Entry, Message, NodeId
@@ -75,8 +75,10 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
         peer.acked_round = max(peer.acked_round, min(round_, me.round))
 
     def on_mismatch(self, me: Primary, sender: NodeId, message: Mismatch) -> None:
-        """Backs up to where the logs may match: the end of the conflicting generation in the primary's log, or else its start in the
-        replica's.
+        """Moves a replica's next index back to where the two logs might match.
+
+        That position is the end of the conflicting generation in the primary's log. If the primary has no entry of that generation, it is
+        the start of the generation in the replica's log.
         """
         peer = me.peers.get(sender)
         if peer is None:
@@ -103,7 +105,7 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
         peer.become_probe(max(peer.match + 1, min(meeting, previous)))
 
     def _on_base_reported(self, peer: Peer, sender: NodeId, message: Mismatch) -> None:
-        """Handles a replica whose log begins above the probed index, by probing where it begins.
+        """Handles a replica whose log begins above the probed index, by probing at the start of the replica's log.
 
         If the primary's log does not reach that index, the replica's history differs and can never match, because all future entries belong
         to the current generation.
@@ -117,7 +119,8 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
 
     def on_heartbeat_reply(self, me: Primary, sender: NodeId, message: HeartbeatReply) -> None:
         peer = me.peers.get(sender)
-        # A restarted primary keeps its generation and counts rounds from 0, so a higher round answers a heartbeat from before the restart.
+        # A restarted primary keeps its generation and counts rounds from 0, so a reply with a higher round number belongs to a heartbeat
+        # from before the restart.
         if peer is None or message.round > me.round:
             return
         self._heard(me, peer, message.round)
@@ -144,7 +147,7 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
             self.state.send(to, message)
 
     def send_heartbeats(self, me: Primary) -> None:
-        """Sends a heartbeat to all replicas if one is due. It carries the commit index, and the replies reveal gaps."""
+        """Sends a heartbeat to all replicas if one is due. The heartbeat carries the commit index, and the replies reveal lost messages."""
         state = self.state
         if state.now < me.heartbeat_at:
             return
@@ -156,10 +159,12 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
             peer.mark(me.round, known)
 
     def replicate(self, me: Primary, batch: list[Entry], packed: bytes) -> None:
-        """Sends each replica its missing entries, as far as its window allows. `batch` holds the entries that are about to be written."""
+        """Sends each replica its missing entries, as far as flow control allows. `batch` holds the entries that are about to be written."""
         state, log = self.state, self.state.log
         shared: dict[int, tuple[Ship, int]] = {}
-        """The messages built so far and their last indexes, by first index. Most replicas need the same message."""
+        """A cache of the `Ship` messages built so far, each with its last index, keyed by first index. Most replicas need the
+        same message.
+        """
         if batch and len(packed) <= state.options.append_bytes_max:
             shared[batch[0].index] = self._ship(me, batch[0].index - 1, log.last, packed), log.last
         for name, peer in me.peers.items():
@@ -190,7 +195,7 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
     def _ship(self, me: Primary, previous: int, end: int, packed: bytes) -> Ship:
         """Builds the message for the entries after `previous`, up to `end`.
 
-        It is sent once the entries are durable on the primary, which in the asynchronous mode is also when they commit.
+        The message is sent once the entries are durable on the primary, which in the asynchronous mode is also when they commit.
         """
         state = self.state
         previous_term = state.log.term_at(previous)

@@ -31,7 +31,9 @@ class LogshipState(LogState[Primary]):
         self.options: LogshipOptions = options
         self.rules: Rules = rules
         self.blobs = ReceivedBlobs()
-        """The blobs that a replica received in this turn, which can be written to the log without being packed again."""
+        """The packed entries that a replica received in the current batch of inputs, which can be written to the log without being packed
+        again.
+        """
         self.generation = tenure.generation if tenure else 0
         self.primary: NodeId = tenure.primary if tenure else ""
         self.heir: NodeId = tenure.heir if tenure else ""
@@ -62,7 +64,7 @@ class LogshipState(LogState[Primary]):
 
     @property
     def number(self) -> int:
-        """This node's member number if it is a voter with its current disk, otherwise 0."""
+        """This node's numeric member ID if the configuration lists the node, with its current disk, as a voter. Otherwise it is 0."""
         if not self.configuration.has_voter(self.node, self.options.storage):
             return 0
         member = self.configuration.get(self.node)
@@ -108,8 +110,9 @@ class LogshipState(LogState[Primary]):
         self.adopt_configurations([entry for entry in self.log.entries if entry.index > base])
 
     def truncate(self, index: int) -> None:
-        """Removes the entries above `index`, which conflict with the primary's log, even if they were committed. Acknowledged writes are
-        lost.
+        """Removes the entries above `index`, which conflict with the primary's log.
+
+        Even committed entries are removed, so acknowledged writes can be lost.
         """
         log, commit = self.log, self.commit
         snapshot_index = self.snapshot.index if self.snapshot else 0
@@ -134,7 +137,7 @@ class LogshipState(LogState[Primary]):
         self._roll_back(None)
 
     def install(self, snapshot: Snapshot) -> None:
-        """Replaces the log and the state with the primary's snapshot, even if the local commit index is ahead of it."""
+        """Replaces the log and the state with the primary's snapshot, even if the local commit index is beyond the snapshot."""
         errant = self.commit >= snapshot.index
         self.note("snapshot_installed", index=snapshot.index, committed=self.commit)
         if self.log.written > snapshot.index:
@@ -153,7 +156,9 @@ class LogshipState(LogState[Primary]):
         self.read_configurations()
 
     def _roll_back(self, to: Snapshot | None) -> None:
-        """Rolls back a state machine that has applied discarded entries. It restarts from `to` and receives the later entries again."""
+        """Rolls back a state machine that has applied discarded entries. It is restored from the snapshot `to`, and then reapplies later
+        entries.
+        """
         self.out.rollback = True
         self.out.snapshot = NOTHING if to is None else to
         self.commit = self.delivered = 0 if to is None else to.index

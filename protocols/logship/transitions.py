@@ -1,4 +1,4 @@
-"""Decides which node is the primary: at first the lowest-numbered member, and later the node that an operator names.
+"""Decides which node is the primary: at first the member with the lowest ID, and later the node that an operator names.
 
 Roles change only in this module, and a timeout never promotes a node.
 
@@ -53,7 +53,7 @@ class RoleTransitions:
             case PendingPrimary() as me:
                 me.tokens.append(token)
             case _ if not state.number:
-                detail = f"{name}, with its current disk, is not a voter in the latest configuration that it knows"
+                detail = f"cannot promote {name}, because its latest configuration does not list it as a voter with its current disk"
                 state.refuse(token, Reason.BAD_CHANGE, state.leader, detail)
             case _ if state.generation and not state.log.last:
                 detail = f"{name} has an empty log; promoting it would make all other nodes discard their data"
@@ -94,7 +94,9 @@ class RoleTransitions:
         state.note("became_primary", by_hand=heir.by_hand, first=first)
 
     def follow(self, generation: int, primary: NodeId | None) -> None:
-        """Becomes a replica after a message from a newer generation, or from the current generation's previously unknown primary."""
+        """Becomes a replica. This happens when the node learns of a newer generation, or first hears from the primary of the
+        current one.
+        """
         state, before = self.state, self.state.role
         state.set_tenure(generation, primary or "")
         self._end(before, primary)
@@ -138,7 +140,7 @@ class RoleTransitions:
             state.note("transfer_started", to=to)
 
     def advance_hand_over(self, me: Primary) -> None:
-        """Steps down once the successor is known to be alive and has the whole log. This is called once per turn."""
+        """Steps down once the successor is known to be alive and has the whole log. It is called once per batch of inputs."""
         state, switchover = self.state, me.switchover
         assert switchover is not None, state
         peer = me.peers.get(switchover.to)

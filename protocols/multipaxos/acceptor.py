@@ -13,12 +13,12 @@ from quorate.protocols.shared.snapshots import TruncatedProposals
 
 
 class Acceptor:
-    """Handles the ballots of other nodes."""
+    """Acts as the acceptor and learner in ballots that other nodes own."""
 
     def __init__(self, state: PaxosState) -> None:
         self.state = state
         self.blobs = ReceivedBlobs()
-        """The blobs of this turn's accepts, which can be written to the log without being packed again."""
+        """The packed values received in the current batch of inputs, which can be written to the log without being packed again."""
         self.orphans = TruncatedProposals()
         self.snapshot_transfers: dict[NodeId, SnapshotTransfer] = {}
         """The snapshot transfers to nodes that are not followers of this node."""
@@ -44,14 +44,14 @@ class Acceptor:
         state.send_after_sync(to, Promise(message.ballot, message.first, through, last, state.commit, pack(votes)))
 
     def refuse(self, to: NodeId, ballot: int) -> None:
-        """Tells the owner of `ballot` which ballot has preempted it."""
+        """Notifies the owner of `ballot` that it is rejected, and reports the ballot that this acceptor has promised."""
         self.state.send_after_sync(to, Preempted(self.state.ballot, ballot))
 
     def send_snapshot(self, to: NodeId) -> None:
         """Streams the snapshot to a pre-candidate that is missing slots which this node has compacted.
 
-        There may be no leader to send it, and no other node that can become the leader, because the governing configuration may appear only
-        in the snapshot.
+        Without this, the group could be stuck. There might be no leader to send the snapshot, and a node might need the configuration in
+        the snapshot before it can become the leader.
         """
         snapshot, transfer = self.state.snapshot, self.snapshot_transfers.get(to, SnapshotTransfer())
         if snapshot is not None and self.state.timer >= transfer.retry_at:
@@ -99,7 +99,7 @@ class Acceptor:
             self.advance(me)
 
     def advance(self, me: Follower) -> None:
-        """Advances `upto` over the contiguous slots that have a vote in the leader's ballot."""
+        """Advances `me.upto` over the contiguous slots that have a vote in the leader's ballot."""
         slots, ballot = self.state.log.entries, self.state.ballot
         upto = max(me.upto, self.state.commit)
         while (entry := slots.get(upto + 1)) is not None and entry.term == ballot and not entry.kind & FAST:
@@ -107,12 +107,12 @@ class Acceptor:
         me.upto = upto
 
     def follow(self, me: Follower) -> None:
-        """Recomputes `upto` for the ballot of a new leader."""
+        """Recomputes the end of this node's contiguous votes (`me.upto`) for the ballot of a new leader."""
         me.upto = self.state.commit
         self.advance(me)
 
     def on_heartbeat(self, me: Follower, sender: NodeId, message: Heartbeat) -> None:
-        """Replies immediately. The reply acknowledges no votes, so it does not have to wait for the disk."""
+        """Replies to a heartbeat immediately. The reply acknowledges no votes, so it does not have to wait for the disk."""
         state = self.state
         if message.number not in (0, state.number):
             if not 0 < message.number <= NUMBER_MAX:
@@ -133,9 +133,10 @@ class Acceptor:
         self.adopt_commit(me, message.index)
 
     def adopt_commit(self, me: Follower, commit: int) -> None:
-        """Adopts a commit index that the leader has limited to what this node acknowledged.
+        """Adopts the leader's commit index, which the leader has capped at the last index that this node acknowledged.
 
-        If the local log ends before that index, it has lost acknowledged votes. Its remaining votes may then differ from the chosen values.
+        The index is ignored if the local log ends before it, because the node has then lost acknowledged votes. Its remaining votes may
+        then differ from the chosen values.
         """
         state = self.state
         if state.commit < commit <= state.log.filled:
@@ -143,7 +144,7 @@ class Acceptor:
             self.advance(me)
 
     def flush(self, me: Follower) -> None:
-        """Adds one acknowledgement for all of this turn's accepts to the effects. It is sent after they have been synced."""
+        """Sends one acknowledgement for all accepts in the current batch of inputs. The message waits until the votes are durable."""
         if not me.answer_due or me.leader is None:
             return
         state = self.state
@@ -159,7 +160,7 @@ class Acceptor:
     # Learning
 
     def learn(self, entry: Entry) -> None:
-        """Records the chosen value of the next slot. Since it is chosen, this node's own ballot would propose the same value there."""
+        """Records the chosen value of the next slot. It is stored as a vote in the current ballot, in which no other value is possible."""
         state, log = self.state, self.state.log
         assert entry.index == state.commit + 1, (state, entry)
         known = log.get(entry.index)
@@ -169,7 +170,7 @@ class Acceptor:
         state.choose(entry.index)
 
     def install(self, snapshot: Snapshot) -> bool:
-        """Installs a peer's durable snapshot unless it is outdated. Returns whether it replaced the state."""
+        """Installs a peer's durable snapshot unless it is outdated. Returns True if the snapshot replaced the state."""
         state = self.state
         assert not isinstance(state.role, Leader), state
         replaced = state.rules.may_install(snapshot.index, state.commit)
@@ -187,7 +188,9 @@ class Acceptor:
         return replaced
 
     def settle_orphans(self) -> None:
-        """Refuses this node's proposals in whose slot another value was chosen. They were never proposed for any other slot."""
+        """Refuses each of this node's proposals whose slot was won by another value. A proposal never gets a second slot, so it cannot
+        commit.
+        """
         state = self.state
         for origin in self.orphans.settle(state.commit, state.log.term_at):
             state.refuse(origin, Reason.SUPERSEDED, state.leader)

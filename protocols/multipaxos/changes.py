@@ -1,8 +1,9 @@
 """Membership changes in Multi-Paxos: the shared rules, applied to a window of alpha slots.
 
-A change takes effect when two conditions hold. Its configuration governs every unchosen slot, which happens alpha slots after its own slot.
-A quorum of that configuration has also recorded on disk that all earlier slots are chosen, so it can continue without the removed members
-even after a crash. Only then may the next change start, so at most two consecutive configurations govern the open slots.
+A change takes effect when two conditions hold. First, its configuration governs every unchosen slot, which happens alpha slots after its
+own slot. Second, a quorum of that configuration has recorded on disk that all earlier slots are chosen, so the group can continue without
+the removed members even after a crash. Only then may the next change start, so at most two consecutive configurations govern the open
+slots.
 """
 
 from dataclasses import replace
@@ -51,9 +52,9 @@ class WindowMembership(Membership[Leader]):
         return replace(latest, members=tuple(replace(member, voter=False) if member.name in early else member for member in latest.members))
 
     def _is_known(self, me: Leader, configuration: Configuration) -> bool:
-        """Returns whether a quorum of the configuration has recorded on disk that all slots of its predecessors are chosen.
+        """Returns True if a quorum of the configuration has recorded on disk that all slots governed by earlier configurations are chosen.
 
-        The configuration can then continue without them.
+        The group can then continue without the members of those earlier configurations.
         """
         state = self.state
         if not configuration.index:
@@ -64,8 +65,9 @@ class WindowMembership(Membership[Leader]):
         return state.rules.took_effect(count, majority(len(configuration.voters)))
 
     def may_begin(self, me: Leader) -> bool:
-        """Returns whether a change could get a slot now. All reported values must have been proposed again, and the window must not be
-        full.
+        """Returns True if a membership change could get a slot now.
+
+        All values reported in phase 1 must have been proposed again, and fewer than `alpha` slots must be open.
         """
         return me.opened >= me.phase.end and self.proposals.may_open(me, me.opened + 1)
 

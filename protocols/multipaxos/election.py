@@ -1,8 +1,8 @@
 """Decides when a node may prepare a ballot, and when it may promise one to another node.
 
 Paxos lets any node prepare at any time, which on its own leads to a livelock of duelling proposers. To prevent that, a node holds a
-pre-vote before it prepares (thesis 9.6), a node that hears from a leader refuses (4.2.3), and a preempted node retries with randomized
-exponential backoff. The timers are in protocols/shared/election_timer.
+pre-vote before it prepares (thesis 9.6), a node that hears from a leader refuses other proposers (4.2.3), and a preempted node retries with
+randomized exponential backoff. The timers are in protocols/shared/election_timer.
 """
 
 from quorate.protocols.core import NodeId
@@ -28,7 +28,7 @@ class Elections(ElectionTimer):
         self.state: PaxosState = state
         self.acceptor = acceptor
         self.reported_at: int | None = None
-        """The timer tick at which another part of a long report was sent or received."""
+        """The timer tick at which a part of a multi-part phase 1 report was last sent or received."""
 
     def back_off(self) -> None:
         """Gives the owner of a higher ballot time to win. Duelling proposers must not retry in lockstep."""
@@ -47,23 +47,26 @@ class Elections(ElectionTimer):
         self.reported_at = self.state.timer
 
     def is_reporting(self) -> bool:
-        """Returns whether a long report is in progress. Another proposer would have to restart it, and would then be preempted in turn."""
+        """Returns True if a multi-part phase 1 report is in progress.
+
+        A competing proposer would have to request the report from the start, and would itself be preempted before the report was complete.
+        """
         return self.reported_at is not None and self.state.timer - self.reported_at < self.state.options.election_ticks // 2
 
     def ignores(self, *, hand_over: bool) -> bool:
-        """Returns whether a higher ballot is ignored. A ballot that results from a leadership transfer never is."""
+        """Returns True if this node currently ignores higher ballots. It never ignores a ballot that results from a leadership transfer."""
         return not hand_over and (self.is_sticky() or self.promises.is_binding)
 
     # Pre-vote
 
     def may_prepare(self, *, hand_over: bool = False) -> bool:
-        """Returns whether this node is an acceptor of the next slot and is not bound by a lease promise."""
+        """Returns True if this node is an acceptor of the next slot and is not waiting for a leader's lease to expire."""
         state = self.state
         ours = state.decides(state.present) and state.present.has_voter(state.node, state.options.storage)
         return ours and (hand_over or not self.promises.is_binding)
 
     def ask(self, me: PreCandidate) -> bool:
-        """Sends a pre-vote request to all other acceptors. Returns whether this node's own vote is already a majority."""
+        """Sends a pre-vote request to all other acceptors. Returns True if this node's own vote is already a majority."""
         state = self.state
         message = Ask(state.ballot, state.commit)
         for name in sorted(state.present.voters - {state.node}):
@@ -76,12 +79,12 @@ class Elections(ElectionTimer):
         return granted_count(me.votes, voters) >= majority(len(voters))
 
     def has_lost(self, refusals: set[NodeId]) -> bool:
-        """Returns whether a majority has refused, so that there is no point in waiting."""
+        """Returns True if a majority has refused, so that there is no point in waiting."""
         voters = self.state.present.voters
         return len(refusals & voters) >= majority(len(voters))
 
     def on_ask(self, sender: NodeId, message: Ask) -> bool:
-        """Responds as it would to a `Prepare`, without changing any state. Returns whether to yield to the sender."""
+        """Answers a pre-vote as it would answer a `Prepare`, but changes no state. Returns True if this node should yield to the sender."""
         state = self.state
         free = not self.ignores(hand_over=False) and not self.is_reporting()
         able = state.rules.can_report(message.commit + 1, state.log.base)
@@ -96,7 +99,7 @@ class Elections(ElectionTimer):
         return granted and self._yields_to(sender, message)
 
     def _yields_to(self, sender: NodeId, message: Ask) -> bool:
-        """Returns whether this pre-candidate should yield to another one, which avoids a duel.
+        """Returns True if this pre-candidate should yield to another one, which avoids a duel.
 
         The lower-ranked node yields, but never twice in a row, because the other node may be able to send but not to receive.
         """

@@ -1,4 +1,4 @@
-"""The Multi-Paxos core: the transition table, the role changes, and one batch of effects per turn.
+"""The Multi-Paxos core: the transition table, the role changes, and the collection of effects after each batch of inputs.
 
 A node sends nothing in a ballot that it created until that ballot is durable. A leader therefore always has a durable ballot, and may send
 accepts while its own votes are still being synced.
@@ -45,7 +45,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
     """One node of a Multi-Paxos group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """The safety rules. Ablation tests replace them in a subclass."""
+    """The safety rules. A test can replace them in a subclass, to show that each rule is necessary."""
 
     def __init__(
         self,
@@ -130,7 +130,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             case _, ReadIndexReply():
                 self.reads.on_read_index_reply(message)
             case _, Accepted() | HeartbeatReply() | Promise() | TakeOver():
-                pass  # A late reply to a previous role or ballot.
+                pass  # A late reply that was meant for a previous role or ballot.
             case _:
                 state.note("message_unknown", sender=sender, type=type(message).__name__)
 
@@ -271,7 +271,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
             self._become_preparing(hand_over=False)
 
     def _yield(self) -> None:
-        """Skips one attempt in favour of a higher-ranked pre-candidate."""
+        """Abandons this election attempt in favour of a higher-ranked pre-candidate."""
         self._become_follower(self.state.ballot, None)
         self.elections.yielded = True
         self.elections.restart_timer_quickly()

@@ -18,8 +18,9 @@ class Handover(LeadershipTransfer):
         return self.state.present
 
     def advance(self, me: Leader) -> None:
-        """Sends `TakeOver` once the target has voted in all open slots and no proposal is waiting, and repeats it in each heartbeat
-        interval.
+        """Sends `TakeOver` once the target has voted in all open slots and no proposal is waiting.
+
+        The message is repeated once per heartbeat interval.
         """
         running, state = self.running, self.state
         if running is None or me.waiting:
@@ -32,7 +33,9 @@ class Handover(LeadershipTransfer):
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader, to: NodeId) -> None:
-        """Tells `to` to prepare immediately. Lease promises do not delay its ballot, so the lease is dropped."""
+        """Tells the node `to` to prepare a ballot immediately. That node does not wait for the lease to expire, so the leader drops its
+        lease.
+        """
         if self.state.rules.drops_lease_before_hand_over():
             me.lease_forfeited = True
         self.state.send(to, TakeOver(self.state.ballot))

@@ -1,8 +1,8 @@
 """Multi-Paxos leader: replicate values to the peers, count heartbeat rounds, and check the lease and the quorum.
 
 Accepts are pipelined per follower and are sent before the leader's own votes are durable. A batch is packed once, and the same bytes go to
-the log and to every follower. Heartbeat replies reveal lost accepts. Earlier slots that a learner is missing are sent from the log or as a
-snapshot.
+the log and to every follower. Heartbeat replies reveal lost accepts. A node that is missing earlier slots receives them from the log or in
+a snapshot.
 """
 
 from quorate.protocols.core import Entry, NodeId, proposed_again
@@ -26,7 +26,9 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         self.proposals = proposals
 
     def track_peers(self, me: Leader) -> None:
-        """Starts tracking the members of every current and future configuration. A removed member is tracked until it decides no slot."""
+        """Starts tracking the members of every current and future configuration. A removed member is tracked while it is an acceptor of any
+        open slot.
+        """
         state = self.state
         me.tracked_configuration = state.configuration.index
         bits = {member.name: 1 << member.number for configuration in state.configurations for member in configuration.members}
@@ -41,7 +43,7 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
                     me.peers[member.name] = Peer(next=state.commit + 1, heard=state.timer, catch_up=CatchUp(last, state.timer))
 
     def on_changed(self, me: Leader) -> None:
-        """Starts tracking the members of a newly proposed configuration, which receive values before it governs."""
+        """Starts tracking the members of a newly proposed configuration. They receive values before that configuration governs."""
         self.track_peers(me)
 
     def forget(self, me: Leader, name: NodeId) -> None:
@@ -57,7 +59,8 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         return f"{name} has replicated {peer.match} of {me.opened} slots"
 
     def follow_governing(self, me: Leader) -> None:
-        """Reacts to a change of the governing configuration, whose own quorum must grant the lease again. This is called once per turn.
+        """Resets the lease when a new configuration begins to govern, because a quorum of that configuration must grant it again. It is
+        called once per batch of inputs.
 
         Reads wait as long as phase 1 has not been completed for the next slot.
         """
@@ -112,14 +115,12 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         me.count_rounds(self.state.present.voters, me.peers, self.state)
 
     def has_lease(self, me: Leader) -> bool:
-        """Returns whether no quorum of the next slot can have promised another ballot yet, provided that clock drift is within
-        its bound.
-        """
+        """Returns True if the leader's lease is valid, so that no other ballot can have a quorum yet. This assumes bounded clock drift."""
         present = self.state.present
         return present.index == me.governs_from and me.has_lease(present.voters, self.state)
 
     def has_lost_quorum(self, me: Leader) -> bool:
-        """Returns whether no quorum has responded within an election timeout."""
+        """Returns True if no quorum has responded within an election timeout."""
         state = self.state
         timer, peers, node = state.timer, me.peers, state.node
         heard = reached([timer if name == node else peers[name].heard for name in state.present.voters])
@@ -128,7 +129,9 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
     # Sending
 
     def start_round(self, me: Leader, round_: int) -> None:
-        """Sends a heartbeat to all peers. It renews leadership and the lease, carries the commit index, confirms reads and reveals gaps."""
+        """Sends a heartbeat to all peers. It carries the commit index, and the replies renew the lease, confirm reads and reveal lost
+        messages.
+        """
         state = self.state
         me.open_round(round_, state.now, state.options.heartbeat_ticks)
         self.proposals.extend(me, again=True)
@@ -141,14 +144,17 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
             peer.commit_sent = max(peer.commit_sent, known)
 
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
-        """Sends each follower its missing values, as far as its window allows, and sends the commit index to followers that are up to date.
+        """Sends each follower its missing values, as far as flow control allows, and sends the commit index to followers that are up to
+        date.
 
         `batch` holds the entries that are about to be written to the log, and `packed` is their encoding.
         """
         state = self.state
         commit = state.commit
         shared: dict[int, tuple[Accept, int]] = {}
-        """The accepts built so far and their last slots, by first slot. Most followers need the same accept."""
+        """A cache of the `Accept` messages built so far, each with its last slot, keyed by first slot. Most followers need the same
+        message.
+        """
         if batch and batch[-1].index == me.opened and len(packed) <= state.options.accept_bytes_max:
             shared[batch[0].index] = Accept(state.ballot, commit, me.round, packed), me.opened
         may_send_commit = state.now >= me.commit_sent_at + state.options.commit_ticks
@@ -182,7 +188,8 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
                 return
 
     def _accept_from(self, me: Leader, first: int) -> tuple[Accept, int]:
-        """Returns the accept that starts at slot `first`, and its last slot. The accept is empty if `first` is past the open slots.
+        """Returns a pair: the `Accept` that starts at slot `first`, and its last slot. The message is empty if `first` is past the open
+        slots.
 
         A value that was chosen in an earlier ballot is proposed again in this one, because no other value is possible in its slot.
         """

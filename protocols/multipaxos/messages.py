@@ -1,8 +1,8 @@
-"""The messages and the hard state of Multi-Paxos, which owns tags 150 to 199. A tag is never reused.
+"""The messages and the hard state of Multi-Paxos, which uses the wire tags 150 to 199. A tag is never reused.
 
 See Lamport, "Paxos Made Simple" (2001), section 3, which runs phase 1 for infinitely many instances at once.
 
-A ballot is the pair (round, number of the owning node), packed into one integer that compares like the pair. No two nodes own the same
+A ballot is the pair (round, numeric ID of the owning node), packed into one integer that compares like the pair. No two nodes own the same
 ballot.
 """
 
@@ -12,7 +12,7 @@ NUMBER_BITS = NUMBER_MAX.bit_length()
 
 
 def next_ballot(seen: int, number: int) -> int:
-    """Returns the lowest ballot of node `number` whose round is later than that of `seen`."""
+    """Returns a ballot for the node with ID `number`, in the round that follows the round of ballot `seen`."""
     return (((seen >> NUMBER_BITS) + 1) << NUMBER_BITS) | number
 
 
@@ -21,8 +21,8 @@ class Promised(Message):
     """The hard state, which must be durable before any response in this ballot is sent. The node never votes or promises below `ballot`.
 
     All slots up to `chosen` were known to be chosen, so a restarted node does not depend on the acceptors of an obsolete configuration.
-    `number` is the node's own member number, or 0 while it is unknown. The node's name is not enough, because it may refer to another disk
-    in configurations that the node has not learned yet.
+    `number` is the node's own member number, or 0 while it is unknown. The node's name does not identify it, because the name might refer
+    to another disk in configurations that the node has not learned yet.
     """
 
     ballot: int
@@ -63,7 +63,7 @@ class Prepare(Message):
 class Promise(Message):
     """Phase 1b: the acceptor's packed votes for the slots `first` to `through`, and its commit index.
 
-    Its votes extend to slot `last`. The proposer must request those above `through` separately.
+    The acceptor's highest vote is in slot `last`. The proposer must request the votes above `through` separately.
     """
 
     ballot: int
@@ -96,7 +96,8 @@ class Accept(Message):
 class Accepted(Message):
     """Phase 2b: each slot up to `upto` has the sender's durable vote in this ballot, or is known to be chosen.
 
-    `beyond` lists further slots with such a vote, as pairs of first and last slot. `round` is the highest round that the sender has seen.
+    `beyond` lists further slots with such a vote, as pairs of first and last slot. `round` is the latest heartbeat round that the sender
+    has seen.
     """
 
     ballot: int
@@ -107,9 +108,10 @@ class Accepted(Message):
 
 @message(158, is_heartbeat=True)
 class Heartbeat(Message):
-    """The leader's heartbeat. `commit` never exceeds what the receiver has acknowledged, so it can be adopted without a log check.
+    """The leader's heartbeat. `commit` never exceeds what the receiver has acknowledged, so the receiver can adopt it without checking its
+    log.
 
-    `number` is the receiver's member number in the configuration that lists its disk.
+    `number` is the receiver's member number in the configuration that lists the receiver's disk.
     """
 
     ballot: int
@@ -120,7 +122,9 @@ class Heartbeat(Message):
 
 @message(159, is_heartbeat=True)
 class HeartbeatReply(Message):
-    """The reply to a heartbeat. `last` is like `Accepted.upto` but need not be durable, so it reveals lost accepts and is not a vote.
+    """The reply to a heartbeat. `last` is the end of the sender's contiguous votes, whether or not they are durable.
+
+    The leader uses `last` to detect lost accepts, and does not count it as a vote.
 
     `known` is the commit index that the sender would still know after a crash.
     """

@@ -1,4 +1,4 @@
-"""The options of a Multi-Paxos node: the lease options (protocols/shared/options) and those of its slots and elections."""
+"""The options of a Multi-Paxos node: the lease options (protocols/shared/options) and the settings for slots and elections."""
 
 from dataclasses import dataclass
 
@@ -17,16 +17,17 @@ class MultiPaxosOptions(LeaseOptions):
     """The maximum number of open slots. A configuration that is chosen in slot i governs from slot i + alpha on."""
     backoff_ticks_min: int = 1
     backoff_ticks_max: int = 5
-    """The upper bound of the random delay before a pre-vote after a lost connection to the leader or a preemption.
+    """The maximum random delay, in ticks, before a node starts a pre-vote after it has lost its leader or has been preempted.
 
     It doubles with each consecutive preemption.
     """
     starts_quickly: bool = False
-    """If True, a starting node campaigns as soon as its lease promise allows, so a cluster that starts together does not wait for a
-    timeout.
+    """If True, a starting node campaigns as soon as any lease that it might have granted has expired.
+
+    Nodes that start at the same time then do not wait for a full election timeout.
     """
     quick_tries: int = 6
-    """The number of quick attempts before a node falls back to full election timeouts. It may be the only node that has lost the leader."""
+    """The number of fast election retries before a node falls back to full timeouts, in case only this node has lost the leader."""
     accept_bytes_max: int = 1 << 20
     """The maximum size of one accept or one part of a promise. A single value that is larger is still sent."""
     window_messages: int = 256
@@ -35,7 +36,9 @@ class MultiPaxosOptions(LeaseOptions):
 
     @property
     def gap_max(self) -> int:
-        """The maximum number of consecutive empty slots: those in flight to one follower, plus all open slots."""
+        """The maximum number of consecutive slots without a vote. It is the sum of the slots in flight to one follower and the
+        open slots.
+        """
         return self.alpha + (self.window_bytes + self.accept_bytes_max) // HEADER_SIZE
 
     def __post_init__(self) -> None:
@@ -44,5 +47,5 @@ class MultiPaxosOptions(LeaseOptions):
         require(
             self.backoff_ticks_min <= self.backoff_ticks_max < self.election_ticks,
             f"backoff_ticks_max ({self.backoff_ticks_max}) must be at least backoff_ticks_min ({self.backoff_ticks_min}) and "
-            "less than election_ticks",
+            f"less than election_ticks ({self.election_ticks})",
         )

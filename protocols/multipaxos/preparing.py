@@ -1,8 +1,8 @@
 """Phase 1 at the proposer: prepare one ballot for all slots that are not known to be chosen, and collect the reports.
 
 See "Paxos Made Simple", sections 2.2 and 3. Nothing is proposed for a slot until a quorum of its governing configuration has promised
-("Reconfiguring a State Machine", 2010). A quorum of the first configuration is needed to become the leader, and a quorum of each later one
-is needed when the window reaches it.
+("Reconfiguring a State Machine", 2010). A quorum of the first configuration is needed to become the leader, and a quorum of each later
+configuration is needed before the leader opens that configuration's first slot.
 """
 
 from quorate.protocols.core import Configuration, Entry, NodeId
@@ -31,8 +31,8 @@ class Prepares:
         self.ask_acceptors(me)
 
     def ask_acceptors(self, me: Preparing) -> None:
-        """Sends a prepare to each acceptor of the window's slots that has not received one. Newly learned configurations may
-        add acceptors.
+        """Sends `Prepare` to each acceptor of the next `alpha` slots that has not received it. A newly learned configuration can add
+        acceptors.
         """
         state = self.state
         voters = state.present.voters | state.governing(state.commit + state.options.alpha).voters
@@ -88,7 +88,7 @@ class Prepares:
         phase.end = max(phase.end, entry.index)
 
     def has_quorum(self, phase: PhaseOne, configuration: Configuration) -> bool:
-        """Returns whether a quorum of the configuration has promised this ballot and reported all of its votes."""
+        """Returns True if a quorum of the configuration has promised this ballot and reported all of its votes."""
         rules = self.state.rules
         return rules.prepared(rules.count_promises(phase.complete, configuration), majority(len(configuration.voters)))
 

@@ -25,7 +25,7 @@ class Proposals:
     # Opening slots
 
     def may_open(self, me: Leader, slot: int) -> bool:
-        """Returns whether the slot is within the window and a quorum of its acceptors has promised this ballot."""
+        """Returns True if the slot is within `alpha` slots of the commit index and a quorum of its acceptors has promised this ballot."""
         state = self.state
         if not state.rules.may_open(slot, state.commit, state.options.alpha):
             return False
@@ -33,7 +33,7 @@ class Proposals:
         return self.is_prepared(me, configuration) and state.decides(configuration)
 
     def is_prepared(self, me: Leader, configuration: Configuration) -> bool:
-        """Returns whether a quorum of the configuration has promised this ballot. Once true, this stays true."""
+        """Returns True if a quorum of the configuration has promised this ballot. Once true, this stays true."""
         if configuration.index in me.prepared or (me.prepared and not self.state.rules.prepares_each()):
             return True
         if not self.prepares.has_quorum(me.phase, configuration):
@@ -42,7 +42,7 @@ class Proposals:
         return True
 
     def open_all(self, me: Leader) -> None:
-        """Assigns slots to all waiting values, as far as the window and phase 1 allow. This is called once per turn."""
+        """Assigns slots to all waiting values, as far as `alpha` and phase 1 allow. It is called once per batch of inputs."""
         state, phase = self.state, me.phase
         ballot, rules = state.ballot, state.rules
         while self.may_open(me, slot := me.opened + 1):
@@ -60,7 +60,8 @@ class Proposals:
             elif me.waiting:
                 self._open_run(me, slot)
             elif slot < state.configurations[-1].index + state.options.alpha and state.configurations[-1].index:
-                # The new configuration governs only after alpha more slots. Fill them, or an idle group would never reach that point.
+                # The new configuration governs only after alpha more slots. Fill those slots with no-ops, or an idle group would never
+                # reach that point.
                 self._open(me, Entry(slot, ballot, NO_ORIGIN, Kind.NOOP, b""))
             else:
                 break
@@ -72,7 +73,7 @@ class Proposals:
         self.extend(me, again=False)
 
     def _open_run(self, me: Leader, first: int) -> None:
-        """Assigns slots to the waiting proposals, as long as the slots are within the window and are governed by one configuration."""
+        """Assigns slots to the waiting proposals, stopping at the `alpha` limit or where the governing configuration changes."""
         state = self.state
         ballot, waiting = state.ballot, me.waiting
         last = first + len(waiting) - 1
@@ -107,7 +108,7 @@ class Proposals:
     def extend(self, me: Leader, *, again: bool) -> None:
         """Runs phase 1 with the acceptors of the next slot if a quorum of them has not promised yet.
 
-        The prepare covers all slots from that one on. It is sent immediately, and again with each heartbeat round until a quorum has
+        The prepare covers all slots from the next slot on. It is sent immediately, and again with each heartbeat round until a quorum has
         responded.
         """
         state, phase, slot = self.state, me.phase, me.opened + 1
@@ -144,7 +145,7 @@ class Proposals:
     def _chosen_upto(self, me: Leader, upto: dict[int, int]) -> int:
         """Returns the slot up to which a quorum of the only governing configuration has voted.
 
-        `upto` maps each acceptor's bit to the end of its contiguous votes in this ballot.
+        `upto` maps each acceptor's bit in the voter mask to the end of that acceptor's contiguous votes in this ballot.
         """
         state = self.state
         (configuration,) = state.configurations

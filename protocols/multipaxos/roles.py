@@ -16,9 +16,9 @@ class Follower:
     upto: int = 0
     """The slot up to which every slot is chosen or has this node's vote in the leader's ballot."""
     answer_due: bool = False
-    """True if an `Accepted` has to be sent. One covers all accepts of a turn."""
+    """True if an `Accepted` message has to be sent. One message covers all accepts in a batch of inputs."""
     beyond: list[tuple[int, int]] = field(default_factory=list)
-    """The ranges beyond a gap that this turn's accepts covered, as pairs of first and last slot."""
+    """The slot ranges above a gap that were accepted in the current batch of inputs, as (first slot, last slot)."""
     round: int = 0
 
 
@@ -27,7 +27,7 @@ class PreCandidate:
     """A node that checks whether it could prepare a ballot, without creating one yet."""
 
     votes: dict[NodeId, int] = field(default_factory=dict)
-    """The number of grants received from each node."""
+    """The number of positive replies received from each node."""
     refusals: set[NodeId] = field(default_factory=set)
 
 
@@ -38,7 +38,7 @@ class PhaseOne:
     expected: dict[NodeId, int] = field(default_factory=dict)
     """For each acceptor that received a prepare, the first slot of the next part of its report."""
     complete: dict[NodeId, int] = field(default_factory=dict)
-    """The acceptors whose report is complete, each with the number of times that it arrived."""
+    """The acceptors whose report is complete, each with the number of copies of the report that have arrived."""
     reported: dict[int, Entry] = field(default_factory=dict)
     """The highest-ballot reported vote for each slot that has not been proposed again yet."""
     end: int = 0
@@ -68,9 +68,9 @@ class Leader(Leadership):
     extended_to: int = -1
     """The index of the latest configuration to whose acceptors phase 1 was extended."""
     voted: int = 0
-    """The slot up to which this node's own votes in this ballot count."""
+    """The slot up to which this node's own votes in this ballot count towards a quorum."""
     beyond: dict[int, int] = field(default_factory=dict)
-    """For each slot beyond a gap in some acceptor's votes, the acceptors that voted in this ballot, with one bit per member number."""
+    """For each slot above a gap in some acceptor's votes, a bit mask of the acceptors that voted for it in this ballot."""
     chosen: set[int] = field(default_factory=set)
     """The slots in `beyond` that are known to be chosen."""
     peers: dict[NodeId, Peer] = field(default_factory=dict)

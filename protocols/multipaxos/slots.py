@@ -6,7 +6,7 @@ This module maintains the following invariants:
   nothing.
 - A vote is durable only once the batch that wrote *that* vote has been synced. Each in-flight batch records its votes with their ballots,
   so the late sync of a replaced vote does not make its replacement durable.
-- A chosen value is never written again. It only moves below the base when a snapshot covers it.
+- A chosen value is never written again. It is removed only when a snapshot covers it.
 """
 
 from collections import deque
@@ -18,7 +18,7 @@ from quorate.protocols.shared.log import packed_size
 
 
 def proposed_in(entry: Entry | None, ballot: int) -> bool:
-    """Returns whether the entry is a vote for a value that the owner of this ballot proposed."""
+    """Returns True if the entry is a vote for a value that the owner of this ballot proposed."""
     return entry is not None and entry.term == ballot and not entry.kind & FAST
 
 
@@ -38,7 +38,7 @@ class Votes:
     def __init__(self, entries: Sequence[Entry]) -> None:
         self._blocks: dict[int, dict[int, Entry]] = {}
         self._dropped: list[dict[int, Entry]] = []
-        """Unused blocks that wait for `free` to release them."""
+        """The dropped blocks whose memory `free` has not released yet."""
         for entry in entries:
             self.put(entry)
 
@@ -190,9 +190,7 @@ class Slots:
         self._drop(index, term)
 
     def reset(self, index: int, term: int) -> None:
-        """Replaces the slots up to `index` with a durable snapshot. Later votes are kept, because they must still be reported
-        in phase 1.
-        """
+        """Replaces the slots up to `index` with a durable snapshot. Later votes are kept, because phase 1 must still report them."""
         self._drop(index, term)
         self.fresh = {slot: entry for slot, entry in self.fresh.items() if slot > index}
         self.last = max(self.last, index)

@@ -40,14 +40,14 @@ class PaxosState(ElectedState[Leader]):
         self.incarnation = incarnation
         self.restarted = may_have_restarted(members, promise, snapshot, entries)
         base, base_term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
-        # The margin below a snapshot is not kept across a restart, because votes that the snapshot replaced may not be for the chosen
+        # Slots that the snapshot covers are dropped at a restart, because the stored votes for those slots might not be for the chosen
         # values.
         self.log: Slots = Slots(base, base_term, [entry for entry in entries if entry.index > base])
         self.ballot = promise.ballot if promise else 0
         """The highest promised ballot. On a leader, this is its own ballot."""
         member = members.get(node)
         self.number = promise.number if promise is not None and promise.number else 0 if member is None else member.number
-        """This node's member number with its current disk, or 0 while it is unknown."""
+        """This node's numeric member ID, or 0 while it is unknown. The ID changes when the node's disk is replaced."""
         self.seen = self.ballot
         """The highest ballot that this node has seen."""
         self.known_due = False
@@ -57,7 +57,10 @@ class PaxosState(ElectedState[Leader]):
         self.known_pending: deque[tuple[int, int]] = deque()
         """The in-flight batches that record a commit index, as (serial, commit index)."""
         self.configurations = [snapshot.configuration if snapshot else members]
-        """The configuration that governs the next slot, then all later chosen ones, and on a leader also the one that it has proposed."""
+        """The configuration that governs the next slot, followed by all later chosen configurations.
+
+        On a leader, the list also includes a configuration that the leader has proposed.
+        """
         if promise is not None and promise.chosen > base:
             self.choose(min(promise.chosen, self.log.filled))
             self.known_durable, self.known_due = self.commit, False
@@ -94,15 +97,17 @@ class PaxosState(ElectedState[Leader]):
         return self.governing(self.commit + 1)
 
     def decides(self, configuration: Configuration) -> bool:
-        """Returns whether this node, with its current disk, is an acceptor of the configuration. In an old one, its name may mean another
-        disk.
+        """Returns True if this node is an acceptor in the configuration.
+
+        The member ID is compared as well as the name, because in an old configuration the name might refer to a disk that has since been
+        replaced.
         """
         member = configuration.get(self.node)
         return member is not None and member.voter and self.rules.is_same_acceptor(member.number, self.number)
 
     @property
     def governed(self) -> int:
-        """The highest slot in which a chosen configuration already governs every unchosen slot."""
+        """The highest slot such that a configuration chosen in it would already govern every unchosen slot."""
         return max(0, self.commit + 1 - self.options.alpha)
 
     def set_ballot(self, ballot: int) -> None:

@@ -1,6 +1,6 @@
-"""The end of a turn: advance the commit index, report outcomes, open slots, replicate, and close the batch of effects.
+"""The work at the end of a batch of inputs: advance the commit index, report outcomes, open slots, replicate, and return the effects.
 
-All events of a turn share one log batch and one accept per follower, and the values are packed once.
+All inputs in a batch share one log write and one accept per follower, and the values are packed once.
 """
 
 from quorate.protocols.core import FAST, Effects, original
@@ -17,7 +17,7 @@ from quorate.protocols.shared.reads import Reads
 
 
 class Turn:
-    """Ends each batch, and tracks which outcomes have been reported."""
+    """Performs the work at the end of each batch of inputs, and tracks which outcomes have been reported."""
 
     def __init__(
         self,
@@ -39,10 +39,13 @@ class Turn:
         self.settled = state.commit
         """The commit index up to which outcomes have been reported."""
         self.took_effect = state.governed
-        """The index up to which the outcomes of membership changes, which take effect later, have been reported."""
+        """The index up to which the outcomes of membership changes have been reported. Changes take effect later than other entries."""
 
     def lead(self, me: Leader) -> bool:
-        """Ends a leader's turn. Returns whether it is no longer an acceptor of the next slot, in which case it must step down."""
+        """Performs the leader's work at the end of a batch of inputs.
+
+        Returns True if this node must step down because it is not an acceptor of the next slot.
+        """
         state = self.state
         self.proposals.choose(me)
         self.settle()
@@ -64,7 +67,7 @@ class Turn:
         return removed
 
     def follow(self) -> None:
-        """Ends the turn of a node that is not the leader."""
+        """Performs the work at the end of a batch of inputs on a node that is not the leader."""
         state = self.state
         if isinstance(state.role, Follower):
             self.acceptor.flush(state.role)
@@ -95,7 +98,7 @@ class Turn:
                 self._forget_removed(state.role)
 
     def _forget_removed(self, me: Leader) -> None:
-        """Sends the commit index to each member whose configurations govern no open slot, and then stops tracking that member."""
+        """Stops tracking each removed member that is no longer an acceptor of any open slot, after sending it the commit index."""
         state = self.state
         members = state.configuration.names
         for name, peer in list(me.peers.items()):
@@ -104,7 +107,7 @@ class Turn:
                 del me.peers[name]
 
     def close(self) -> Effects | None:
-        """Ends the batch and returns its effects, or None if there are none."""
+        """Returns the effects of the current batch of inputs, or None if there are none."""
         state, out = self.state, self.state.out
         state.log.entries.free()
         if state.commit > state.delivered:

@@ -1,4 +1,5 @@
-"""The Raft core: the transition table for replication. Elections, requests and the end of a turn are in protocols/shared/voting/core.
+"""The Raft core: the transition table for replication. Elections, requests and the end of a batch of inputs are in
+protocols/shared/voting/core.
 
 A node sends nothing in a term that it started until that term and its own vote are durable. A leader therefore always has a durable term,
 and may send appends while its own log is still being synced.
@@ -25,7 +26,7 @@ class Raft(TermCore[Peer]):
     """One node of a Raft group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """The safety rules. Ablation tests replace them in a subclass."""
+    """The safety rules. A test can replace them in a subclass, to show that each rule is necessary."""
     from_leader = (Append, Heartbeat, Commit)
     leading: RaftLeaderHandler
     following: RaftFollowerHandler
@@ -101,7 +102,7 @@ class Raft(TermCore[Peer]):
             case Leader(), Append() | Heartbeat() | Commit():
                 raise InvalidMessage(f"{sender} claims to be the leader of term {state.term}, but this node is its leader")
             case _:
-                pass  # A late reply to a previous role.
+                pass  # A late reply that was meant for a previous role.
 
 
 def new_peer(last: int, timer: int, catch_up: CatchUp) -> Peer:

@@ -12,7 +12,7 @@ from quorate.protocols.shared.voting import core
 
 
 class RaftFollowerHandler(core.FollowerHandler):
-    """Keeps a follower's log in sync with the leader's."""
+    """Keeps a follower's log in sync with the leader's log."""
 
     def __init__(self, state: RaftState, snapshots: Snapshots) -> None:
         self.state = state
@@ -48,15 +48,16 @@ class RaftFollowerHandler(core.FollowerHandler):
         self._acknowledge(me, matched, message.round)
 
     def _acknowledge(self, me: Follower, match: int, round_: int) -> None:
-        """Schedules one acknowledgement for all appends of this turn. It is sent after they have been synced."""
+        """Schedules one acknowledgement for all appends in the current batch of inputs. It is sent once they are durable."""
         if me.ack is None or match > me.ack:
             me.ack = match
         if round_ > me.ack_round:
             me.ack_round = round_
 
     def _reject_append(self, sender: NodeId, message: Append) -> None:
-        """Rejects an append. The reply has the conflicting term and its first index, so that the leader can skip a whole term at a time
-        (3.5).
+        """Rejects an append that does not match the log.
+
+        The reply names the conflicting term and its first index, so that the leader can skip back one term at a time (3.5).
         """
         state, log = self.state, self.state.log
         previous = message.previous_index
@@ -68,7 +69,7 @@ class RaftFollowerHandler(core.FollowerHandler):
         state.send_after_sync(sender, reply)
 
     def on_heartbeat(self, sender: NodeId, message: Heartbeat) -> None:
-        """Replies immediately. The reply acknowledges no entries, so it does not have to wait for the disk (10.2.1)."""
+        """Replies to a heartbeat immediately. The reply acknowledges no entries, so it does not have to wait for the disk (10.2.1)."""
         state = self.state
         self._adopt_commit(message.commit)
         reply = HeartbeatReply(state.term, message.round, state.log.last)
@@ -81,17 +82,17 @@ class RaftFollowerHandler(core.FollowerHandler):
         self._adopt_commit(message.index)
 
     def _adopt_commit(self, commit: int) -> None:
-        """Adopts a commit index that the leader has limited to what this node acknowledged.
+        """Adopts the leader's commit index, which the leader has capped at the last index that this node acknowledged.
 
-        If the local log ends before that index, it has lost acknowledged entries. Its remaining entries may then differ from the committed
-        ones.
+        The index is ignored if the local log ends before it, because the node has then lost acknowledged entries. Its remaining entries may
+        then differ from the committed ones.
         """
         state = self.state
         if state.commit < commit <= state.log.last:
             state.commit = commit
 
     def flush(self) -> None:
-        """Adds this turn's acknowledgement to the effects."""
+        """Sends one acknowledgement for all entries that were received in the current batch of inputs."""
         state = self.state
         me = state.following
         if me is None or me.ack is None or me.leader is None:
@@ -104,8 +105,9 @@ class RaftFollowerHandler(core.FollowerHandler):
         me.ack = None
 
     def installed(self) -> None:
-        """Acknowledges the commit index after a snapshot was installed or rejected as outdated. Every later leader has the committed
-        entries.
+        """Acknowledges the commit index after a snapshot was installed or rejected as outdated.
+
+        This is safe because every later leader also has the committed entries.
         """
         following = self.state.following
         if following is not None and following.leader is not None:

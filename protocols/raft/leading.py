@@ -41,8 +41,10 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
             peer.become_replicate()
 
     def on_rejected(self, me: RaftLeader, sender: NodeId, message: Rejected) -> None:
-        """Backs up to where the logs may match: the end of the conflicting term in the leader's log, or else its start in the
-        follower's.
+        """Moves a follower's next index back to where the two logs might match.
+
+        That position is the end of the conflicting term in the leader's log. If the leader has no entry of that term, it is the start of
+        the term in the follower's log.
         """
         peer = me.peers.get(sender)
         if peer is None:
@@ -79,13 +81,16 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
                 # An empty append at that index requests the acknowledgement again.
                 self.state.send(sender, self._append_at(me, arrived))
             else:
-                # That index has been compacted. Probe again, and send a snapshot if necessary, or the window would stay full.
+                # That index has been compacted. Probe again, and send a snapshot if necessary. Otherwise the unacknowledged appends would
+                # block replication forever.
                 peer.become_probe(peer.match + 1)
 
     # Rounds
 
     def start_round(self, me: RaftLeader, round_: int) -> None:
-        """Sends a heartbeat to all peers. It renews leadership and the lease, carries the commit index, confirms reads and reveals gaps."""
+        """Sends a heartbeat to all peers. It carries the commit index, and the replies renew the lease, confirm reads and reveal lost
+        messages.
+        """
         state = self.state
         self.commits.open_round(me, round_)
         term, commit = state.term, state.commit
@@ -98,7 +103,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
     # Sending
 
     def replicate(self, me: RaftLeader, batch: list[Entry], packed: bytes) -> None:
-        """Sends each follower its missing entries, as far as its window allows, and sends the commit index to followers that are up to
+        """Sends each follower its missing entries, as far as flow control allows, and sends the commit index to followers that are up to
         date.
 
         `batch` holds the entries that are about to be written to the log, and `packed` is their encoding.
@@ -106,7 +111,9 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         state, log = self.state, self.state.log
         commit, last = state.commit, log.last
         shared: dict[int, tuple[Append, int]] = {}
-        """The appends built so far and their last indexes, by first index. Most followers need the same append."""
+        """A cache of the `Append` messages built so far, each with its last index, keyed by first index. Most followers need the same
+        message.
+        """
         if batch and len(packed) <= state.options.append_bytes_max:
             first = batch[0].index
             previous_term = log.term_at(first - 1)
@@ -120,8 +127,8 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
                 self._feed(me, name, peer, shared)
             known = peer.match if peer.match < commit else commit
             if known > peer.commit_sent and may_send_commit:
-                # This is not sent for every single write. Reads do not wait for it, because the round that confirms them also carries the
-                # commit index.
+                # A `Commit` message is not sent for every write. Reads do not wait for one, because the heartbeat that confirms them also
+                # carries the commit index.
                 peer.commit_sent = known
                 me.commit_sent_at = state.now
                 state.send(name, Commit(state.term, known))
@@ -153,7 +160,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         return Append(self.state.term, previous, previous_term, self.state.commit, me.round, b"")
 
     def _append_from(self, me: RaftLeader, first: int) -> tuple[Append, int] | None:
-        """Returns the append that starts at `first` and its last index, or None if the log has been compacted there.
+        """Returns a pair of the `Append` that starts at index `first` and its last index, or None if `first` has been compacted.
 
         The append is empty if `first` is past the end of the log.
         """
@@ -165,10 +172,10 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         return Append(state.term, first - 1, previous_term, state.commit, me.round, pack(entries)), first - 1 + len(entries)
 
     def is_busy(self, me: RaftLeader) -> bool:
-        """Returns whether a tick alone could make the leader send something before its next heartbeat.
+        """Returns True if a tick alone could make the leader send something before its next heartbeat.
 
-        That is the case if a commit index is waiting to be sent, or if a snapshot transfer has to start or time out. Heartbeats take care
-        of anything that a lost reply delays.
+        That is the case if a commit index is waiting to be sent, or if a snapshot transfer has to start or time out. Lost replies need no
+        extra ticks, because the next heartbeat detects them.
         """
         if me.batches:
             return True
@@ -183,7 +190,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
     # Removal
 
     def dismiss(self, me: RaftLeader, name: NodeId, peer: Peer) -> None:
-        """Sends a removed member the commit index that covers its removal. This is the last message that it receives."""
+        """Sends a removed member the commit index that covers its removal. This is the last message that the member receives."""
         self.state.send(name, Commit(self.state.term, min(peer.match, self.state.commit)))
 
     def resign(self, me: RaftLeader) -> None:

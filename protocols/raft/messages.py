@@ -1,4 +1,4 @@
-"""The messages of Raft, which owns tags 1 to 49. A tag is never reused.
+"""The messages of Raft, which uses the wire tags 1 to 49. A tag is never reused.
 
 The election messages (tags 1 to 5) are in protocols/shared/voting/ballots, and the read messages (13 and 14) are in protocols/shared/reads.
 See Ongaro & Ousterhout 2014, figure 2, and the thesis, section 3.10 (TimeoutNow).
@@ -26,7 +26,9 @@ class Append(Message):
 
 @message(7)
 class Appended(Message):
-    """Acknowledges that the follower's log durably matches the leader's up to `match`. `round` is the highest round that it has seen."""
+    """Acknowledges that the follower's log is durable and matches the leader's log up to `match`. `round` is the latest heartbeat round
+    that it has seen.
+    """
 
     term: int
     match: int
@@ -49,7 +51,9 @@ class Rejected(Message):
 
 @message(9, is_heartbeat=True)
 class Heartbeat(Message):
-    """The leader's heartbeat. `commit` never exceeds what the receiver has acknowledged, so it can be adopted without a log check."""
+    """The leader's heartbeat. `commit` never exceeds what the receiver has acknowledged, so the receiver can adopt it without checking its
+    log.
+    """
 
     term: int
     commit: int
@@ -58,9 +62,7 @@ class Heartbeat(Message):
 
 @message(10, is_heartbeat=True)
 class HeartbeatReply(Message):
-    """The reply to a heartbeat. `last` is the follower's last index, durable or not. It reveals lost appends and is not an
-    acknowledgement.
-    """
+    """The reply to a heartbeat. `last` is the follower's last index, durable or not. The leader uses it only to detect lost appends."""
 
     term: int
     round: int

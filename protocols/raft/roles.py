@@ -14,7 +14,7 @@ from quorate.protocols.shared.voting.state import PreCandidate as PreCandidate
 @dataclass(slots=True)
 class Follower(state.Follower):
     ack: int | None = None
-    """The index for the next `Appended`, which covers all appends of a turn."""
+    """The index that the next `Appended` message will acknowledge. One message covers all appends in a batch of inputs."""
     ack_round: int = 0
 
 

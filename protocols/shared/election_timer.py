@@ -3,9 +3,9 @@
 Two separate timeouts protect a leader:
 
 - Leader stickiness is an optimization. It ends when the connection to the leader is lost, and ending it early is safe.
-- The promise to the leader's lease (`LeasePromise`) keeps reads correct. The node supports no other candidate before it expires.
+- The promise to the leader's lease (`LeasePromise`) keeps reads correct. The node votes for no candidate until the promise expires.
 
-See Ongaro's thesis, sections 3.4, 4.2.3 and 6.4.1. Each engine defines the requests that a candidate sends and when they are granted.
+See Ongaro's thesis, sections 3.4, 4.2.3 and 6.4.1. Each engine defines the requests that a candidate sends and when voters grant them.
 """
 
 from abc import ABC, abstractmethod
@@ -13,24 +13,27 @@ from abc import ABC, abstractmethod
 from quorate.protocols.shared.leadership import ElectedState, Leadership
 from quorate.protocols.shared.rules import ElectionRules
 
-# A quick attempt waits for its outcome for this many times the maximum quick delay, which covers two disk syncs and a round trip.
+# After a fast election retry, a node waits for the result for this many times the maximum retry delay. That covers two disk syncs and a
+# round trip.
 QUICK_ATTEMPT_DELAYS = 4
 
 
 class LeasePromise:
-    """A voter's promise not to help elect another leader until the lease that its last response granted has expired.
+    """A voter's promise not to help elect a new leader while the current leader's lease might be valid. Each response renews it.
 
     The promise counts from the tick after the response. It does not count from the arrival of the leader's message, because a message that
-    is read after a stall is more recent than the local clock suggests. A leader that transfers leadership first drops its lease, which ends
-    the promise.
+    is read after a stall is more recent than the local clock suggests. A leadership transfer ends the promise, because the leader drops its
+    lease beforehand.
     """
 
     def __init__(self, state: ElectedState[Leadership]) -> None:
         self.state = state
         self.until = state.rules.promised_at_start(state.restarted, state.options.promise_ticks)
-        """The elapsed tick at which the promise expires."""
+        """The tick, on the clock `state.now`, at which the promise expires."""
         self.fresh = False
-        """True if this node has responded to a leader since the last tick. The current time is known only at the next tick."""
+        """True if this node has responded to a leader since the last tick. The promise is renewed at the next tick, when the
+        time is known.
+        """
 
     def give(self) -> None:
         self.fresh = True
@@ -61,9 +64,9 @@ class ElectionTimer(ABC):
     def __init__(
         self, state: ElectedState[Leadership], rules: ElectionRules, quick_tries: int, quick_ticks_max: int, *, starts_quickly: bool
     ) -> None:
-        """Creates a timer that makes up to `quick_tries` quick attempts before it falls back to full election timeouts.
+        """Creates a timer that makes up to `quick_tries` election attempts after short delays, and then falls back to full timeouts.
 
-        `quick_ticks_max` is the longest delay between quick attempts. If `starts_quickly` is True, the first attempt is a quick one.
+        `quick_ticks_max` is the maximum length of a short delay. If `starts_quickly` is True, the first attempt also uses a short delay.
         """
         self.state = state
         self.rules = rules
@@ -84,7 +87,7 @@ class ElectionTimer(ABC):
 
     @abstractmethod
     def quick_delay(self) -> int:
-        """Returns a random delay before a quick attempt."""
+        """Returns a short random delay, in ticks, before the next election attempt."""
 
     @abstractmethod
     def leader_found(self) -> None:
@@ -97,7 +100,10 @@ class ElectionTimer(ABC):
         self.timeout = election_ticks + self.state.rng.randrange(election_ticks)
 
     def restart_timer_quickly(self) -> None:
-        """Schedules a quick attempt if any remain. This is used after a lost connection to the leader or a split vote."""
+        """Schedules the next election attempt after a short delay, or after a full timeout if the fast retries are used up.
+
+        This is used after a split vote, or when the connection to the leader is lost.
+        """
         if self.quick_tries == 0:
             self.restart_timer()
             return
@@ -118,7 +124,9 @@ class ElectionTimer(ABC):
         return self.state.timer - self.since >= self.timeout
 
     def leader_heard(self) -> None:
-        """Records a message from the current leader. The leader is alive, and the response is a promise to its lease."""
+        """Records a message from the current leader, which restarts the election timeout and renews the promise to respect the leader's
+        lease.
+        """
         if self.heard is None:
             self.quick_tries = 0
             self.restart_timer()
@@ -128,10 +136,10 @@ class ElectionTimer(ABC):
         self.promises.fresh = True
 
     def leader_lost(self) -> None:
-        """Ends leader stickiness and schedules a quick election, because the connection to the leader was lost.
+        """Ends leader stickiness and schedules an early election, because the connection to the leader was lost.
 
-        The connections of a process close as soon as it exits, so a lost connection suggests a crash. The promise to the lease remains in
-        effect.
+        The connections of a process close as soon as it exits, so a lost connection suggests a crash. The node still waits for the leader's
+        lease to expire.
         """
         self.heard = None
         self.quick_tries = self.quick_tries_max
@@ -140,7 +148,7 @@ class ElectionTimer(ABC):
         self.timeout = min(left, self.promises.remaining_ticks + self.quick_delay())
 
     def is_sticky(self) -> bool:
-        """Returns whether this node is the leader or has heard from a leader recently."""
+        """Returns True if this node is the leader or has heard from a leader recently."""
         state = self.state
         if state.serving is not None:
             return self.rules.sticks_to_leader(0, state.options.election_ticks)

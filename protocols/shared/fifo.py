@@ -4,15 +4,15 @@ A channel is one end of a link between two nodes. It uses sequence numbers, a re
 guarantees the following:
 
 - One end delivers exactly what the other end sent, in order, without gaps or duplicates. Otherwise the channel is marked as broken.
-- Each link has a number, which the opening end chooses and which a pair of nodes never reuses. Frames of other links are ignored, and a new
-  link resets both directions.
+- Each link has a number, chosen by the node that opens it. A pair of nodes never reuses a link number. Frames of other links are ignored,
+  and a new link resets both directions.
 - Both buffers are bounded. A frame beyond the receiver's bound breaks the channel, because a correct sender never sends one.
 
 An engine that needs FIFO channels, such as ZAB (Junqueira et al., DSN 2011, section III), starts each frame with the fields `link,
 sequence, received`. The last field is a cumulative acknowledgement for the other direction, and other messages may carry it too.
 
-A frame that must wait for a sync must also wait for one when it is retransmitted. Such a frame is marked, and the caller of `overdue` must
-respect the mark. This module does not detect frames that can never be delivered. The engine's own timeouts do that.
+If a frame must wait for a disk sync, so must its retransmissions. Such a frame has `Frame.after_sync` set, and the caller of `overdue` must
+check that flag. This module does not detect frames that can never be delivered. The engine's own timeouts do that.
 """
 
 from collections import deque
@@ -22,8 +22,8 @@ from typing import TypeVar, TypeVarTuple
 
 from quorate.protocols.core import Message
 
-# The maximum number of frames that are retransmitted at once. The rest follow when these are acknowledged. This is enough for one round
-# trip of small frames.
+# The maximum number of frames that are retransmitted at once. The rest follow when these are acknowledged. The limit is enough for one
+# round trip of small frames.
 RETRANSMIT_MAX = 16
 
 M = TypeVar("M", bound=Message)
@@ -83,8 +83,9 @@ class Channel:
     # Sending
 
     def frame(self, now: int, size: int, after_sync: bool, make: Callable[[int, int, int, *Fields], M], *fields: *Fields) -> M:
-        """Creates the next frame and keeps it until it is acknowledged. `now` is in ticks, and `size` is the frame's share of the window in
-        bytes.
+        """Creates the next frame and keeps it until it is acknowledged.
+
+        `now` is in ticks. `size` is the number of bytes that the frame counts towards the limit on unacknowledged data.
         """
         self.sent += 1
         self.acknowledged = self.received
@@ -97,7 +98,7 @@ class Channel:
         return message
 
     def has_room(self, frames_max: int, bytes_max: int) -> bool:
-        """Returns whether another frame fits in the window."""
+        """Returns True if another frame may be sent without exceeding the limits on unacknowledged frames and bytes."""
         return len(self._unconfirmed) < frames_max and self.unconfirmed_bytes < bytes_max
 
     def confirm(self, received: int, now: int) -> None:
@@ -114,8 +115,8 @@ class Channel:
         self._due = now + self._interval
 
     def overdue(self, now: int) -> list[Frame]:
-        """Returns the oldest unacknowledged frames if they are due for retransmission. The interval doubles each time, up to
-        the maximum.
+        """Returns the oldest unacknowledged frames if they are due for retransmission. Each retransmission doubles the interval, up to
+        `retry_ticks_max`.
         """
         if not self._unconfirmed or now < self._due:
             return []
@@ -124,7 +125,8 @@ class Channel:
         again = [frame for frame, _ in zip(self._unconfirmed, range(RETRANSMIT_MAX))]
         self.acknowledged = self.received
         for frame in again:
-            # Refresh the acknowledgement. Otherwise two full windows would wait for each other's acknowledgements forever.
+            # Refresh the acknowledgement. Otherwise, if both send windows were full, each end would wait forever for the other's
+            # acknowledgement.
             frame.message = replace(frame.message, received=self.received)  # type: ignore[type-var]  # Every frame has this field.
         return again
 

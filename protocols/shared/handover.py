@@ -17,7 +17,9 @@ class PendingTransfer:
     deadline: int
     """The timer tick at which the transfer is aborted."""
     notified: int | None = None
-    """The tick or the link, depending on the engine, at which the target was last told to take over. It is None before that."""
+    """When the target was last told to take over, or None if it has not been told. ZAB stores a link number here, and other
+    engines a tick.
+    """
 
 
 class LeadershipTransfer:

@@ -1,4 +1,4 @@
-"""Base classes for cores. They report the leader, and handle all requests except proposals for engines that elect their leader."""
+"""Base classes for cores. `NodeCore` reports the leader, and `LeaderBasedCore` handles reads, membership changes and transfers."""
 
 from typing import Generic
 
@@ -29,7 +29,7 @@ class NodeCore:
 class LeaderBasedCore(NodeCore, Generic[Role]):
     """A core that elects its leader. `Role` is the engine's leader role.
 
-    Subclasses handle ticks, messages, proposals, snapshots and the end of a turn.
+    Subclasses handle ticks, messages, proposals, snapshots and the end of a batch of inputs.
     """
 
     reads: Reads[Role]

@@ -1,7 +1,8 @@
 """The state that all elected leaders share, and the state of a node that can be elected.
 
-A round is a numbered message to all peers. A quorum of responses proves that this node was still the leader when the round was *sent*. That
-confirms the reads that arrived before the round, and the lease counts from that moment (Ongaro's thesis, section 6.4).
+A round is a numbered heartbeat that the leader sends to all peers. A quorum of responses proves that this node was still the leader when
+the round was *sent*. That confirms the reads that arrived before the round, and the lease counts from that moment (Ongaro's thesis, section
+6.4).
 """
 
 from collections import deque
@@ -23,22 +24,26 @@ class Leadership(LeaderRole):
     """The base class of each engine's leader role."""
 
     heartbeat_at: int
-    """The elapsed tick at which the next periodic round is due."""
+    """The tick, on the clock `state.now`, at which the next periodic heartbeat is due."""
     round: int = 0
-    """The last round sent."""
+    """The number of the last heartbeat round sent."""
     rounds_sent: deque[tuple[int, int]] = field(default_factory=deque)
-    """The rounds that a quorum has not confirmed yet, as (round, tick at which it was sent)."""
+    """The heartbeat rounds that a quorum has not confirmed yet, as (round, tick at which it was sent)."""
     confirmed_round: int = 0
     round_counting_due: bool = False
     lease_from: int | None = None
-    """The tick at which the last confirmed round was sent, or None while there is no lease."""
+    """The tick at which the last confirmed heartbeat round was sent, or None while there is no lease."""
     lease_forfeited: bool = False
-    """True once a handover has been sent. The successor does not wait for the lease to expire, so this leader must not use it again."""
+    """True once the leader has told a successor to take over. The successor does not wait for the lease, so this leader must
+    stop using it.
+    """
     commit_sent_at: int = -1
     """The tick at which a message with only the commit index was last sent."""
 
     def open_round(self, round_: int, now: int, every: int) -> None:
-        """Records that a round is being sent, and schedules the next one `every` ticks later. The current round may be sent again."""
+        """Records that a heartbeat round is being sent, and schedules the next one `every` ticks later. The current round may be sent
+        again.
+        """
         if round_ > self.round:
             self.round = round_
             self.rounds_sent.append((round_, now))
@@ -46,14 +51,16 @@ class Leadership(LeaderRole):
         self.round_counting_due = True
 
     def record_reply(self, peer: HeardPeer, round_: int, timer: int) -> None:
-        """Records a message that a peer sent under this leadership. `round_` is the highest round that the peer has seen."""
+        """Records a reply from a peer to this leader. `round_` is the latest heartbeat round that the peer has seen."""
         peer.heard = timer
         if round_ > peer.acked_round:
             peer.acked_round = min(round_, self.round)
             self.round_counting_due = True
 
     def count_rounds(self, voters: Set[NodeId], peers: Mapping[NodeId, KnownPeer], state: "ElectedState[Leadership]") -> None:
-        """Updates the highest round that a quorum of these voters has acknowledged. The lease counts from when that round was sent."""
+        """Updates the latest heartbeat round that a quorum of these voters has acknowledged. The lease counts from when that round was
+        sent.
+        """
         self.round_counting_due = False
         if not voters:
             return
@@ -67,7 +74,9 @@ class Leadership(LeaderRole):
             self.lease_from = state.rules.lease_start(sent.popleft()[1], state.now)
 
     def has_lease(self, voters: Set[NodeId], state: "ElectedState[Leadership]") -> bool:
-        """Returns whether no quorum of these voters can have elected another leader yet, provided that clock drift is within its bound."""
+        """Returns True if the leader's lease is valid, so that these voters cannot have elected another leader. This assumes
+        bounded drift.
+        """
         if self.lease_forfeited or not state.rules.may_read(state.commit, self.first_index):
             return False
         if voters == {state.node}:
@@ -87,4 +96,4 @@ class ElectedState(NodeState[Elected]):
     rng: Random
     incarnation: int
     restarted: bool
-    """True if the node may have made a lease promise that it does not remember."""
+    """True if the node might have granted a lease before a restart, and therefore does not remember it."""

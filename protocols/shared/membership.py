@@ -39,11 +39,11 @@ class FollowerTracker(ABC, Generic[Role]):
 
     @abstractmethod
     def forget(self, me: Role, name: NodeId) -> None:
-        """Discards a member's progress, because its disk was replaced and has nothing that the old disk acknowledged."""
+        """Discards a member's progress, because its disk was replaced and the entries that it acknowledged are lost."""
 
     @abstractmethod
     def lag_reason(self, me: Role, name: NodeId) -> str:
-        """Returns the reason why a learner has not caught up, or an empty string if it has."""
+        """Returns a message that explains how far a learner is behind. The string is empty if the learner has caught up."""
 
 
 @dataclass(slots=True)
@@ -62,7 +62,9 @@ class Membership(ABC, Generic[Role]):
         self.state = state
         self.followers = followers
         self.pending: list[PendingChange] = []
-        """The pending changes, at most one per leadership. Older ones wait until their log index is decided."""
+        """The pending changes, at most one for each term in which this node led. Each stays here until an entry is committed at
+        its index.
+        """
 
     @property
     def in_effect(self) -> int:
@@ -71,7 +73,7 @@ class Membership(ABC, Generic[Role]):
 
     @abstractmethod
     def may_begin(self, me: Role) -> bool:
-        """Returns whether the leader is established well enough to start a change."""
+        """Returns True if the leader has finished taking over from its predecessor, so that it may start a membership change."""
 
     @abstractmethod
     def add_entry(self, me: Role, data: bytes) -> Entry:
@@ -94,7 +96,7 @@ class Membership(ABC, Generic[Role]):
         self._append(role, changed, token)
 
     def _obstacle(self, me: Role) -> tuple[Reason | None, str]:
-        """Returns the reason why no change can be made at the moment, if there is one."""
+        """Returns a refusal reason and a message if no change can be made at the moment, and (None, "") otherwise."""
         state = self.state
         if not state.rules.change_is_alone(state.configurations[-1], self.in_effect):
             return Reason.CHANGE_IN_FLIGHT, f"the change at index {state.configurations[-1].index} is not committed yet"
@@ -103,7 +105,7 @@ class Membership(ABC, Generic[Role]):
         return None, ""
 
     def _changed(self, me: Role, change: MembershipChange) -> tuple[Configuration | None, Reason | None, str]:
-        """Returns the configuration after `change`, or the reason why the change is refused."""
+        """Returns (new configuration, None, "") if `change` is valid, and (None, refusal reason, message) otherwise."""
         current = self.state.configurations[-1]
         match change:
             case AddLearner(member):
@@ -150,7 +152,7 @@ class Membership(ABC, Generic[Role]):
         state.note("configuration_appended", index=entry.index, members=names)
 
     def promote_caught_up(self, me: Role) -> None:
-        """Promotes a learner that is marked for promotion and has caught up. This is called once per turn."""
+        """Promotes a learner that is marked for promotion and has caught up. It is called once per batch of inputs."""
         configuration = self.state.configurations[-1]
         if len(configuration.voters) == len(configuration.members) or self._obstacle(me)[0] is not None:
             return
@@ -192,9 +194,9 @@ class LogMembership(Membership[Role]):
 
 
 def _number_obstacle(current: Configuration, joining: Member) -> str:
-    """Returns the reason why a member cannot have its number, or an empty string if it can.
+    """Returns an error message if the joining member's numeric ID is already taken, and an empty string otherwise.
 
-    A number identifies the proposals of one disk for the lifetime of the group.
+    An ID identifies the proposals of one member with one disk, and is never reused during the lifetime of the group.
     """
     free = "no number is free" if current.free_number is None else f"{current.free_number} is free"
     if joining.number in current.former:

@@ -20,7 +20,7 @@ class LogOptions:
     entry_bytes_max: int = 1 << 20
     """The maximum size of the data of one proposal."""
     margin_entries: int = 10_000
-    """The number of entries below a snapshot that are kept for slow followers. `margin_bytes` limits their total size."""
+    """The number of entries that are kept after a snapshot covers them, for slow followers. `margin_bytes` limits their total size."""
     margin_bytes: int = 16 << 20
     transfer_retry_ticks: int = 100
     """The delay before a failed snapshot transfer is retried."""
@@ -31,8 +31,8 @@ class LogOptions:
     storage: str = ""
     """The storage ID of the disk with which this node votes.
 
-    The node's log may still end with a configuration that names an earlier disk, which was lost. The node cannot become the leader of such
-    a configuration, even as its only member.
+    The last configuration in the node's log might still name an earlier disk that was lost. The node cannot become the leader of such a
+    configuration, even as its only member.
     """
 
     def __post_init__(self) -> None:
@@ -54,17 +54,19 @@ class LeaseOptions(LogOptions):
     """The options of engines that elect a leader, which can serve reads from a lease."""
 
     election_ticks: int = 100
-    """The election timeout. A follower that hears from no leader, or a leader that hears from no quorum, looks for a new leader after this
-    time.
+    """The election timeout, in ticks.
+
+    A follower starts an election if it hears from no leader for this long. A leader steps down if it hears from no quorum for this long.
     """
     lease_ticks: int = 20
-    """How long a leader may serve reads after a round that a quorum has confirmed. The default is two heartbeats.
+    """How long a leader may serve reads after sending a heartbeat that a quorum confirms. The default is two heartbeat intervals.
 
     After a crash, no node helps to elect a new leader before the lease has expired, so the lease accounts for most of the failover time.
-    Clocks may drift apart by a tenth of it (see `promise_ticks`).
+    Clocks may drift apart by 10% of the lease duration (see `promise_ticks`).
     """
     commit_ticks: int = 0
-    """The minimum interval between messages that carry only the commit index. With 0, one is sent whenever the index advances.
+    """The minimum interval between messages that carry only the commit index. If it is 0, such a message is sent whenever the index
+    advances.
 
     Messages with entries always carry the commit index.
     """
@@ -85,15 +87,16 @@ class LeaseOptions(LogOptions):
         )
         require(
             self.promise_ticks < self.election_ticks,
-            f"lease_ticks ({self.lease_ticks}) plus its margin must be less than election_ticks ({self.election_ticks}), "
-            "because no other leader can be elected until the lease has expired",
+            f"lease_ticks ({self.lease_ticks}) plus its margin for clock drift must be less than election_ticks "
+            f"({self.election_ticks}), because no other leader can be elected until the lease has expired",
         )
 
     @property
     def promise_ticks(self) -> int:
-        """How long a voter keeps its promise to a lease.
+        """The number of ticks for which a voter refuses to vote after it has granted a lease.
 
-        This is the lease, plus a tenth for clock drift, plus two ticks because both sides count whole ticks.
+        This is 1.1 * `lease_ticks` + 2. The extra 10% allows for clock drift, and the two ticks allow for both nodes counting only whole
+        ticks.
         """
         return self.lease_ticks + self.lease_ticks // 10 + 2
 

@@ -1,4 +1,4 @@
-"""Reports what a higher commit index decides: membership changes, truncated proposals and the removal of members.
+"""Reports the outcomes of membership changes and truncated proposals when the commit index advances.
 
 This module is for engines in which followers copy the leader's log.
 """
@@ -14,7 +14,7 @@ Peer = TypeVar("Peer")
 
 
 class Outcomes(Generic[Role]):
-    """Reports each outcome once."""
+    """Reports the outcome of each membership change and each truncated proposal exactly once."""
 
     def __init__(self, state: LogState[Role], membership: LogMembership[Role], snapshots: Snapshots) -> None:
         self.state = state
@@ -24,7 +24,7 @@ class Outcomes(Generic[Role]):
         """The commit index up to which outcomes have been reported."""
 
     def report(self) -> bool:
-        """Reports all outcomes up to the commit index. Returns whether this node is the leader and its own removal has been committed."""
+        """Reports all outcomes up to the commit index. Returns True if this node is the leader and its own removal has been committed."""
         state = self.state
         if state.commit == self.reported:
             return False

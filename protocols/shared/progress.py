@@ -22,10 +22,11 @@ SNAPSHOT = "snapshot"
 
 @dataclass(slots=True)
 class CatchUp:
-    """Measures replication to a learner in rounds. A round ends when the learner has every entry that the leader had when it began.
+    """Measures replication to a learner in rounds. A round ends when the learner has every entry that the leader had at the start of the
+    round.
 
-    The learner has caught up if both the last round and the current one took less than an election timeout (thesis 4.2.1). Making it a
-    voter then cannot delay commits for longer than an election would.
+    The learner has caught up if both the last round and the current one took less than an election timeout (thesis 4.2.1). Making the
+    learner a voter then cannot delay commits for longer than an election would.
     """
 
     target: int
@@ -39,7 +40,7 @@ class CatchUp:
             self.target, self.since = last, now
 
     def done(self, match: int, last: int, now: int, limit: int) -> bool:
-        # A learner that has every entry has caught up, however long that took. Otherwise an idle group would never promote it.
+        # A learner that has every entry has caught up, however long that took. Otherwise an idle group would never promote the learner.
         return match >= last or (self.fast and (match >= self.target or now - self.since < limit))
 
 
@@ -47,7 +48,7 @@ class KnownPeer(Protocol):
     """The information about a peer that the leader of every engine has."""
 
     match: int
-    """The index up to which the peer's log durably matches the leader's."""
+    """The index up to which the peer's log is durable and matches the leader's log."""
     acked_round: int
     catch_up: CatchUp
 
@@ -61,7 +62,7 @@ class KnownPeer(Protocol):
 
 
 class HeardPeer(KnownPeer, Protocol):
-    """A peer that counts as active from the moment at which the leader was elected."""
+    """A peer whose `heard` time is never None, because it is initialized when the leader is elected."""
 
     heard: int
 
@@ -95,7 +96,7 @@ class SnapshotTransfer:
     """The timer tick before which no new transfer starts. The current transfer times out at this tick."""
 
     def begin(self, state: NodeState[LeaderRole], to: NodeId, snapshot: Snapshot, **fields: str) -> None:
-        """Starts a transfer. The keyword arguments are added to the note."""
+        """Starts a transfer. The keyword arguments are added to the logged event."""
         self.index = snapshot.index
         self.retry_at = state.timer + state.options.transfer_ticks_max
         state.out.transfers.append(Transfer(to, snapshot))
@@ -129,19 +130,22 @@ class Peer:
     """The unacknowledged appends, as (last index, bytes)."""
     inflight_bytes: int = 0
     probing: bool = False
-    """True while the single append of the probe state is in flight."""
+    """True while a probe is in flight. A probe is a single append that tests where the logs match."""
     probe_round: int = 0
     """The heartbeat round in which the probe was sent. A reply to a later round means that the probe or its reply was lost."""
     transfer: SnapshotTransfer = field(default_factory=SnapshotTransfer)
     acked_round: int = 0
     commit_sent: int = 0
     mark_round: int = 0
-    """The heartbeat round whose reply will show whether everything below `mark_next` has arrived, or 0 if there is none."""
+    """The heartbeat round that is being used to detect lost appends, or 0 if there is none.
+
+    The reply to this round shows whether all entries below `mark_next` have arrived.
+    """
     mark_next: int = 0
     mark_commit: int = 0
-    """The commit index that was sent with that heartbeat. The follower had acknowledged all entries up to it."""
+    """The commit index that was sent in heartbeat round `mark_round`. The follower had acknowledged all entries up to that index."""
     arrived: int = 0
-    """The last index that the follower had received, whether acknowledged or not, when it last replied to a marked heartbeat."""
+    """The last index that the follower had received, whether acknowledged or not, at the previous check for lost appends."""
 
     def become_probe(self, next_index: int) -> None:
         assert next_index > self.match, self
@@ -167,7 +171,7 @@ class Peer:
         self.mark_round = self.arrived = 0
 
     def has_room(self, messages_max: int, bytes_max: int) -> bool:
-        """Returns whether another append may be sent."""
+        """Returns True if another append may be sent."""
         if self.state == REPLICATE:
             return len(self.inflight) < messages_max and self.inflight_bytes < bytes_max
         return self.state == PROBE and not self.probing
@@ -195,14 +199,18 @@ class Peer:
         return True
 
     def mark(self, round_: int, commit: int) -> None:
-        """Marks a heartbeat that carries this commit index. Everything sent before it should have arrived when the follower replies."""
+        """Starts a check for lost appends with this heartbeat round, unless a check is already running.
+
+        All appends that were sent before the heartbeat should have arrived by the time the follower replies.
+        """
         if self.mark_round == 0:
             self.mark_round, self.mark_next, self.mark_commit = round_, self.next, commit
 
     def has_lost_log(self, round_: int, last: int) -> bool:
-        """Returns whether a heartbeat reply shows that the follower has lost committed entries that it had acknowledged.
+        """Returns True if a heartbeat reply shows that the follower has lost committed entries that it had acknowledged.
 
-        `last` is the follower's last index. This happens when its disk is restored from an older copy. Its progress is then reset.
+        `last` is the follower's last index. Entries are lost when the follower's disk is restored from an older copy. In that case, this
+        method also resets the follower's progress.
         """
         if self.mark_round == 0 or round_ < self.mark_round or last >= self.mark_commit:
             return False
@@ -211,7 +219,7 @@ class Peer:
         return True
 
     def shows_gap(self, round_: int, last: int) -> bool:
-        """Returns whether a heartbeat reply from a follower whose log ends at `last` shows that an earlier append was lost."""
+        """Returns True if a heartbeat reply from a follower whose log ends at `last` shows that an earlier append was lost."""
         if self.mark_round == 0 or round_ < self.mark_round:
             return False
         if self.state == REPLICATE:
@@ -219,10 +227,10 @@ class Peer:
         return self.state == PROBE and self.probing and round_ > self.probe_round
 
     def lost_ack(self, round_: int) -> int | None:
-        """Returns an index that had arrived by the previous heartbeat reply and is still unacknowledged, and clears the mark.
+        """Returns the index of an entry whose acknowledgement is overdue, or None. This also ends the current check for lost appends.
 
-        Call this with the same reply as `shows_gap`. Either the follower's disk is slow, or the acknowledgement was lost, which would leave
-        the window full forever.
+        An acknowledgement is overdue if the entry had already arrived at the previous check. Either the follower's disk is slow, or the
+        acknowledgement was lost, which would stall replication forever. Call this method with the same heartbeat reply as `shows_gap`.
         """
         if self.mark_round == 0 or round_ < self.mark_round:
             return None

@@ -9,7 +9,7 @@ def majority(count: int) -> int:
 
 
 def reached(values: list[int]) -> int:
-    """Returns the highest value that a majority has reached. `values` has one value per voter, in any order, and is sorted in place."""
+    """Returns the highest value that a majority has reached. `values` has one item per voter, and this function sorts it in place."""
     assert values, "a quorum needs at least one voter"
     values.sort()
     # In ascending order, this element and those after it are exactly a majority, and none of them is smaller.

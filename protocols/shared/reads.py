@@ -41,7 +41,7 @@ class HeartbeatRounds(ABC, Generic[Role]):
 
     @abstractmethod
     def has_lease(self, me: Role) -> bool:
-        """Returns whether no other leader can exist yet, provided that clock drift is within its bound."""
+        """Returns True if no other leader can exist yet, provided that clock drift is within its bound."""
 
     @abstractmethod
     def start_round(self, me: Role, round_: int) -> None:
@@ -49,7 +49,7 @@ class HeartbeatRounds(ABC, Generic[Role]):
 
     @abstractmethod
     def count_rounds(self, me: Role) -> None:
-        """Updates the highest round that a quorum has acknowledged."""
+        """Updates the latest heartbeat round that a quorum has acknowledged."""
 
 
 @dataclass(slots=True)
@@ -62,10 +62,12 @@ class ReadBatch:
     requesters: list[tuple[NodeId, int]] = field(default_factory=list)
     """The followers that requested a read index, each with the ID of its request."""
     round: int = 0
-    """On a leader, the round that confirms the reads."""
+    """On a leader, the heartbeat round that confirms the reads."""
     index: int = 0
     confirmed: bool = False
-    """True once the round is confirmed. Only engines in which a confirmed read may still wait for its index set this."""
+    """True once a quorum has confirmed the heartbeat round. It is set only by engines in which a confirmed read can still wait for its
+    index.
+    """
     asked_at: int = 0
     """On a follower, the timer tick at which the request was last sent to the leader."""
 
@@ -77,9 +79,9 @@ class Reads(Generic[Role]):
         self.state = state
         self.heartbeats = rounds
         self.fresh = ReadBatch(0)
-        """The reads that have been neither assigned to a round nor sent to the leader."""
+        """The reads that have been neither assigned to a heartbeat round nor sent to the leader."""
         self.rounds: deque[ReadBatch] = deque()
-        """On a leader, the batches that are waiting for their round, oldest first."""
+        """On a leader, the batches that are waiting for a quorum to confirm their heartbeat round, oldest first."""
         self.asked: dict[int, ReadBatch] = {}
         """On a follower, the batches that are waiting for the leader's response, by request ID."""
         self.asked_count = 0
@@ -119,8 +121,9 @@ class Reads(Generic[Role]):
             self.waiting_count += 1
 
     def serve(self, me: Role) -> None:
-        """Completes the confirmed reads, and starts a round if a heartbeat is due or if reads are waiting and no round is in flight for
-        them.
+        """Completes the confirmed reads, and starts a heartbeat round if one is needed.
+
+        A round is needed if a periodic heartbeat is due, or if reads are waiting and no round for reads is in flight.
         """
         state = self.state
         if me.round_counting_due:
@@ -154,12 +157,12 @@ class Reads(Generic[Role]):
     # On a follower
 
     def ask(self) -> None:
-        """Requests one read index from the leader for all reads that arrived in this turn."""
+        """Requests one read index from the leader for all reads that arrived in the current batch of inputs."""
         fresh, leader = self.fresh, self.state.leader
         if not fresh.tokens or leader is None:
             return
         self.asked_count += 1
-        # The incarnation prevents a response to a request from before a restart from matching a new request.
+        # The ID includes the incarnation, so that a late response from before a restart cannot match a new request.
         request_id = (self.state.incarnation << COUNTER_BITS) | self.asked_count
         fresh.asked_at = self.state.timer
         self.asked[request_id] = fresh

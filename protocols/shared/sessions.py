@@ -1,16 +1,17 @@
 """Client sessions: a state machine that wraps another one and applies each command once, however often it is proposed.
 
 A command is identified by (session, sequence) and is applied when its first copy commits. Every later copy receives the result of the
-first, for as long as the client may still retry. Each request carries the client's low-water mark. The client has received the results of
-all sequences up to that mark, so those results are dropped. Many requests may be in flight, and they may arrive in any order. A copy that
-arrives too late to be recognized, because its sequence is at or below the mark or its session has ended, is rejected and never applied
-again. This follows Ongaro's thesis, section 6.3, but keeps a window of results instead of only the last one.
+first, for as long as the client may still retry. Each request carries the client's low-water mark. This is the sequence number up to which
+the client has received all results, so those results are dropped. Many requests may be in flight, and they may arrive in any order. A copy
+is rejected, and not applied, if its sequence number is at or below the low-water mark or if its session has ended. This follows Ongaro's
+thesis, section 6.3, but keeps all unacknowledged results instead of only the last one.
 
 A session is identified by the index of the entry that opened it, and only an entry can end it. Either the client closes it, or the leader
 expires it after `ttl_ms` without a command. An expiry contains the index of the session's last entry, and has no effect if the session has
 been used since.
 
-Envelopes are little-endian structs: a kind byte, fixed fields, and then the command. A result is a Status byte followed by a payload.
+Each request is encoded as a little-endian struct that consists of a type byte, fixed fields, and then the command. A result is a Status
+byte followed by a payload.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -21,11 +22,14 @@ from typing import cast
 from quorate.protocols.core import Entry, StateMachine
 
 SESSIONS_MAX = 10_000
-"""The maximum number of sessions, since snapshots contain them all and the leader scans them all. A process needs only one."""
+"""The maximum number of sessions, since snapshots contain them all and the leader scans them all. A client process needs only
+one session.
+"""
 
 RESULTS_MAX = 4_096
-"""The maximum number of results kept per session. It exceeds what any client has in flight, and stops a client that never
-raises its mark.
+"""The maximum number of results kept per session.
+
+The limit exceeds the number of requests that any client has in flight. It stops a client that never acknowledges its results.
 """
 
 RESULT_BYTES_MAX = 64 * 1_048_576
@@ -35,7 +39,7 @@ The limit is checked before a command is applied, so one result may exceed it.
 """
 
 RESULT_OVERHEAD = 100
-"""The approximate memory overhead of a kept result. Because of it, RESULT_BYTES_MAX also limits the number of results."""
+"""The approximate memory overhead of a kept result. Counting this overhead makes `RESULT_BYTES_MAX` limit the result count too."""
 
 TTL_MS_MIN = 1_000
 """The minimum TTL. A TTL that is shorter than the leader's scan interval would be meaningless."""
@@ -44,7 +48,7 @@ TTL_MS_MAX = 24 * 3_600_000
 """The maximum TTL, which is one day. A client that has been away for longer opens a new session."""
 
 SCAN_INTERVAL_MS = 1_000
-"""The interval at which the leader scans all sessions. TTLs are long by comparison, and they are lower bounds."""
+"""The interval at which the leader scans all sessions. A session can outlive its TTL by about this long, which is harmless."""
 
 RETRY_MS = 5_000
 """The time after which a proposed expiry that has had no effect is presumed lost or outdated, and the session is checked again."""
@@ -64,7 +68,7 @@ NONCE_BYTES = 16
 
 _COMMAND = Struct("<BQQQ")
 COMMAND_OFFSET = _COMMAND.size
-"""The offset of the command in an IN_SESSION envelope."""
+"""The byte offset of the command within an encoded `IN_SESSION` request."""
 _OPEN = Struct(f"<B{NONCE_BYTES}sI")
 _NAMED = Struct("<BQ")
 _EXPIRE = Struct("<BQQ")
@@ -84,11 +88,11 @@ class Status(IntEnum):
     EXPIRED = 2
     """The session does not exist. This copy of the command was not applied, but an earlier copy may have been."""
     STALE = 3
-    """The sequence is at or below the low-water mark. Its result was dropped because the client had received it."""
+    """The command is a late duplicate. Its result was dropped because the client had already acknowledged it."""
     FULL = 4
-    """The command was not applied because there are too many sessions or kept results. Raising the low-water mark frees results."""
+    """The command was not applied because there are too many sessions or kept results. A client frees results by acknowledging them."""
     MALFORMED = 5
-    """The data is not a valid envelope. Nothing was applied."""
+    """The data is not a valid session request. Nothing was applied."""
 
 
 _DONE, _EXPIRED, _STALE, _FULL, _MALFORMED = (
@@ -116,7 +120,7 @@ def open_session(nonce: bytes, ttl_ms: int) -> bytes:
 
 
 def touch(session: int) -> bytes:
-    """Encodes a request that keeps an idle session alive. Every command in the session has the same effect."""
+    """Encodes a request that keeps an idle session alive. Every command in the session also keeps it alive."""
     return _NAMED.pack(TOUCH, session)
 
 
@@ -155,7 +159,7 @@ class Session:
 
 
 class Sessions:
-    """A `StateMachine` that unwraps envelopes and passes their commands to an inner machine. Queries are passed through unchanged."""
+    """A `StateMachine` that deduplicates the commands of client sessions and passes them to an inner machine. Queries pass through."""
 
     def __init__(self, inner: StateMachine) -> None:
         self.inner = inner
@@ -231,7 +235,7 @@ class Sessions:
         by_nonce = {session.nonce: session.id for session in sessions.values()}
         steps = cast("Generator[None, None, Iterator[None] | None]", self.inner.restore(stream.rest()))
         freeing = yield from steps
-        # The inner machine swapped its state in this same step, so both appear to change atomically.
+        # The inner machine swapped its state in this same step, so its state and the sessions appear to change atomically.
         self._sessions, self._by_nonce, self._bytes = sessions, by_nonce, kept
         self._idleness = _IdleTracker()
         return freeing or iter(())
@@ -245,7 +249,7 @@ class Sessions:
         """Drops the results up to `low_water`, which the client has received."""
         results = session.results
         mark, session.low_water = session.low_water, low_water
-        # If the mark jumps far ahead, the cost must not be proportional to the distance.
+        # If the low-water mark jumps far ahead, the cost must not be proportional to the distance.
         passed = range(mark + 1, low_water + 1) if low_water - mark <= len(results) else [s for s in results if s <= low_water]
         for sequence in passed:
             result = results.pop(sequence, None)
@@ -253,7 +257,7 @@ class Sessions:
                 self._bytes -= len(result) + RESULT_OVERHEAD
 
     def _apply_control(self, kind: int, index: int, data: bytes) -> bytes:
-        """Applies an envelope that carries no command."""
+        """Applies a request that opens, refreshes, closes or expires a session."""
         if kind == OPEN and len(data) == _OPEN.size:
             _, nonce, ttl_ms = _OPEN.unpack(data)
             return self._open(index, nonce, max(TTL_MS_MIN, min(ttl_ms, TTL_MS_MAX)))

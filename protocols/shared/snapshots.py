@@ -14,21 +14,22 @@ from quorate.protocols.shared.state import LeaderRole, LogState
 class TruncatedProposals:
     """Tracks this node's truncated proposals, whose outcome is uncertain until another entry is committed at their index.
 
-    A truncated entry may survive in another node's log and be replicated again from there. That becomes impossible once an entry of another
-    term is committed at its index. The list covers one incarnation, and the limit on a leader's uncommitted proposals bounds its size.
+    A truncated entry may survive in another node's log and be replicated again from there. Such a comeback becomes impossible once an entry
+    of another term is committed at its index. The list covers one incarnation, and the limit on a leader's uncommitted proposals bounds its
+    size.
     """
 
     __slots__ = ("_waiting",)
 
     def __init__(self) -> None:
         self._waiting: list[tuple[int, int, int]] = []
-        """The truncated proposals, as (index, term, origin)."""
+        """The truncated proposals, as (index, term, proposal ID)."""
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
 
     def add(self, dropped: Iterable[Entry], own_terms: Collection[int]) -> None:
-        """Adds those of the truncated entries that this incarnation proposed."""
+        """Starts tracking those truncated entries that this node has proposed since it last started."""
         self._waiting += [(entry.index, entry.term, entry.origin) for entry in dropped if entry.origin and entry.term in own_terms]
 
     def on_snapshot_installed(self, index: int) -> None:
@@ -36,7 +37,7 @@ class TruncatedProposals:
         self._waiting = [orphan for orphan in self._waiting if orphan[0] > index]
 
     def settle(self, commit: int, term_at: Callable[[int], int | None]) -> list[int]:
-        """Returns the origins of the proposals at whose index another entry has been committed."""
+        """Returns the IDs of the proposals that were superseded, because another entry has been committed at their index."""
         decided = [orphan for orphan in self._waiting if orphan[0] <= commit]
         self._waiting = [orphan for orphan in self._waiting if orphan[0] > commit]
         return [origin for index, term, origin in decided if term_at(index) not in (None, term)]
@@ -48,12 +49,15 @@ class Snapshots:
     def __init__(self, state: LogState[LeaderRole]) -> None:
         self.state = state
         self.blobs = ReceivedBlobs()
-        """The blobs that a follower received in this turn, which can be written to the log without being packed again."""
+        """The packed entries that a follower received in the current batch of inputs, which can be written to the log without being packed
+        again.
+        """
         self.orphans = TruncatedProposals()
 
     def truncate(self, index: int, own_terms: set[int]) -> None:
-        """Removes the entries above `index`, which conflict with the leader's log. This node's proposals among them may still commit
-        elsewhere.
+        """Removes the entries above `index`, which conflict with the leader's log.
+
+        Any of this node's proposals among those entries might still be committed by another leader, so they are tracked.
         """
         state, log = self.state, self.state.log
         state.note("truncated", index=index, last=log.last)
@@ -72,21 +76,21 @@ class Snapshots:
             out.truncate = index if out.truncate is None else min(out.truncate, index)
 
     def settle_orphans(self) -> None:
-        """Refuses this node's proposals at whose index another entry has been committed. They have definitely had no effect."""
+        """Refuses each truncated proposal whose index now holds another committed entry. Such a proposal has definitely had no effect."""
         state = self.state
         if self.orphans:
             for origin in self.orphans.settle(state.commit, state.log.term_at):
                 state.refuse(origin, Reason.SUPERSEDED, state.leader)
 
     def compact(self, snapshot: Snapshot) -> None:
-        """Compacts the log after a local snapshot of delivered entries has become durable."""
+        """Compacts the log after a local snapshot has become durable."""
         state = self.state
         assert snapshot.index <= state.delivered and snapshot.index <= state.log.durable, (state, snapshot)
         if not state.is_covered(snapshot):
             state.compact(snapshot)
 
     def install(self, snapshot: Snapshot) -> bool:
-        """Installs a leader's durable snapshot that is ahead of the local commit index. Returns whether it replaced the state."""
+        """Installs a leader's durable snapshot that is ahead of the local commit index. Returns True if the snapshot replaced the state."""
         state, log = self.state, self.state.log
         if log.term_at(snapshot.index) == snapshot.term:
             # The local log contains all entries of the snapshot, so commit them instead of skipping them.

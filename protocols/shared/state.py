@@ -59,10 +59,10 @@ class CompactableLog(Protocol):
 
 @dataclass(slots=True, kw_only=True)
 class LeaderRole:
-    """The leader state that all engines share, which accounts for uncommitted proposals."""
+    """The leader state that all engines share. It tracks the total size of the uncommitted proposals."""
 
     first_index: int = 0
-    """The index that must be committed, by the engine's rule, before reads are served.
+    """The index that the leader must commit before it serves reads. The engine's `may_read` rule defines the exact condition.
 
     Until then, the leader does not know what earlier leaders have committed.
     """
@@ -89,7 +89,7 @@ class NodeState(ABC, Generic[Role]):
     rules: ChangeRules
     log: CompactableLog
     configurations: list[Configuration]
-    """The known configurations, oldest first. The first is the one in effect, or the one that precedes those in the log."""
+    """The known configurations, oldest first. Older configurations are dropped once a newer one has taken effect."""
 
     def __init__(self, node: NodeId, snapshot: Snapshot | None) -> None:
         self.node = node
@@ -104,7 +104,10 @@ class NodeState(ABC, Generic[Role]):
         self.now = 0
         """The total number of elapsed ticks. Leases use this clock."""
         self.timer = 0
-        """A clock that advances by at most one tick per turn. Timers use it, so that a local stall is not mistaken for a silent peer."""
+        """A clock that advances by at most one tick each time the driver checks the time.
+
+        Timers use this clock, so that a local stall is not mistaken for a silent peer.
+        """
         self.out = Effects(1)
 
     @property
@@ -137,11 +140,11 @@ class NodeState(ABC, Generic[Role]):
 
     def pass_time(self, elapsed: int, turns: int = 1) -> None:
         self.now += elapsed
-        # A late turn means that this process stalled, not that the peers were silent, so it counts as one tick.
+        # A long gap between two calls means that this process stalled, not that the peers were silent, so the gap counts as one tick.
         self.timer += min(turns, elapsed)
 
     def is_covered(self, snapshot: Snapshot) -> bool:
-        """Returns whether the current snapshot already covers as much as this one."""
+        """Returns True if the current snapshot already covers as much as this one."""
         return self.snapshot is not None and snapshot.index <= self.snapshot.index
 
     def compact(self, snapshot: Snapshot) -> None:
@@ -164,7 +167,7 @@ class NodeState(ABC, Generic[Role]):
 
     @abstractmethod
     def note(self, kind: str, **fields: str | int | bool | None) -> None:
-        """Records an event for logs, metrics and scenarios, with the current term under the engine's name for it."""
+        """Records an event for logs, metrics and scenarios. The event includes the current term, epoch, ballot or generation."""
 
 
 class LogState(NodeState[Role]):
@@ -175,7 +178,7 @@ class LogState(NodeState[Role]):
     def __init__(self, node: NodeId, members: Configuration, log_type: type[Log], snapshot: Snapshot | None, entries: list[Entry]) -> None:
         super().__init__(node, snapshot)
         base, base_term = (snapshot.index, snapshot.term) if snapshot else (0, 0)
-        # The margin below a snapshot is not kept across a restart, because entries that the snapshot replaced may not match it.
+        # Entries that the snapshot covers are dropped at a restart, because the stored entries might not match the snapshot.
         self.log = log_type(base, base_term, [entry for entry in entries if entry.index > base])
         self.configurations = [snapshot.configuration.proposed_in(snapshot.term) if snapshot else members]
         self.adopt_configurations(self.log.entries)
@@ -203,7 +206,7 @@ class LogState(NodeState[Role]):
             self.log.add(term, token, 0, data)
 
     def write_own(self, me: LeaderRole) -> None:
-        """Packs the entries that the leader appended in this turn, and adds them to the batch."""
+        """Packs the entries that the leader appended in the current batch of inputs, and adds them to the batch."""
         log, out = self.log, self.out
         if log.last > log.written:
             out.entries = log.unwritten()
@@ -213,7 +216,7 @@ class LogState(NodeState[Role]):
                 me.batch_bytes = 0
 
     def write_received(self, blobs: ReceivedBlobs) -> None:
-        """Adds the entries that were received in this turn to the batch, reusing the received bytes if possible."""
+        """Adds the entries that were received in the current batch of inputs to the batch, reusing the received bytes if possible."""
         log, out = self.log, self.out
         if log.last > log.written:
             out.entries = log.unwritten()
@@ -222,7 +225,7 @@ class LogState(NodeState[Role]):
         blobs.clear()
 
     def close(self) -> Effects | None:
-        """Ends the batch and returns its effects, or None if there are none."""
+        """Returns the effects of the current batch of inputs, or None if there are none."""
         self.log.free()
         out = self.out
         if self.commit > self.delivered:
@@ -241,8 +244,8 @@ class LogState(NodeState[Role]):
 
 
 def may_have_restarted(members: Configuration, promise: Message | None, snapshot: Snapshot | None, entries: list[Entry]) -> bool:
-    """Returns whether this node may have made a promise that it does not remember.
+    """Returns True if this node might have granted a lease or a vote that it does not remember.
 
-    A joining node may have lost its disk, and its promises with it.
+    This includes a joining node, which might be an earlier member that lost its disk.
     """
     return promise is not None or snapshot is not None or bool(entries) or not members.members

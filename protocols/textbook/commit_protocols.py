@@ -4,8 +4,8 @@
     3PC   CAN_COMMIT -> votes -> PRE_COMMIT -> acknowledgements -> COMMIT   Skeen, Nonblocking Commit Protocols, SIGMOD 1981
 
 A 2PC participant that has voted yes and hears nothing more can only wait. A 3PC participant runs the termination protocol instead. The
-participants that can reach each other elect the first among them, which decides based on their states. If any has pre-committed, all may
-commit. If none has, no participant can have committed, so all abort.
+participants that can reach each other elect the one whose name sorts first, and that participant decides based on their states. If any of
+them has pre-committed, they all commit. Otherwise no participant can have committed, so they all abort.
 
 This is correct as long as the only failures are crashes. In a network partition, each side decides separately, and the decisions may
 differ. With `needs_majority`, only a side with a majority of the participants decides, and the other side blocks as in 2PC.
@@ -116,7 +116,9 @@ class CommitSimulation:
 
 
 class Coordinator:
-    """The transaction coordinator. It calls `on_point` with the name of each step that it passes, so that tests can crash it there."""
+    """The transaction coordinator. It calls `on_point` with the name of each step that it completes, so that tests can crash it at that
+    step.
+    """
 
     def __init__(self, world: CommitSimulation) -> None:
         self._world = world
@@ -203,7 +205,7 @@ class Participant:
         world.after(COLLECT_MS, self._decide)
 
     def _decide(self) -> None:
-        """Decides for all participants that responded, if this is the first of them that does not know the outcome."""
+        """Decides the outcome for all participants that responded. Only the undecided participant whose name sorts first does this."""
         world, collected, self._collected = self._world, self._collected or {}, None
         if self.state.is_final or self.name in world.crashed:
             return

@@ -38,13 +38,14 @@ class Discovery:
         if me.epoch == 0:
             self._choose_epoch(me)
         elif message.accepted > me.epoch:
-            # This member can follow only a later epoch, and a quorum may need it. Non-members never reach this point.
+            # This member can follow only a later epoch, and it might be needed for a quorum, so the election has to restart. Non-members
+            # never reach this point.
             self.failed = f"{sender} has accepted epoch {message.accepted}"
         elif me.sent_epoch:
             self._send_epoch(me, sender, peer)
 
     def advance(self, me: Leader) -> None:
-        """Advances through the phases as far as syncs, messages and expired timers allow. This is called once per turn."""
+        """Advances through the phases as far as syncs, messages and expired timers allow. It is called once per batch of inputs."""
         state, rules = self.state, self.state.rules
         if me.phase == DISCOVERY:
             if me.epoch == 0:
@@ -81,7 +82,7 @@ class Discovery:
             self.leading.frame(name, peer.channel, 0, LeaderInfo, me.epoch)
 
     def on_ack_epoch(self, me: Leader, sender: NodeId, peer: Peer, message: AckEpoch) -> None:
-        """Performs discovery step l.1.2: no member of the quorum may have a more recent history than the leader."""
+        """Handles a follower's acknowledgement of the new epoch (step l.1.2). Discovery fails if the follower has a more recent history."""
         state, order = self.state, self.state.rules.history_order
         if message.epoch != me.epoch:
             return

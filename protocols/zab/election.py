@@ -1,17 +1,17 @@
 """Fast leader election: each node votes for the most recent history, and announces each better vote until a quorum agrees.
 
-This is ZooKeeper's FastLeaderElection. Votes compare by (current epoch, zxid, number) and count only within one round. A node joins an
+This is ZooKeeper's FastLeaderElection. Votes compare by (current epoch, zxid, member ID) and count only within one round. A node joins an
 existing leader if the leader itself claims that role and a quorum, including this node, follows it.
 
 Three additional rules handle one-way and partial partitions:
 
-- A node votes only for a candidate that votes for itself and that it can reach in both directions.
+- A node votes only for a candidate that votes for itself and with which it can exchange messages in both directions.
 - A node temporarily abandons a candidate that wins no quorum within a full timeout. Otherwise a node with the best history and only one
   working link would prevent a healthy quorum from electing a leader.
-- A node that sees no quorum for a full timeout stops voting for itself and accepts a leader's own claim, so that the only node that does
-  see a quorum can become the leader.
+- A node that sees no quorum for a full timeout stops voting for itself and follows any node that says it is the leader. A node can
+  therefore become the leader even if it is the only one that sees a quorum.
 
-Safety does not depend on any of this, because discovery guarantees it. A wrong election only costs time.
+Safety does not depend on these rules, because the discovery phase guarantees it. A wrong election only costs time.
 """
 
 from quorate.protocols.core import COUNTER_BITS, COUNTER_MAX, NodeId
@@ -22,8 +22,8 @@ from quorate.protocols.zab.state import ZabState
 # Any number of nodes outside the configuration may connect, so the state that is kept about them must be bounded.
 CONTACTS_MAX = 512
 
-# The number of election timeouts for which a failed candidate is abandoned. It exceeds the time for which any node supports a candidate, so
-# that the periods of different nodes overlap.
+# The number of election timeouts for which a failed candidate is skipped. This is longer than any node supports a candidate, so there is a
+# period in which all nodes skip that candidate.
 EXCLUSION_TIMEOUTS = 3
 
 
@@ -33,17 +33,17 @@ class Elections:
     def __init__(self, state: ZabState) -> None:
         self.state = state
         self.stamps: dict[NodeId, int] = {}
-        """The latest stamp of each peer, which this node echoes."""
+        """The latest timestamp received from each peer. This node echoes it to prove that it receives the peer's messages."""
         self.stamped_at: dict[NodeId, int] = {}
-        """The timer tick at which each stamp was received."""
+        """The timer tick at which each peer's latest timestamp was received."""
         self.disks: dict[NodeId, str] = {}
-        """For each member, the disk to which the remembered stamps and links belong."""
+        """For each member, the storage ID of the disk that it had when its timestamp and link number were recorded."""
         self.echoed_at: dict[NodeId, int] = {}
-        """The timer tick of this node's latest stamp that each peer has echoed."""
+        """For each peer, the timer tick in the latest of this node's timestamps that the peer has echoed."""
         self.replied_at: dict[NodeId, int] = {}
-        """The timer tick of the last reply to each peer that had not heard from this node."""
+        """The timer tick at which this node last asked each peer to echo its timestamp."""
         self.abandoned: dict[NodeId, int] = {}
-        """The abandoned candidates, each with the timer tick until which it is skipped."""
+        """The candidates that failed to win a quorum in time, each with the timer tick until which the candidate is skipped."""
         self.absent: dict[NodeId, int] = {}
         """The nodes that this node followed but that never acted as the leader, each with the timer tick until which it is skipped."""
 
@@ -55,20 +55,24 @@ class Elections:
         latest = state.configuration
         member = latest.get(state.node)
         if (member is None or not member.voter) and latest.index > state.commit:
-            # A voter that the latest configuration removes may be the only node that has that configuration. Until the change commits, it
-            # must be able to lead, without counting its own vote. Changes happen one at a time, so the previous configuration is committed.
+            # A voter that the latest configuration removes may be the only node that has that configuration. Until the change commits, that
+            # voter must be able to lead, without counting its own vote. Changes happen one at a time, so the previous configuration is
+            # committed.
             member = state.configurations[-2].get(state.node) if len(state.configurations) > 1 else None
         if member is None or not member.voter:
             return Ballot()
         return Ballot(state.current, *state.zxid, member.number, state.node)
 
     def _first_ballot(self, me: Looking) -> Ballot:
-        """Returns a vote for this node, unless that would needlessly prevent another node from being elected."""
+        """Returns a vote for this node. If the node has long been unable to reach a quorum, the vote is empty so that another
+        node can win.
+        """
         return Ballot() if self._is_isolated(me) else self.own_ballot()
 
     def _is_isolated(self, me: Looking) -> bool:
-        """Returns whether this node has been looking for a full timeout and sees no quorum. It can then neither win nor identify the
-        winner.
+        """Returns True if this node has been in the election for a full timeout and cannot reach a quorum.
+
+        Such a node can neither win the election nor determine the winner.
         """
         state = self.state
         if state.timer - me.since < state.options.election_ticks:
@@ -77,7 +81,7 @@ class Elections:
         return not state.rules.quorum_of(seen, state.configuration)
 
     def is_reachable(self, peer: NodeId) -> bool:
-        """Returns whether messages have recently passed in both directions between this node and `peer`."""
+        """Returns True if messages have recently passed in both directions between this node and `peer`."""
         state = self.state
         at = self.echoed_at.get(peer)
         return state.rules.is_two_way(None if at is None else state.timer - at, state.options.election_ticks)
@@ -112,13 +116,16 @@ class Elections:
         self._broadcast(me)
 
     def _broadcast(self, me: Looking) -> None:
-        """Notifies all voters and all looking nodes. The chosen candidate may be a voter in a configuration that this node has not seen."""
+        """Announces the current vote to all voters and to all nodes that have voted in this round.
+
+        The chosen candidate might be a voter only in a configuration that this node has not seen.
+        """
         state = self.state
         for name in sorted((state.configuration.voters | me.votes.keys()) - {state.node}):
             self.notify(name)
 
     def notify(self, peer: NodeId) -> None:
-        """Tells one peer which node this node votes for or follows."""
+        """Sends a `Notification` to one peer. It names the node that this node votes for or follows."""
         state, role = self.state, self.state.role
         match role:
             case Looking(ballot=ballot):
@@ -156,14 +163,15 @@ class Elections:
                 role.settled[sender] = message
                 voted = role.votes.get(sender)
                 if voted is not None and (message.round != state.election_round or message.leader != voted.leader):
-                    del role.votes[sender]  # If neither differs, the sender has merely decided earlier, and its vote still counts.
+                    # If the round and the leader are both unchanged, the sender has merely decided earlier, and its vote still counts.
+                    del role.votes[sender]
                 if not heard:
                     self._request_echo(sender)
         elif message.state == LOOKING and state.configuration.get(sender) is not None:
             self.notify(sender)
 
     def _record_contact(self, sender: NodeId, message: Notification) -> bool:
-        """Records the sender's stamp and echo, and returns whether the sender has recently heard from this node."""
+        """Records the timestamps in a notification. Returns True if the sender has recently heard from this node."""
         state = self.state
         if sender not in self.stamps and len(self.stamps) >= CONTACTS_MAX:
             return False
@@ -174,10 +182,10 @@ class Elections:
         return self.is_reachable(sender)
 
     def _note_stamp(self, peer: NodeId, stamp: int) -> None:
-        """Keeps the peer's latest stamp, because old notifications may arrive late.
+        """Records the peer's timestamp if it is the newest one. Old notifications can arrive late.
 
-        An earlier stamp is accepted if no later one has arrived for a full timeout. A replacement disk restarts its incarnations at 1, and
-        it may not be in any known configuration yet.
+        An older timestamp is accepted if no newer one has arrived for a full timeout. This is needed because a node with a replacement disk
+        counts its incarnations from 1 again, and that disk might not be in any known configuration yet.
         """
         state, known = self.state, self.stamps.get(peer, 0)
         if stamp > known or state.timer - self.stamped_at.get(peer, 0) > state.options.election_ticks:
@@ -187,9 +195,10 @@ class Elections:
             self.stamped_at[peer] = state.timer
 
     def check_disk(self, peer: NodeId) -> None:
-        """Forgets a peer's stamp and link if its disk has changed. Call this before comparing either with an earlier value.
+        """Forgets a peer's timestamp and link number if the peer's disk has changed. Call this before comparing either of them with a new
+        value.
 
-        A new disk restarts its incarnations at 1, so the values of the lost disk are meaningless.
+        A node with a new disk counts its incarnations from 1 again, so the values recorded for the lost disk are meaningless.
         """
         state = self.state
         member = state.configuration.get(peer)
@@ -218,8 +227,10 @@ class Elections:
             self._request_echo(sender)
 
     def _request_echo(self, peer: NodeId) -> None:
-        """Notifies a peer so that it can echo this node's stamp. This happens once per tick, because a peer that never echoes always
-        replies.
+        """Sends a notification to a peer, so that the peer can echo this node's timestamp.
+
+        At most one is sent per tick. A peer that never echoes the timestamp still replies to each notification, which would otherwise cause
+        an endless loop.
         """
         if self.replied_at.get(peer) != self.state.timer:
             self.replied_at[peer] = self.state.timer
@@ -240,8 +251,9 @@ class Elections:
         return changed
 
     def _may_lead(self, me: Looking, ballot: Ballot) -> bool:
-        """Returns whether a vote for this candidate could succeed. A candidate with an older history than this node's would fail in
-        discovery.
+        """Returns True if a vote for this candidate could succeed.
+
+        For example, a candidate whose history is older than this node's would fail in the discovery phase.
         """
         state, leader, order = self.state, ballot.leader, self.state.rules.history_order
         held = order(state.current, *state.zxid)
@@ -259,8 +271,9 @@ class Elections:
         self.absent[leader] = self.state.timer + EXCLUSION_TIMEOUTS * self.state.options.election_ticks
 
     def tick(self, me: Looking) -> None:
-        """Repeats the vote with exponential backoff, and abandons a stalled candidate. Notifications may be lost, and a candidate may have
-        died.
+        """Repeats the vote with exponential backoff, because notifications can be lost.
+
+        It also abandons a candidate that has not won in time, because that candidate might have died.
         """
         state = self.state
         if me.ballot.leader not in ("", state.node) and state.timer >= me.give_up_at:
@@ -297,7 +310,7 @@ class Elections:
         return None
 
     def _is_known(self, message: Notification) -> bool:
-        """Returns whether the sender's newest configuration is the same as this node's.
+        """Returns True if the sender's newest configuration is the same as this node's.
 
         Equal indexes are not enough, because this node may have an uncommitted configuration where the sender has a different one.
         """
@@ -305,9 +318,9 @@ class Elections:
         return message.configuration == ours.index and (ours.index <= self.state.commit or message.configuration_term == ours.term)
 
     def _may_join(self, me: Looking, leader: NodeId, message: Notification) -> bool:
-        """Returns whether to join a node that claims to be the leader. A quorum, including this node, must follow it.
+        """Returns True if this node should follow a node that says it is the leader. That leader needs a quorum, counting this node.
 
-        A node that has a different configuration, or that sees no quorum, cannot verify this and accepts the leader's claim.
+        A node that has a different configuration, or that sees no quorum, cannot verify the quorum and follows the leader anyway.
         """
         state, configuration = self.state, self.state.configuration
         if not self.is_reachable(leader):

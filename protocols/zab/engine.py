@@ -1,7 +1,7 @@
-"""The ZAB core: the transition table, the role changes, and one batch of effects per turn.
+"""The ZAB core: the transition table, the role changes, and the collection of effects after each batch of inputs.
 
 Frames are processed only in the order in which their channel delivers them, and only by the role that opened the channel. A broken channel
-or a failed claim to leadership returns the node to the election.
+or a failed discovery phase returns the node to the election.
 """
 
 from random import Random
@@ -54,7 +54,7 @@ class Zab(LeaderBasedCore[Leader]):
     """One node of a ZAB group. The package docstring describes the protocol."""
 
     rules = Rules()
-    """The safety rules. Ablation tests replace them in a subclass."""
+    """The safety rules. A test can replace them in a subclass, to show that each rule is necessary."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class Zab(LeaderBasedCore[Leader]):
             self.state, self.following, self.snapshots, self.discovery, self.leading, self.reads, self.membership, self.handover
         )
         self.led_epochs: set[int] = set()
-        """The epochs in which this incarnation was the leader. The proposals of those epochs are its own."""
+        """The epochs in which this node has been the leader since it last started. This node proposed all entries of those epochs."""
         self._become_looking("started")
 
     @property
@@ -189,7 +189,8 @@ class Zab(LeaderBasedCore[Leader]):
                     return
         elif not channel.broken:
             self.leading.on_pong(me, peer, message)
-        if channel.broken:  # This also applies after a pong. Otherwise pings would keep the follower on a link that delivers nothing.
+        # The channel is also checked after a `Pong`. Otherwise pings would keep the follower on a link that delivers nothing.
+        if channel.broken:
             self.state.note("link_broken", peer=sender, why=channel.broken)
             self.state.send(sender, Closed(channel.link))
             peer.channel = None
@@ -230,7 +231,7 @@ class Zab(LeaderBasedCore[Leader]):
             self._become_looking("discovery_failed", why=self.discovery.failed)
 
     def _on_hand_over(self, message: HandOver) -> None:
-        """Follows the successor that the leader names. The handover releases this node from its lease promise."""
+        """Follows the successor that the leader names. The leader has dropped its lease, so this node need not wait for it to expire."""
         self.promises.release()
         if message.to != self.state.node:
             self._become_follower(message.to, message.incarnation)
@@ -287,7 +288,7 @@ class Zab(LeaderBasedCore[Leader]):
     # Role changes happen only here
 
     def _leave(self) -> None:
-        """Leaves the current role and closes its links."""
+        """Leaves the current role. A leader closes the connections to its followers and refuses its pending reads."""
         state = self.state
         if isinstance(state.role, Leader):
             if not state.role.lease_forfeited:  # Otherwise the followers have already been told which node to follow.

@@ -45,14 +45,14 @@ class ZabFollowerHandler:
 
     def new_channel(self, link: int) -> Channel:
         options = self.state.options
-        # This allows for the sender's window, and as much again for frames other than entries.
+        # The buffer holds one full send window of entries, and the same number of frames again for other messages.
         early_max = 2 * options.window_messages + 16
         return self.state.rules.channel_type(
             link, retry_ticks=options.retry_ticks, retry_ticks_max=options.election_ticks, early_max=early_max
         )
 
     def follow(self, leader: NodeId, incarnation: int) -> Follower:
-        """Opens a link to the given incarnation of `leader`."""
+        """Starts following the given incarnation of `leader` on a new FIFO channel, and returns the follower role."""
         state = self.state
         me = Follower(leader, self.new_channel(state.new_link()), heard=state.timer)
         opening = me.channel.frame(state.timer, 0, True, FollowerInfo, incarnation, state.accepted)
@@ -91,7 +91,7 @@ class ZabFollowerHandler:
         me.channel.broken = me.channel.broken or reason
 
     def _on_leader_info(self, me: Follower, epoch: int) -> None:
-        """Performs discovery step f.1.1: accepts the epoch unless a later one was accepted, and reports the local history."""
+        """Accepts the leader's epoch unless a later one was accepted, and reports the local history (discovery, step f.1.1)."""
         state = self.state
         if state.rules.refuses_epoch(epoch, state.accepted):
             self._break(me, f"epoch {epoch} is older than the accepted epoch {state.accepted}")
@@ -166,7 +166,10 @@ class ZabFollowerHandler:
         return last
 
     def _on_new_leader(self, me: Follower, message: NewLeader) -> None:
-        """Performs synchronization step f.2.1: makes the epoch current, now that its history is in this batch or an earlier one."""
+        """Makes the leader's epoch the current one (synchronization, step f.2.1).
+
+        The epoch's history is written in the same log batch as the epoch, or in an earlier batch.
+        """
         state = self.state
         if not me.aligned or message.epoch != me.epoch or message.epoch != state.accepted:
             self._break(me, f"unexpected NEWLEADER for epoch {message.epoch}")
@@ -186,7 +189,7 @@ class ZabFollowerHandler:
     # Messages outside the channel
 
     def on_ping(self, me: Follower, message: Ping) -> None:
-        """Replies immediately. The reply acknowledges only durable entries, so it does not have to wait for the disk."""
+        """Replies to a heartbeat immediately. The reply acknowledges only durable entries, so it does not have to wait for the disk."""
         state = self.state
         ours = message.epoch == me.epoch == state.accepted and me.epoch > 0
         if ours:
@@ -210,7 +213,7 @@ class ZabFollowerHandler:
             self._on_leader_info(me, me.held_epoch)
 
     def flush(self, me: Follower) -> None:
-        """Ends a turn by sending one acknowledgement for all of its entries once they are durable."""
+        """Sends one acknowledgement for all entries received in the current batch of inputs. The message waits until they are durable."""
         state, options, channel = self.state, self.state.options, me.channel
         for frame in channel.overdue(state.timer):
             (state.send_after_sync if frame.after_sync else state.send)(me.leader, frame.message)
@@ -236,11 +239,12 @@ class ZabFollowerHandler:
     def install(self, me: Follower, snapshot: Snapshot) -> None:
         """Installs a durable snapshot from the leader unless it is outdated."""
         if me.phase == DISCOVERY and not me.epoch:
-            return  # The snapshot belongs to an earlier link, and the history that the leader receives will not include it.
+            # The snapshot was sent on an earlier connection, so the history that this node reports to the leader will not include it.
+            return
         if snapshot.index > self.state.commit and self.snapshots.install(snapshot):
             me.installed_snapshot = snapshot.index
 
 
 def opened_by(link: int) -> int:
-    """Returns the incarnation of the node that opened this link."""
+    """Returns the incarnation that is encoded in a link number, which is that of the node that opened the connection."""
     return link >> COUNTER_BITS

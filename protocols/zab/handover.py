@@ -1,8 +1,8 @@
 """Leadership transfer between epochs: bring the target up to date, drop the lease, hand over, and follow the target.
 
 The transfer has two steps, so that a dead target causes no outage. At first only the target is notified. Once it announces that it is
-leading, all other followers are released to it, and this node follows it too. There is no election, but discovery checks the new leader as
-usual.
+leading, the old leader tells all other followers to follow the target, and then follows the target itself. There is no election, but
+discovery checks the new leader as usual.
 """
 
 from quorate.protocols.core import NodeId
@@ -21,7 +21,9 @@ class Handover(LeadershipTransfer):
         self.state: ZabState = state
 
     def advance(self, me: Leader) -> None:
-        """Notifies the target once it has the whole log. One message per link is enough, because the channel retransmits it."""
+        """Tells the target to take over once it has the whole log. The message is sent once per connection, because the channel retransmits
+        it.
+        """
         running = self.running
         if running is None:
             return
@@ -33,7 +35,9 @@ class Handover(LeadershipTransfer):
             self.dismiss(me, running.to, running.to)
 
     def dismiss(self, me: Leader, name: NodeId, to: NodeId) -> None:
-        """Releases `name` to follow `to`. Lease promises do not delay the new leader, so the lease is dropped."""
+        """Tells the node `name` to follow the node `to`. The new leader does not wait for the lease to expire, so this leader drops its
+        lease.
+        """
         state, target, peer = self.state, me.peers.get(to), me.peers[name]
         if peer.channel is None or target is None or target.channel is None:
             return
@@ -42,7 +46,7 @@ class Handover(LeadershipTransfer):
         state.send(name, peer.channel.frame(state.timer, 0, False, HandOver, to, opened_by(target.channel.link)))
 
     def release(self, me: Leader, to: NodeId) -> None:
-        """Releases all other followers to `to`."""
+        """Tells all other followers to follow the node `to`."""
         for name in me.peers:
             if name != to:
                 self.dismiss(me, name, to)

@@ -65,7 +65,9 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         return f"{name} has replicated {peer.match} of {state.log.last} entries"
 
     def connect(self, peer: Peer, message: FollowerInfo) -> None:
-        """Attaches a new link. The peer's acknowledgements in this epoch remain valid, and all other state is reset."""
+        """Attaches a follower's new FIFO channel. The follower's acknowledgements in this epoch remain valid, and all other
+        state is reset.
+        """
         peer.channel = self.following.new_channel(message.link)
         peer.channel.accept(message.sequence, message)
         peer.heard = self.state.timer
@@ -88,7 +90,7 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         peer.channel.confirm(received, self.state.timer)
 
     def on_durable(self, me: Leader, peer: Peer, index: int) -> None:
-        """Records that the follower's log durably matches the leader's up to `index`."""
+        """Records that the follower's log is durable and matches the leader's log up to `index`."""
         state = self.state
         if index > state.log.last:
             state.note("ack_beyond_log", match=index, last=state.log.last)
@@ -137,11 +139,15 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         me.count_rounds(self.state.configuration.voters, me.peers, self.state)
 
     def has_lease(self, me: Leader) -> bool:
-        """Returns whether no other leader can have been established yet, provided that clock drift is within its bound."""
+        """Returns True if the leader's lease is valid, so that no other leader can have been established. This assumes bounded
+        clock drift.
+        """
         return me.has_lease(self.state.configuration.voters, self.state)
 
     def has_lost_quorum(self, me: Leader) -> bool:
-        """Returns whether discovery has timed out or, after discovery, whether no quorum has responded within an election timeout."""
+        """Returns True if discovery has timed out. In later phases, it returns True if no quorum has responded within an
+        election timeout.
+        """
         state, options = self.state, self.state.options
         if me.phase == DISCOVERY:
             return state.timer - me.since >= options.discovery_ticks
@@ -155,7 +161,9 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
     # Sending
 
     def start_round(self, me: Leader, round_: int) -> None:
-        """Pings all followers, which renews leadership and the lease and confirms reads. Other members receive a notification instead."""
+        """Pings all followers, which renews leadership and the lease and confirms reads. Members that are not connected get a
+        `Notification`.
+        """
         state, options = self.state, self.state.options
         me.open_round(round_, state.now, options.heartbeat_ticks)
         for name, peer in me.peers.items():
@@ -170,10 +178,14 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
                 state.send(name, Ping(channel.link, channel.received, me.epoch, me.round))
 
     def replicate(self, me: Leader, batch: list[Entry], packed: bytes) -> None:
-        """Sends each follower its missing entries, as far as its window allows. `batch` holds the entries that are about to be written."""
+        """Sends each follower its missing entries, as far as flow control allows. `batch` holds the entries that are about to
+        be written.
+        """
         state = self.state
         shared: dict[tuple[int, int], tuple[bytes, int]] = {}
-        """The blobs built so far and their last indexes, by first index and highest permitted index. Most followers need the same blob."""
+        """A cache of the packed entries built so far, keyed by first index and highest permitted index. Most followers need the
+        same blob.
+        """
         if batch and len(packed) <= state.options.proposal_bytes_max:
             shared[batch[0].index, state.log.last] = packed, state.log.last
         may_send_commit = state.now >= me.commit_sent_at + state.options.commit_ticks
@@ -200,7 +212,10 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         return peer.channel.has_room(self.state.options.window_messages, self.state.options.window_bytes)
 
     def _feed(self, me: Leader, name: NodeId, peer: Peer, shared: dict[tuple[int, int], tuple[bytes, int]], *, votes: bool) -> None:
-        """Sends a follower, in order: DIFF, TRUNC or SNAP, its missing entries from earlier epochs, NEWLEADER, and the new proposals.
+        """Sends a follower the next messages that it needs.
+
+        The first message is DIFF, TRUNC or SNAP. It is followed by the missing entries of earlier epochs, then NEWLEADER, and then the new
+        proposals.
 
         Voters receive the whole log, and observers receive only committed entries.
         """
@@ -269,7 +284,7 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
             peer.transfer.begin(state, name, snapshot)
 
     def close_links(self, me: Leader) -> None:
-        """Closes all links after this node has stepped down, so that the followers start an election immediately."""
+        """Closes the connections to all followers after this node has stepped down, so that the followers start an election immediately."""
         for name, peer in me.peers.items():
             if peer.channel is not None:
                 self.state.send(name, Closed(peer.channel.link))

@@ -1,4 +1,4 @@
-"""The messages and the hard state of ZAB, which owns tags 50 to 79. A tag is never reused.
+"""The messages and the hard state of ZAB, which uses the wire tags 50 to 79. A tag is never reused.
 
 Messages that start with `link, sequence, received` are sent on FIFO channels (protocols/shared/fifo), where `received` acknowledges the
 other direction. See Junqueira, Reed & Serafini, DSN 2011, section V. The election is ZooKeeper's fast leader election.
@@ -15,7 +15,9 @@ LOOKING, FOLLOWING, LEADING = 0, 1, 2
 
 @message(50)
 class Epochs(Message):
-    """The hard state: the last epoch that this node accepted, and the last epoch whose initial history it has in full."""
+    """The hard state. `accepted` is the last epoch that this node accepted, and `current` is the last epoch whose initial
+    history it has.
+    """
 
     accepted: int
     current: int
@@ -26,8 +28,9 @@ class Epochs(Message):
 
 @message(51)
 class Notification(Message):
-    """The sender's vote or, if it is not looking, its leader. `stamp` is its clock, and `echo` is the last stamp it got from
-    the receiver.
+    """Announces the sender's vote or, if the sender is not in an election, the leader that it follows.
+
+    `stamp` is a timestamp from the sender's clock, and `echo` is the last timestamp that the sender received from the recipient.
     """
 
     state: int
@@ -42,7 +45,7 @@ class Notification(Message):
     stamp: int
     echo: int
     configuration_term: int = field(default=0, metadata=OPTIONAL_TRAILING)
-    """The epoch in which that configuration was proposed (`Configuration.term`)."""
+    """The epoch in which the sender's newest configuration was proposed (`Configuration.term`)."""
 
 
 # --- discovery ---
@@ -50,7 +53,7 @@ class Notification(Message):
 
 @message(52)
 class FollowerInfo(Message):
-    """Opens a link to the given `incarnation` of the leader, and reports the follower's accepted epoch."""
+    """Opens a FIFO channel to the given `incarnation` of the leader, and reports the follower's accepted epoch."""
 
     link: int
     sequence: int
@@ -133,7 +136,7 @@ class NewLeader(Message):
 
 @message(59)
 class AckNewLeader(Message):
-    """Acknowledges that this epoch is durably the follower's current one, and that its log is durable up to `index`."""
+    """Acknowledges that the follower has durably made this epoch its current one, and that its log is durable up to `index`."""
 
     link: int
     sequence: int
@@ -224,7 +227,10 @@ class Ping(Message):
 
 @message(67, is_heartbeat=True)
 class Pong(Message):
-    """The reply to a ping or, with round 0, only an acknowledgement of frames. The leader's history is on disk up to `durable`."""
+    """The reply to a ping. If `round` is 0, the message only acknowledges frames.
+
+    The follower has the leader's history on disk up to index `durable`.
+    """
 
     link: int
     received: int
@@ -234,6 +240,6 @@ class Pong(Message):
 
 @message(68)
 class Closed(Message):
-    """Reports that a link is unknown or has been closed."""
+    """Reports that the connection numbered `link` is unknown or has been closed."""
 
     link: int

@@ -14,11 +14,11 @@ class ZabOptions(LeaseOptions):
     """The options of ZAB, which must be the same on all nodes. Raises ValueError if the values are inconsistent."""
 
     discovery_ticks: int = 300
-    """The time after which an elected node without a quorum for its epoch returns to the election."""
+    """The time after which an elected node returns to the election if no quorum has accepted its epoch."""
     settle_ticks: int = 2
     """How long a node waits for a better vote after a quorum agrees. It does not wait if all voters agree."""
     notify_ticks_min: int = 2
-    """The initial interval between repeated notifications, which doubles each time."""
+    """The initial interval between repeated election notifications. The interval doubles with each repetition."""
     notify_ticks_max: int = 20
     retry_ticks: int = 20
     """The time after which an unacknowledged frame is retransmitted. It doubles each time, up to `election_ticks`."""

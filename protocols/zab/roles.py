@@ -14,7 +14,7 @@ DISCOVERY, SYNC, BROADCAST = "discovery", "synchronization", "broadcast"
 
 @dataclass(frozen=True, slots=True)
 class Ballot:
-    """A vote for a candidate, with the end of that candidate's history. A `number` of 0 is an empty vote."""
+    """A vote for a candidate, with the end of that candidate's history. `number` is the candidate's member ID, or 0 in an empty vote."""
 
     epoch: int = 0
     last_term: int = 0
@@ -31,7 +31,7 @@ class Looking:
     settled: dict[NodeId, Notification] = field(default_factory=dict)
     """The latest notification of each node that is following or leading."""
     since: int = 0
-    """The timer tick at which this node started looking."""
+    """The timer tick at which this node entered the election."""
     decide_at: int | None = None
     """The timer tick at which the election is decided unless a better vote arrives. It is set once a quorum agrees with this
     node's vote.
@@ -47,33 +47,33 @@ class Follower:
     leader: NodeId
     channel: Channel
     heard: int
-    """The timer tick of the leader's last message on this link."""
+    """The timer tick of the leader's last message on this connection."""
     phase: str = DISCOVERY
     epoch: int = 0
     """The leader's epoch, once it has been accepted."""
     held_epoch: int = 0
-    """The leader's epoch while a promise to another leader's lease prevents this node from accepting it."""
+    """The leader's epoch, while this node waits for a previous leader's lease to expire before accepting it. Otherwise it is 0."""
     aligned: bool = False
     """True if the local log is known to be a prefix of the leader's history."""
     installed_snapshot: int = 0
-    """The last index of the snapshot that was installed on this link."""
+    """The last index of the snapshot that was installed on this connection."""
     ack_due: bool = False
     new_leader_due: bool = False
 
 
 @dataclass(slots=True)
 class Peer:
-    """A leader's view of one member. The member's acknowledgements in this epoch remain valid across links."""
+    """A leader's view of one member. The member's acknowledgements in this epoch remain valid when it reconnects."""
 
     catch_up: CatchUp
     heard: int | None = None
-    """The timer tick of the member's last message on the current link, or None if there is no link."""
+    """The timer tick of the member's last message on the current connection, or None if it is not connected."""
     channel: Channel | None = None
     accepted: int = 0
     info: AckEpoch | None = None
     """The history that the member reported, from which the leader decides how to synchronize it."""
     next: int = 0
-    """The next index to send on this link, or 0 until the member's log has been aligned."""
+    """The next index to send to the member, or 0 until the leader has determined where the two logs match."""
     sent_new_leader: bool = False
     sent_up_to_date: bool = False
     match: int = 0

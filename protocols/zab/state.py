@@ -45,9 +45,11 @@ class ZabState(LogState[Leader], ElectedState[Leader]):
         self.election_round = 0
         self.links_opened = 0
         self.last_links: dict[NodeId, int] = {}
-        """The highest link that each peer has opened to this incarnation. A frame that opens an older link is a late duplicate."""
+        """The highest link number with which each peer has connected since this node started. A lower number indicates a late duplicate."""
         self.early_followers: dict[NodeId, tuple[int, FollowerInfo]] = {}
-        """The nodes that started following this node before it became the leader, each with the timer tick and its opening message."""
+        """The nodes that started following this node before it became the leader, each with its `FollowerInfo` and that message's arrival
+        tick.
+        """
 
     def __repr__(self) -> str:
         role = type(self.role).__name__

@@ -1,6 +1,6 @@
-"""The end of a turn: advance the phase, count commits, report outcomes and replicate.
+"""The work at the end of a batch of inputs: advance the phase, count commits, report outcomes and replicate.
 
-All events of a turn share one log batch and one proposal per follower, and the entries are packed once.
+All inputs in a batch share one log write and one proposal per follower, and the entries are packed once.
 """
 
 from quorate.protocols.shared.membership import LogMembership
@@ -16,7 +16,7 @@ from quorate.protocols.zab.state import ZabState
 
 
 class Turn:
-    """Performs the work that precedes the end of each batch."""
+    """Performs the work at the end of each batch of inputs."""
 
     def __init__(
         self,
@@ -40,7 +40,9 @@ class Turn:
         self.outcomes = Outcomes(state, membership, snapshots)
 
     def lead(self, me: Leader) -> bool:
-        """Ends a leader's turn. Returns whether its own removal has been committed, in which case it must step down."""
+        """Performs the leader's work at the end of a batch of inputs. Returns True if it must step down because its removal has been
+        committed.
+        """
         state, leading = self.state, self.leading
         self.discovery.advance(me)
         leading.count_commits(me)
@@ -57,13 +59,13 @@ class Turn:
         state.write_own(me)
         leading.replicate(me, state.out.entries, state.out.packed)
         if len(me.peers) >= len(state.configurations[-1].members):
-            take_removed(state, me.peers)  # They have just been notified of their removal, if they were reachable.
+            take_removed(state, me.peers)  # The removed members have just been notified of their removal, if they were reachable.
         if removed:
             self._transfer_after_removal(me)
         return removed
 
     def follow(self) -> None:
-        """Ends the turn of a node that is not the leader."""
+        """Performs the work at the end of a batch of inputs on a node that is not the leader."""
         state = self.state
         if isinstance(state.role, Follower):
             self.following.flush(state.role)
@@ -72,8 +74,8 @@ class Turn:
         state.write_received(self.snapshots.blobs)
 
     def _transfer_after_removal(self, me: Leader) -> None:
-        """Hands over to the most up-to-date voter and releases the other followers to it, after this leader's removal has been
-        committed.
+        """Transfers leadership to the most up-to-date voter after this leader's removal has been committed, and tells the other
+        followers.
         """
         best = max(sorted(self.state.configuration.voters), key=lambda name: me.peers[name].match)
         if me.peers[best].match == self.state.log.last:

@@ -2,9 +2,9 @@
 
 The log maintains these invariants for every engine:
 
-- An index is durable only once the batch that wrote its *current* entry has been synced. A truncation at index i clips every in-flight
-  batch to i, so the late sync of a batch whose entries were overwritten makes nothing durable. This is the ABA problem between truncation
-  and in-flight writes.
+- An index is durable only once the batch that wrote its *current* entry has been synced. A truncation at index i limits every in-flight
+  batch to index i, so the late sync of a batch whose entries were overwritten makes nothing durable. This is the ABA problem between
+  truncation and in-flight writes.
 - Entries are contiguous, and their terms never decrease.
 
 Entries are stored in blocks, which are freed one at a time after a compaction. Freeing a million entries at once would take 0.1 s and delay
@@ -29,7 +29,7 @@ _ABSENT = Entry(0, 0, 0, 0, b"")
 
 
 class Log:
-    """The entries from base + 1 to last. A snapshot covers everything up to `base`."""
+    """The log entries from index `base` + 1 to index `last`. A snapshot covers everything up to `base`."""
 
     __slots__ = ("_blocks", "_dropped", "_first_block", "base", "base_term", "durable", "last", "pending", "written")
 
@@ -39,7 +39,7 @@ class Log:
         self.base_term = base_term
         self.last = base
         self._dropped: list[list[Entry]] = []
-        """Unused blocks that wait for `free` to release them."""
+        """The dropped blocks whose memory `free` has not released yet."""
         self._begin(base + 1)
         self._append(entries)
         self.written = self.last
@@ -132,7 +132,7 @@ class Log:
         The position of an index within its block does not depend on where the log begins.
         """
         self._first_block = index >> BLOCK_BITS
-        """The number of the first block, which is any of its indexes shifted right by BLOCK_BITS."""
+        """The number of the first block. An index is in block number `index >> BLOCK_BITS`."""
 
     def _append(self, entries: Sequence[Entry]) -> None:
         blocks, position, count = self._blocks, (self.last + 1) & _POSITION, len(entries)
@@ -179,7 +179,7 @@ class Log:
         """Records that all batches up to `serial` are durable, and returns whether the durable index advanced."""
         pending, before = self.pending, self.durable
         while pending and pending[0][0] <= serial:
-            # A batch ends below the base if a snapshot has overtaken it.
+            # A batch can end below `base` if a snapshot was installed while the batch was in flight.
             self.durable = max(self.durable, min(pending.popleft()[1], self.last))
         return self.durable > before
 
@@ -193,7 +193,7 @@ class Log:
         self._dropped += self._blocks[:count]
         del self._blocks[:count]
         if position := (index + 1) & _POSITION:
-            # The dropped entries of the first block may hold a megabyte each.
+            # The dropped entries in the first block can be a megabyte each, so they are also freed later.
             self._dropped.append(self._blocks[0][:position])
             self._blocks[0][:position] = [_ABSENT] * position
         self._first_block = first
@@ -232,7 +232,7 @@ class Log:
         return self.first + bisect_left(range(self.first, self.last + 1), term, key=lambda at: self.get(at).term)
 
     def last_at_most(self, term: int, index: int) -> int:
-        """Returns the last index whose (term, index) is at most the given pair, or the base if there is none."""
+        """Returns the last index whose (term, index) is at most the given pair, or `base` if there is none."""
         return self.base + bisect_right(range(self.first, self.last + 1), (term, index), key=lambda at: (self.get(at).term, at))
 
     def last_of_term(self, term: int, at_most: int) -> int | None:

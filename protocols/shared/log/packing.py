@@ -14,7 +14,7 @@ HEADER_SIZE = HEADER.size
 
 
 def packed_size(entry: Entry) -> int:
-    """Returns the size of an entry in a blob, in bytes. Windows and log limits count this size."""
+    """Returns the size of an entry in a blob, in bytes. Flow control and the log's size limits use this size."""
     return HEADER_SIZE + len(entry.data)
 
 
@@ -48,7 +48,7 @@ def unpack(blob: bytes) -> list[Entry]:
 
 
 class ReceivedBlobs:
-    """The blobs that were received in one turn, kept for as long as they are contiguous."""
+    """The packed entries that were received in one batch of inputs. They are kept as long as their indexes are contiguous."""
 
     __slots__ = ("_blobs", "_first", "_last")
 
@@ -57,7 +57,7 @@ class ReceivedBlobs:
         self._first = self._last = 0
 
     def keep(self, blob: bytes, first: int, last: int) -> None:
-        """Keeps a blob that contains exactly the entries `first` to `last`. An empty `blob` means that there is no such blob."""
+        """Keeps a blob that contains exactly the entries `first` to `last`. An empty `blob` discards all kept blobs."""
         if not blob or not self._blobs or self._last != first - 1:
             self._blobs.clear()
             self._first = first

@@ -5,11 +5,11 @@ from quorate.protocols.shared.log.packing import unpack
 
 KINDS = frozenset(Kind)
 FLAG_PREFIX_BYTES = {0: 0, PROPOSED_AGAIN: 8, FAST: FAST_ROUND.size}
-"""The number of data bytes that each flag in an entry's kind occupies."""
+"""The number of bytes that each flag in `Entry.kind` adds to the start of the entry's data."""
 
 
 def unpack_received(blob: bytes, *, marked: bool = False) -> list[Entry]:
-    """Returns the validated entries in a blob. `marked` allows the flags of engines that propose values again."""
+    """Returns the validated entries in a blob. If `marked` is True, the flags `PROPOSED_AGAIN` and `FAST` are allowed."""
     entries = _unpack(blob)
     for entry in entries:
         if entry.kind:
@@ -51,7 +51,8 @@ def unpack_votes(blob: bytes, first: int, last: int, highest_term: int, gap_max:
     for vote in votes:
         if not before < vote.index <= min(last, before + 1 + gap_max) or vote.term > highest_term:
             raise InvalidMessage(
-                f"invalid vote for slot {vote.index} in ballot {vote.term}, after slot {before} in a report for ballot {highest_term}"
+                f"the report for ballot {highest_term} has a vote for slot {vote.index} in ballot {vote.term} after slot "
+                f"{before}; votes must be in slot order, within the reported range, and not from a higher ballot"
             )
         before = vote.index
     return votes

@@ -48,9 +48,7 @@ class CommitTracker(FollowerTracker[Leader[Peer]], Generic[Peer]):
     # Counting
 
     def count_commits(self, me: Leader[Peer]) -> None:
-        """Advances the commit index to the highest entry that is durable on a majority of voters, if that entry is from the
-        current term.
-        """
+        """Advances the commit index to the highest entry of the current term that is durable on a majority of the voters."""
         if not me.counting_due:
             return
         me.counting_due = False
@@ -69,17 +67,17 @@ class CommitTracker(FollowerTracker[Leader[Peer]], Generic[Peer]):
         me.count_rounds(self.state.configuration.voters, me.peers, self.state)
 
     def open_round(self, me: Leader[Peer], round_: int) -> None:
-        """Records that a round is being sent to all peers."""
+        """Records that a heartbeat round is being sent to all peers."""
         state = self.state
         every = state.options.heartbeat_ticks
         me.open_round(round_, state.now, every - (state.now % every if state.options.heartbeats_aligned else 0))
 
     def has_lease(self, me: Leader[Peer]) -> bool:
-        """Returns whether no other leader can have been elected yet, provided that clock drift is within its bound."""
+        """Returns True if the leader's lease is valid, so that no other leader can have been elected. This assumes bounded clock drift."""
         return me.has_lease(self.state.configuration.voters, self.state)
 
     def has_lost_quorum(self, me: Leader[Peer]) -> bool:
-        """Returns whether no majority has responded within an election timeout (check-quorum)."""
+        """Returns True if no majority has responded within an election timeout (check-quorum)."""
         state = self.state
         timer, peers, node = state.timer, me.peers, state.node
         voters = state.configuration.voters

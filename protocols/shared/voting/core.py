@@ -1,4 +1,4 @@
-"""The part of a core that does not depend on how entries are replicated: elections, requests, snapshots and the end of a turn.
+"""The part of a core that does not depend on how entries are replicated: elections, requests, snapshots and the end of a batch of inputs.
 
 Raft and KRaft build on it. They only define how entries and heartbeats reach the followers.
 """
@@ -37,8 +37,8 @@ class LeaderHandler(HeartbeatRounds[Leader[Peer]], Generic[Peer]):
 
     @abstractmethod
     def replicate(self, me: Leader[Peer], batch: list[Entry], packed: bytes) -> None:
-        """Sends the messages of this turn. `batch` holds the entries that are about to be written to the log, and `packed` is their
-        encoding.
+        """Sends new entries and the commit index to the followers. `batch` holds the entries that are about to be written to the log, and
+        `packed` is their encoding.
         """
 
     @abstractmethod
@@ -63,7 +63,7 @@ class FollowerHandler(ABC):
 
     @abstractmethod
     def flush(self) -> None:
-        """Sends this turn's message to the leader."""
+        """Sends the leader one message that covers the current batch of inputs."""
 
     @abstractmethod
     def installed(self) -> None:
@@ -139,9 +139,9 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
             self.succession.become_follower(state.term, None)
 
     def is_of_our_term(self, sender: NodeId, term: int, message: Message) -> bool:
-        """Returns whether a message should be processed, and adopts its term if that is higher.
+        """Returns True if a message should be processed. If the message has a higher term, the node adopts that term.
 
-        The sender of a lower term is notified of the current one. Otherwise pre-vote could keep a leader waiting forever.
+        If the message has a lower term, the sender is told the current term. Otherwise pre-vote could keep a leader waiting forever.
         """
         state = self.state
         if term > state.term:
@@ -157,7 +157,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
 
     @abstractmethod
     def tell_term(self, sender: NodeId, message: Message) -> None:
-        """Notifies the sender of a message with a lower term of the current term, if the message type requires it."""
+        """Replies to a message from an older term with the current term, if the message type requires a reply."""
 
     def unreachable(self, peer: NodeId) -> None:
         role, following = self.state.role, self.state.following
@@ -200,7 +200,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         if isinstance(self.state.role, Leader):
             self.leading.on_transferred(self.state.role, to, snapshot.index, ok=ok)
 
-    # The end of a turn. All events of a turn share one log batch and one message per follower.
+    # The end of a batch of inputs. All inputs in a batch share one log write and one message per follower.
 
     def take(self) -> Effects | None:
         role = self.state.role
@@ -213,7 +213,9 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         return self.state.close()
 
     def _lead(self, me: Leader[Peer]) -> bool:
-        """Ends a leader's turn. Returns whether its own removal has been committed, in which case it must step down."""
+        """Performs the leader's work at the end of a batch of inputs. Returns True if it must step down because its removal has been
+        committed.
+        """
         state = self.state
         self.commits.count_commits(me)
         removed = self.outcomes.report()
@@ -232,7 +234,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         return removed
 
     def _follow(self) -> None:
-        """Ends the turn of a node that is not the leader."""
+        """Performs the work at the end of a batch of inputs on a node that is not the leader."""
         state = self.state
         if state.following is not None:
             self.following.flush()
@@ -240,7 +242,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         self.outcomes.report()
         state.write_received(self.snapshots.blobs)
 
-    # Idle time, which saves a host with a thousand idle groups from ticking each of them a hundred times per second
+    # Idle time. A host with a thousand idle groups should not have to tick each group a hundred times per second.
 
     def idle_ticks(self) -> int:
         """Returns the number of ticks until this node may act if no event arrives, ignoring the engine's own replication timers.
@@ -256,8 +258,9 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         return max(1, elections.timeout - (state.timer - elections.since))
 
     def _quorum_ticks(self, me: Leader[Peer]) -> int:
-        """Returns the number of ticks until check-quorum would depose this leader. A learner that awaits promotion is checked on every
-        tick.
+        """Returns the number of ticks until this leader would step down for lack of a quorum.
+
+        The result is 1 while a learner awaits promotion, because the learner's progress is checked on every tick.
         """
         state = self.state
         timer, peers = state.timer, me.peers

@@ -1,10 +1,10 @@
 """Elections: when a node may campaign, and which candidate it votes for.
 
 A node grants one vote per term, to the first candidate whose log is at least as up to date as its own (thesis 3.4, 3.6.1). Pre-vote, leader
-stickiness and check-quorum prevent a single node that has lost contact with the leader from deposing it (4.2.3, 6.2, 9.6). The timers are
-in protocols/shared/election_timer.
+stickiness and check-quorum prevent a single node that has lost contact with the leader from deposing the leader (4.2.3, 6.2, 9.6). The
+timers are in protocols/shared/election_timer.
 
-Priorities follow JRaft: a node whose priority is below the target does not campaign, and the target decreases with each timeout.
+Priorities follow JRaft: a node does not campaign while its priority is below a target priority, and the target decreases with each timeout.
 """
 
 from typing import Generic
@@ -16,7 +16,7 @@ from quorate.protocols.shared.voting.ballots import PreVote, PreVoteReply, Vote,
 from quorate.protocols.shared.voting.options import NEVER_ELECTED
 from quorate.protocols.shared.voting.state import Candidate, Peer, PreCandidate, TermState
 
-# As in JRaft, the target decreases by a fifth, but by at least this much.
+# As in JRaft, each timeout lowers the target priority by a fifth, but by at least this much.
 PRIORITY_STEP_MIN = 10
 PRIORITY_STEP_PART = 5
 
@@ -38,22 +38,22 @@ class Elections(ElectionTimer, Generic[Peer]):
         self.target_priority = self.state.options.target_priority
 
     def ignores(self, vote: Vote) -> bool:
-        """Returns whether a vote request, including its term, is ignored. A request that results from a leadership transfer never is."""
+        """Returns True if a vote request is ignored, together with its term. A request from a leadership transfer is never ignored."""
         return not vote.hand_over and (self.is_sticky() or self.promises.is_binding)
 
     # Campaigning
 
     def may_campaign(self, *, hand_over: bool = False) -> bool:
-        """Returns whether this node is a voter, is eligible by its priority, and is not bound by a lease promise.
+        """Returns True if this node is a voter, is eligible by its priority, and is not waiting for a leader's lease to expire.
 
         The configuration in effect is always the latest one in the log, so a node never campaigns with an unapplied configuration.
         """
         state = self.state
         latest = state.configuration
-        # A voter that the latest configuration removes may be the only node that has that configuration. Until the change commits, it must
-        # be able to lead, without counting its own vote (4.2.2). Changes happen one at a time, so the previous configuration is committed
-        # even if this node does not know that. After a restart it has no commit index, and the first configuration of a joining node is
-        # empty.
+        # A voter that the latest configuration removes may be the only node that has that configuration. Until the change commits, that
+        # voter must be able to lead, without counting its own vote (4.2.2). Changes happen one at a time, so the previous configuration is
+        # committed even if this node does not know it. After a restart, the node has no commit index, and the first configuration of a
+        # joining node is empty.
         node, disk = state.node, state.options.storage
         voter = latest.has_voter(node, disk) or (latest.index > state.commit and state.configurations[-2].has_voter(node, disk))
         if not voter or state.options.priority == NEVER_ELECTED:
@@ -61,8 +61,9 @@ class Elections(ElectionTimer, Generic[Peer]):
         return hand_over or not self.promises.is_binding
 
     def outranks(self) -> bool:
-        """Returns whether this node's priority reaches the target. If it does not, the target is lowered, but never below 1 (as
-        in JRaft).
+        """Returns True if this node's priority is at least the target priority.
+
+        Otherwise the method lowers the target priority, but never below 1, as in JRaft.
         """
         options = self.state.options
         if options.priority < NEVER_ELECTED or options.priority >= self.target_priority:
@@ -76,7 +77,7 @@ class Elections(ElectionTimer, Generic[Peer]):
         return self.state.log.last_term, self.state.log.last
 
     def ask_pre_votes(self, me: PreCandidate) -> bool:
-        """Sends a pre-vote request to all other voters. Returns whether this node's own vote is already a majority."""
+        """Sends a pre-vote request to all other voters. Returns True if this node's own vote is already a majority."""
         state = self.state
         last_term, last_index = self.position()
         message = PreVote(state.term, last_index, last_term, state.options.priority)
@@ -88,8 +89,8 @@ class Elections(ElectionTimer, Generic[Peer]):
     def ask_votes(self, me: Candidate) -> None:
         """Requests votes from all other voters once the term, the vote and the log are durable.
 
-        A request that was sent earlier could survive a crash. It would win votes for entries that this node has lost, in a term that the
-        node would then enter a second time.
+        A request that was sent before the sync could still be in transit after this node has crashed. It would win votes for entries that
+        this node has lost, in a term that the node would then enter a second time.
         """
         state = self.state
         last_term, last_index = self.position()
@@ -105,7 +106,7 @@ class Elections(ElectionTimer, Generic[Peer]):
         return self.state.rules.count_votes(me.votes, configuration) >= majority(len(configuration.voters))
 
     def has_lost(self, me: PreCandidate | Candidate) -> bool:
-        """Returns whether a majority has refused, so that there is no point in waiting."""
+        """Returns True if a majority has refused, so that there is no point in waiting."""
         voters = self.state.configuration.voters
         return len(me.refusals & voters) >= majority(len(voters))
 
@@ -119,7 +120,10 @@ class Elections(ElectionTimer, Generic[Peer]):
     # Voting
 
     def on_pre_vote(self, sender: NodeId, message: PreVote) -> bool:
-        """Responds as it would to a vote request in term + 1, without changing any state. Returns whether to yield to the sender."""
+        """Answers a pre-vote as it would answer a vote request for the next term, but changes no state.
+
+        Returns True if this node should abandon its own attempt in favour of the sender.
+        """
         state = self.state
         granted = (
             message.term >= state.term
@@ -135,7 +139,7 @@ class Elections(ElectionTimer, Generic[Peer]):
         return granted and self._yields_to(sender, message)
 
     def _yields_to(self, sender: NodeId, message: PreVote) -> bool:
-        """Returns whether this pre-candidate should yield to another one, which avoids a split vote.
+        """Returns True if this pre-candidate should yield to another one, which avoids a split vote.
 
         The lower-ranked node yields, but never twice in a row, because the other node may be able to send but not to receive.
         """

@@ -18,9 +18,7 @@ class Handover(LeadershipTransfer, Generic[Peer]):
         """Tells a voter to start an election at once."""
 
     def advance(self, me: Leader[Peer]) -> None:
-        """Tells the target to take over once it has the whole log, and repeats that in each heartbeat interval. This is called once per
-        turn.
-        """
+        """Tells the target to take over once it has the whole log. The message is repeated once per heartbeat interval."""
         running, state = self.running, self.state
         if running is None:
             return
@@ -32,7 +30,9 @@ class Handover(LeadershipTransfer, Generic[Peer]):
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader[Peer], to: NodeId) -> None:
-        """Tells `to` to start an election immediately. Lease promises do not delay that election, so the lease is dropped."""
+        """Tells the node `to` to start an election immediately. That node does not wait for the lease to expire, so the leader drops its
+        lease.
+        """
         if self.state.rules.drops_lease_before_hand_over():
             me.lease_forfeited = True
         self.send(to)

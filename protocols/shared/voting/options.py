@@ -13,31 +13,36 @@ class TermOptions(LeaseOptions):
     """The options of engines with terms. All except `priority` must be the same on all nodes. Raises ValueError if they are inconsistent.
 
     A follower starts an election after it has heard from no leader for `election_ticks` plus a random time of up to the same length. A
-    leader confirms its leadership with a round every `heartbeat_ticks`. In Raft, a round consists of heartbeats. In KRaft, the interval is
-    the longest time for which a fetch is parked.
+    leader confirms its leadership every `heartbeat_ticks`. In Raft, it does so by sending heartbeats. In KRaft, it does so by responding to
+    all pending fetches.
     """
 
     failover_ticks_min: int = 1
     failover_ticks_max: int = 5
-    """The upper bound of the random delay before an election after a lost connection to the leader, and between quick attempts."""
+    """The maximum random delay, in ticks, before a node starts or retries an election after losing its connection to the leader."""
     starts_quickly: bool = False
-    """If True, a starting node campaigns as soon as its lease promise allows, so a cluster that starts together does not wait for a
-    timeout.
+    """If True, a starting node campaigns as soon as any lease that it might have granted has expired.
+
+    Nodes that start at the same time then do not wait for a full election timeout.
 
     If there is already a leader, the node's pre-vote fails.
     """
     failover_tries: int = 6
-    """The number of quick attempts before a node falls back to full election timeouts. It may be the only node that has lost the leader."""
+    """The number of fast election retries before a node falls back to full timeouts, in case only this node has lost the leader."""
     heartbeats_aligned: bool = False
-    """If True, periodic rounds are aligned to multiples of `heartbeat_ticks`, and a round for reads does not postpone the next one.
+    """If True, periodic heartbeats are aligned to multiples of `heartbeat_ticks`, and a heartbeat for reads does not postpone the next one.
 
-    A node that leads many groups whose cores started at the same tick then sends all its heartbeats to a peer at once, in one frame.
+    If a node leads many groups that started at the same tick, it can then send all of their heartbeats to a peer in one frame.
     """
     priority: int = NO_PRIORITY
-    """The election priority: -1 for plain Raft, 0 to never be elected, or a positive rank. The highest rank is elected when possible."""
+    """The election priority. It is -1 to disable priorities, 0 to never be elected, or a positive number. Higher priorities are
+    preferred.
+    """
     target_priority: int = NO_PRIORITY
-    """The highest priority in the cluster, which is the same on all nodes. A lower-ranked node waits until the target has dropped to its
-    rank.
+    """The highest priority in the cluster, which must be the same on all nodes.
+
+    A node with a lower priority reduces this target at each election timeout, and campaigns once the target has dropped to its own
+    priority.
     """
 
     def __post_init__(self) -> None:
@@ -46,10 +51,11 @@ class TermOptions(LeaseOptions):
         require(
             self.failover_ticks_min <= self.failover_ticks_max < self.election_ticks,
             f"failover_ticks_max ({self.failover_ticks_max}) must be at least failover_ticks_min ({self.failover_ticks_min}) "
-            "and less than election_ticks",
+            f"and less than election_ticks ({self.election_ticks})",
         )
         require(self.priority >= NO_PRIORITY, f"priority must be -1, 0 or a positive rank, got {self.priority}")
         require(
             self.priority <= NEVER_ELECTED or self.target_priority >= self.priority,
-            f"target_priority ({self.target_priority}) must be the highest priority in the cluster, so at least {self.priority}",
+            f"target_priority ({self.target_priority}) must be the highest priority in the cluster, but this node's priority is "
+            f"{self.priority}",
         )

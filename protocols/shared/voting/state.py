@@ -19,7 +19,7 @@ from quorate.protocols.shared.voting.options import TermOptions
 from quorate.protocols.shared.voting.rules import TermRules
 
 Peer = TypeVar("Peer", bound=HeardPeer)
-"""The type in which the engine's leader tracks a follower."""
+"""The type of the record that the engine's leader keeps for each follower."""
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class PreCandidate:
     """A node that checks whether it could win an election, without starting a new term."""
 
     votes: dict[NodeId, int] = field(default_factory=dict)
-    """The number of grants received from each node."""
+    """The number of positive replies received from each node."""
     refusals: set[NodeId] = field(default_factory=set)
 
 
@@ -42,7 +42,7 @@ class PreCandidate:
 class Candidate:
     hand_over: bool
     votes: dict[NodeId, int] = field(default_factory=dict)
-    """The number of grants received from each node. The candidate's own vote is added once it is durable."""
+    """The number of positive replies received from each node. The candidate's own vote is added once it is durable."""
     refusals: set[NodeId] = field(default_factory=set)
 
 
@@ -57,7 +57,7 @@ class Leader(Leadership, Generic[Peer]):
 
 CAMPAIGNING = (PreCandidate, Candidate)
 NOT_FOLLOWING = (Leader, PreCandidate, Candidate)
-"""These are tuples because they are checked for every message, and a union would be rebuilt in each `isinstance` call."""
+"""The roles other than follower. This is a tuple because it is checked for every message, and a union would be rebuilt on each check."""
 
 
 class TermState(LogState[Leader[Peer]], ElectedState[Leader[Peer]], Generic[Peer]):

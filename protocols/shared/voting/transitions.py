@@ -38,12 +38,12 @@ class RoleTransitions(Generic[Peer]):
         self.reads = reads
         self.follower = follower
         self.led_terms: set[int] = set()
-        """The terms in which this incarnation was the leader. The proposals of those terms are its own."""
+        """The terms in which this node has been the leader since it last started. This node proposed all entries of those terms."""
 
     # Events that lead to an election
 
     def tick(self) -> bool:
-        """Handles a tick. Returns whether this node is a leader that must step down because no quorum responds."""
+        """Handles a tick. Returns True if this node is the leader and must step down because no quorum responds."""
         timed_out = self.elections.tick()
         self.reads.tick()
         self.handover.tick()
@@ -94,7 +94,7 @@ class RoleTransitions(Generic[Peer]):
         self.elections.leader_heard()
 
     def yield_attempt(self) -> None:
-        """Skips one attempt in favour of a higher-ranked pre-candidate."""
+        """Abandons this election attempt in favour of a higher-ranked pre-candidate."""
         self.become_follower(self.state.term, None)
         self.elections.yielded = True
         self.elections.restart_timer_quickly()

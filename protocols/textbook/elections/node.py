@@ -22,8 +22,10 @@ It is longer than any election takes. With 10 ms ticks, it is one second.
 
 
 class ElectionNode:
-    """One node in an election. `ids` lists all nodes, including this one, in ring order if there is a ring. `leader` is None
-    while unknown.
+    """One node in an election.
+
+    `ids` lists the IDs of all nodes, including this one. For a ring algorithm, they are in ring order. `leader` is None while the leader is
+    unknown.
     """
 
     def __init__(self, id: int, ids: Sequence[int], *, takes_over: bool = True) -> None:
