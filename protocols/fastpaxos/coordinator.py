@@ -297,7 +297,7 @@ class Coordinator:
         return origin, {name for name, voted in votes.items() if voted == origin}
 
     def _adopt(self, me: Leader, slot: int, origin: int, voters: set[NodeId]) -> bool:
-        """Makes a value that a fast round chose this ballot's proposal for the slot. Returns False if the value's data never arrived."""
+        """Adopts a value from a fast round as this ballot's proposal for the slot. Returns False if the value's data never arrived."""
         state = self.state
         value = self.voting.value(slot, origin)
         if value is None:

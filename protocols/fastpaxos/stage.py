@@ -81,7 +81,7 @@ class Stage:
         return None
 
     def has_collided(self, slot: int, voters: Collection[NodeId], rules: FastRules) -> bool:
-        """Returns True if the votes are split so that no value can reach a fast quorum in this slot.
+        """Returns True if the votes are split in such a way that no value can reach a fast quorum in this slot.
 
         An acceptor that has voted for a value in another slot will not vote for it in this one.
         """

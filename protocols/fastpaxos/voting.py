@@ -240,7 +240,7 @@ class FastVoting:
     # Learner
 
     def chosen_at(self, slot: int) -> int:
-        """Returns the ID of the value that a fast quorum has voted for in the slot, or NO_ORIGIN if none is known."""
+        """Returns the ID of the value that a fast quorum has voted for in the slot, or `NO_ORIGIN` if none is known."""
         stage = self.stage
         found = None if stage is None else stage.chosen_at(slot, self.state.governing(slot).voters, self.state.fast_rules)
         return NO_ORIGIN if found is None else found[0]

@@ -31,8 +31,8 @@ A `Claim` is a statement about the state of one member, and a `Cell` is one item
     Look (any process -> member)
         Requests the member list without joining the group. The response is a `Sync` that contains only the member list.
 
-`Claim` and `Cell` messages are piggybacked on the next outgoing packet, and each is retransmitted a limited number of times. A Sync is sent
-over a stream and repairs any update that was missed.
+`Claim` and `Cell` messages are piggybacked on the next outgoing packet, and each is retransmitted a limited number of times. A `Sync` is
+sent over a stream and repairs any update that was missed.
 
 When two `Claim` messages about a member conflict, the greater one wins. For incarnation i, the order is alive(i) < suspect(i) < dead(i) <
 left(i) < alive(i + 1). Only the member itself can claim to be alive, so a suspected member that is still running refutes the suspicion with

@@ -12,7 +12,7 @@ from quorate.protocols.gossip.suspicion import Awareness, Suspicion, suspicion_m
 BOOT_BITS = 62
 """The size of a random boot ID, which is large enough to make collisions between processes negligible."""
 MEMBERS_MAX = 10_000
-"""The maximum number of members, since every node tracks all of them and a Sync lists them all.
+"""The maximum number of members, since every node tracks all of them and a `Sync` lists them all.
 
 At the limit, a new member replaces one that is down. If none is down, the new member is ignored.
 """

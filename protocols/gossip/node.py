@@ -1,6 +1,6 @@
 """A gossip member: it probes other members, disseminates updates, and periodically exchanges its full state with a random member.
 
-The node counts only the time in which it was running, so a long gap between two ticks counts as TICK_MS_MAX. A process that was paused
+The node counts only the time in which it was running, so a long gap between two ticks counts as `TICK_MS_MAX`. A process that was paused
 therefore reads the pending responses before it suspects any member.
 """
 

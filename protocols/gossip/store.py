@@ -14,11 +14,11 @@ There are three data types:
 used.
 
 Two stores are compared in two ways. A digest lists, for each writer, the timestamp up to which a store has all of that writer's writes, so
-the other store sends only newer writes (Scuttlebutt). A two-level Merkle tree with LEAVES leaves shows whether and where the stores differ.
-The hashes also find what digests miss: a write that a replica never forwarded because a second write had overwritten it, if the second
-write was later lost with that replica.
+the other store sends only newer writes (Scuttlebutt). A two-level Merkle tree with `LEAVES` leaves shows whether and where the stores
+differ. The hashes also find what digests miss: for example, a replica might never forward a write because a second write has overwritten
+it, and then be lost together with that second write.
 
-A cell without a value is a tombstone. It is kept for TOMBSTONE_TTL_S, during which every replica should receive it.
+A cell without a value is a tombstone. It is kept for `TOMBSTONE_TTL_S`, during which every replica should receive it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -117,7 +117,7 @@ class GossipStore:
         return cell.value if cell is not None and isinstance(cell.value, bytes) else None
 
     def add(self, name: str, amount: int) -> None:
-        """Adds to a counter. Raises OverflowError if this writer's total would exceed COUNT_MAX."""
+        """Adds to a counter. Raises OverflowError if this writer's total would exceed `COUNT_MAX`."""
         own = self._table(Kind.COUNTER, name).get(b"", {}).get(self.writer)
         added = amount + (own.value if own is not None and isinstance(own.value, int) else 0)
         if abs(added) > COUNT_MAX:

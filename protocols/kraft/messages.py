@@ -12,7 +12,7 @@ from quorate.protocols.core import Message, NodeId, message
 
 @message(100)
 class Fetch(Message):
-    """A request for the records after (offset, last_epoch).
+    """A request for the records after (`offset`, `last_epoch`).
 
     The follower's log is on disk up to `durable`, and is known to be committed up to `high_watermark`. The follower has seen heartbeat
     round `round` and can accept `room` bytes. A fetch that repeats an `id` requests no further records.
@@ -30,7 +30,7 @@ class Fetch(Message):
 
 @message(101)
 class Fetched(Message):
-    """The packed records that follow (offset, last_epoch). A response without records acts as a heartbeat."""
+    """The packed records that follow (`offset`, `last_epoch`). A response without records acts as a heartbeat."""
 
     epoch: int
     id: int
@@ -43,7 +43,7 @@ class Fetched(Message):
 
 @message(102)
 class Diverging(Message):
-    """Reports that the leader's log does not contain (offset, last_epoch).
+    """Reports that the leader's log does not contain (`offset`, `last_epoch`).
 
     The last position at which the logs may match is `end_offset`, where `diverging_epoch` ends in the leader's log.
     """

@@ -32,7 +32,7 @@ class Tenure(Message):
 
 @message(251)
 class Ship(Message):
-    """The packed entries that follow (previous_index, previous_term), and the commit index. The entries are durable on the primary."""
+    """The packed entries that follow (`previous_index`, `previous_term`), and the commit index. The entries are durable on the primary."""
 
     generation: int
     previous_index: int

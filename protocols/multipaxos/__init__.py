@@ -65,7 +65,7 @@ for only one slot. The leader that accepted the request picks the slot, and late
 votes. A request can therefore be chosen at most once, and it is definitely superseded when another value is chosen in its slot.
 
 At most `alpha` slots are open (proposed but not yet committed) at a time. These slots are called the window. A configuration that is chosen
-in slot i governs from slot i + alpha on, so a leader that opens a slot knows whose votes decide it. A quorum of *each* configuration that
+in slot i governs from slot i + `alpha` on, so a leader that opens a slot knows whose votes decide it. A quorum of *each* configuration that
 governs a slot must have promised before the slot is opened. A node needs a quorum of the current configuration to become the leader. When
 the window reaches the slots of the next configuration, the leader runs phase 1 with the members of that configuration for those slots, in
 the same ballot. A change takes effect once it governs every open slot and a quorum of the new configuration has recorded this fact on disk.
@@ -77,7 +77,8 @@ governs the first unchosen slot has acknowledged a heartbeat sent after the read
 member of that quorum would have promised that ballot.
 
 Lease: an acceptor that replies to a heartbeat makes no promise to another proposer for 1.1 * `lease_ticks` + 2 ticks, by its own clock. The
-leader relies on the lease for lease_ticks from the time at which it sent that heartbeat. Clocks may drift apart by a tenth of lease_ticks.
+leader relies on the lease for `lease_ticks` from the time at which it sent that heartbeat. Clocks may drift apart by a tenth of
+`lease_ticks`.
 
 Invariants (Lamport's Voting specification, checked by the simulator): an acceptor votes once per ballot and slot, and never below its
 promise; each ballot has one value per slot; all votes are safe; at most one value is chosen per slot; promised ballots never decrease. Each

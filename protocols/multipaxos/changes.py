@@ -1,6 +1,6 @@
-"""Membership changes in Multi-Paxos: the shared rules, applied to a window of alpha slots.
+"""Membership changes in Multi-Paxos: the shared rules, applied to a window of `alpha` slots.
 
-A change takes effect when two conditions hold. First, its configuration governs every unchosen slot, which happens alpha slots after its
+A change takes effect when two conditions hold. First, its configuration governs every unchosen slot, which happens `alpha` slots after its
 own slot. Second, a quorum of that configuration has recorded on disk that all earlier slots are chosen, so the group can continue without
 the removed members even after a crash. Only then may the next change start, so at most two consecutive configurations govern the open
 slots.

@@ -1,4 +1,4 @@
-"""Leadership transfer between ballots: bring the target up to date, drop the lease, send TakeOver."""
+"""Leadership transfer between ballots: bring the target up to date, drop the lease, send `TakeOver`."""
 
 from quorate.protocols.core import Configuration, NodeId
 from quorate.protocols.multipaxos.messages import TakeOver

@@ -52,7 +52,9 @@ class AskReply(Message):
 
 @message(153)
 class Prepare(Message):
-    """Phase 1a for all slots from `first` on. `hand_over` is True if the leader has dropped its lease and asked the sender to take over."""
+    """The phase 1a request for all slots from `first` on. `hand_over` is True if the leader has dropped its lease and asked the sender to
+    take over.
+    """
 
     ballot: int
     first: int

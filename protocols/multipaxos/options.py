@@ -14,7 +14,7 @@ class MultiPaxosOptions(LeaseOptions):
     """
 
     alpha: int = 1024
-    """The maximum number of open slots. A configuration that is chosen in slot i governs from slot i + alpha on."""
+    """The maximum number of open slots. A configuration that is chosen in slot i governs from slot i + `alpha` on."""
     backoff_ticks_min: int = 1
     backoff_ticks_max: int = 5
     """The maximum random delay, in ticks, before a node starts a pre-vote after it has lost its leader or has been preempted.

@@ -1,8 +1,8 @@
 """Phase 2 at the proposer: assign values to slots, count votes, and determine the chosen values.
 
-Slots are opened in order, and at most alpha are open at a time. A slot gets the value that phase 1 reported for it. If none was reported, a
-slot below the highest reported one gets a no-op, and any other slot gets the next proposal. Votes arrive in any order, so slots are chosen
-in any order. Only the chosen prefix without gaps is committed and applied ("Paxos Made Simple", section 3).
+Slots are opened in order, and at most `alpha` are open at a time. A slot gets the value that phase 1 reported for it. If none was reported,
+a slot below the highest reported one gets a no-op, and any other slot gets the next proposal. Votes arrive in any order, so slots are
+chosen in any order. Only the chosen prefix without gaps is committed and applied ("Paxos Made Simple", section 3).
 """
 
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, NodeId, Reason, proposed_again
@@ -60,7 +60,7 @@ class Proposals:
             elif me.waiting:
                 self._open_run(me, slot)
             elif slot < state.configurations[-1].index + state.options.alpha and state.configurations[-1].index:
-                # The new configuration governs only after alpha more slots. Fill those slots with no-ops, or an idle group would never
+                # The new configuration governs only after `alpha` more slots. Fill those slots with no-ops, or an idle group would never
                 # reach that point.
                 self._open(me, Entry(slot, ballot, NO_ORIGIN, Kind.NOOP, b""))
             else:

@@ -4,7 +4,7 @@ The engine makes these decisions only through its rules. A test can therefore di
 show which invariant breaks.
 
 Sources: Lamport, "Paxos Made Simple" (2001), conditions P1a and P2c and section 3; Lamport, Malkhi & Zhou, "Reconfiguring a State Machine"
-(2010), for alpha; Ongaro's thesis, for leases, reads and quorum checks.
+(2010), for `alpha`; Ongaro's thesis, for leases, reads and quorum checks.
 """
 
 from collections.abc import Mapping, Sequence

@@ -87,7 +87,7 @@ class PaxosState(ElectedState[Leader]):
         return self.configurations[-1]
 
     def governing(self, slot: int) -> Configuration:
-        """Returns the configuration whose acceptors decide a slot. The slot must be at most alpha above the commit index."""
+        """Returns the configuration whose acceptors decide a slot. The slot must be at most `alpha` above the commit index."""
         known = self.configurations
         return known[0] if len(known) == 1 else self.rules.governing(known, slot, self.options.alpha)
 

@@ -14,7 +14,7 @@ from quorate.protocols.shared.voting.ballots import VoteReply as VoteReply
 
 @message(6)
 class Append(Message):
-    """AppendEntries: the packed entries that follow (previous_index, previous_term), and the leader's commit index."""
+    """AppendEntries: the packed entries that follow (`previous_index`, `previous_term`), and the leader's commit index."""
 
     term: int
     previous_index: int

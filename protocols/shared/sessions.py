@@ -33,7 +33,7 @@ The limit exceeds the number of requests that any client has in flight. It stops
 """
 
 RESULT_BYTES_MAX = 64 * 1_048_576
-"""The maximum total size of all kept results, including RESULT_OVERHEAD for each.
+"""The maximum total size of all kept results, including `RESULT_OVERHEAD` for each.
 
 The limit is checked before a command is applied, so one result may exceed it.
 """
@@ -48,7 +48,7 @@ TTL_MS_MAX = 24 * 3_600_000
 """The maximum TTL, which is one day. A client that has been away for longer opens a new session."""
 
 SCAN_INTERVAL_MS = 1_000
-"""The interval at which the leader scans all sessions. A session can outlive its TTL by about this long, which is harmless."""
+"""The interval at which the leader scans all sessions. A TTL is a lower bound, so a session may expire somewhat late."""
 
 RETRY_MS = 5_000
 """The time after which a proposed expiry that has had no effect is presumed lost or outdated, and the session is checked again."""
@@ -114,7 +114,7 @@ def in_session(session: int, sequence: int, low_water: int, command: bytes) -> b
 
 
 def open_session(nonce: bytes, ttl_ms: int) -> bytes:
-    """Encodes a request to open a session. `nonce` consists of NONCE_BYTES random bytes and is the same in every retry. See `opened`."""
+    """Encodes a request to open a session. `nonce` consists of `NONCE_BYTES` random bytes and is the same in every retry. See `opened`."""
     assert len(nonce) == NONCE_BYTES, nonce
     return _OPEN.pack(OPEN, nonce, ttl_ms)
 
@@ -135,7 +135,7 @@ def expire(session: int, last_index: int) -> bytes:
 
 
 def opened(result: bytes) -> tuple[int, int]:
-    """Returns the session ID and the granted TTL in milliseconds from an OPENED result."""
+    """Returns the session ID and the granted TTL in milliseconds from an `OPENED` result."""
     status, session, ttl_ms = _OPENED.unpack_from(result)
     assert status == Status.OPENED, status
     return session, ttl_ms

@@ -14,8 +14,8 @@ from quorate.protocols.shared.state import LeaderRole, LogState
 class TruncatedProposals:
     """Tracks this node's truncated proposals, whose outcome is uncertain until another entry is committed at their index.
 
-    A truncated entry may survive in another node's log and be replicated again from there. Such a comeback becomes impossible once an entry
-    of another term is committed at its index. The list covers one incarnation, and the limit on a leader's uncommitted proposals bounds its
+    A truncated entry may survive in another node's log and be replicated again from there. This can no longer happen once an entry of
+    another term is committed at its index. The list covers one incarnation, and the limit on a leader's uncommitted proposals bounds its
     size.
     """
 

@@ -65,7 +65,7 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """Phase 1b. If the acceptor has not accepted anything yet, `accepted` is NO_BALLOT and `value` is None."""
+    """Phase 1b. If the acceptor has not accepted anything yet, `accepted` is `NO_BALLOT` and `value` is None."""
 
     ballot: Ballot
     accepted: Ballot

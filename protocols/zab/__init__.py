@@ -71,7 +71,7 @@ A link is one numbered connection from a follower to a leader. References such a
         Sent once a quorum confirms a ping that was sent after request `id` arrived. The reads must wait for `index`.
 
 Persistent state: the accepted and current epochs (Epochs), the history (the log), and the snapshot that replaces its compacted prefix. The
-commit index is not persisted. It starts at the snapshot and is learned from UpToDate.
+commit index is not persisted. It starts at the snapshot and is learned from `UpToDate`.
 
 Reads: a leader confirms its commit index with a round of pings that is sent after the read arrived and is acknowledged by a quorum of
 voters. Each of those voters follows the leader's epoch and had accepted no later one. No no-op is proposed, and followers request the read

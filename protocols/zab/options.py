@@ -1,7 +1,7 @@
 """The options of a ZAB node: the lease options (protocols/shared/options) and those of its election and channels.
 
-In ZooKeeper's terms, election_ticks is syncLimit, discovery_ticks is initLimit, settle_ticks is finalizeWait, and half of heartbeat_ticks
-is one ZooKeeper tick.
+In ZooKeeper's terms, `election_ticks` is syncLimit, `discovery_ticks` is initLimit, `settle_ticks` is finalizeWait, and half of
+`heartbeat_ticks` is one ZooKeeper tick.
 """
 
 from dataclasses import dataclass

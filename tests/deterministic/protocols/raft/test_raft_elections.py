@@ -371,7 +371,7 @@ def test_a_joiner_without_configuration_never_campaigns() -> None:
     [
         ("heartbeat_ticks", 0, "heartbeat_ticks must be at least 1"),
         ("heartbeat_ticks", 40, "at least 3 times heartbeat_ticks"),
-        ("lease_ticks", 95, "plus its margin must be less than election_ticks"),
+        ("lease_ticks", 95, "plus its margin for clock drift must be less than election_ticks"),
         ("failover_ticks_max", 100, "must be at least failover_ticks_min"),
         ("entry_bytes_max", 1 << 30, "could never be accepted"),
         ("priority", -2, "priority must be -1, 0 or a positive rank"),
