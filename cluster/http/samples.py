@@ -10,8 +10,10 @@ class Distribution(NamedTuple):
     bounds: Sequence[float]
     """The inclusive upper bounds of the buckets, in ascending order."""
     counts: Sequence[int]
-    """The number of observations in each bucket. The counts are not cumulative: `counts[i]` covers the values above `bounds[i - 1]` and up
-    to `bounds[i]`. One extra count at the end covers the values above the last bound.
+    """The number of observations in each bucket.
+
+    The counts are not cumulative. `counts[i]` covers the values above `bounds[i - 1]` and up to `bounds[i]`. One extra count at the end
+    covers the values above the last bound.
     """
     sum: float
     """The sum of all observed values."""
