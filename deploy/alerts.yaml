@@ -132,7 +132,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a certificate expires within 14 days"
           action: "Replace the certificate files. The node does not need a restart."
-          runbook: docs/operations/runbooks.md#a-certificate-ends
+          runbook: docs/operations/runbooks.md#a-certificate-expires
 
       - alert: QuorateTlsFilesUnusable
         expr: quorate_tls_files_unusable == 1

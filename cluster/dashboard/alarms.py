@@ -31,7 +31,7 @@ class Runbook(Enum):
     QUOTA = "the-storage-quota-is-exceeded"
     CORRUPT_FRAMES = "corrupt-frames"
     NO_BACKUP = "no-recent-backup"
-    CERTIFICATE = "a-certificate-ends"
+    CERTIFICATE = "a-certificate-expires"
     TLS_FILES = "tls-files-are-unusable"
     HANDSHAKES = "handshakes-fail"
     REFUSALS = "requests-are-refused"

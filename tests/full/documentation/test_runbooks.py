@@ -78,24 +78,24 @@ async def certificates_and_secrets(operator: Operator) -> None:
     assert "n2.key" in operator.follow("TLS files are unusable", code=1)
     curl = f"curl -s --cacert $TLS/authority.pem --cert $TLS/admin.pem --key $TLS/admin.key https://{operator.cluster.http_address('n1')}/"
     await operator.wait_for(curl, "n2.key")  # the page of another node shows it too
-    operator.follow("A certificate ends")
+    operator.follow("A certificate expires")
     await operator.wait_for("quorate certificates show", "succeeded")
     operator.follow("Handshakes fail")
 
     operator.run("quorate user add shop", codes=[0])
-    operator.follow("A secret is lost")
+    operator.follow("A secret has leaked")
     assert "is not allowed to read" in operator.run("env -u QUORATE_CERTIFICATE quorate --token-file shop.token get payroll", codes=[5])
     assert "payroll" in operator.follow("Requests are refused")
     operator.run("echo the-leaked-password | tee leaked.password | quorate user password shop", codes=[0])
-    operator.follow("A secret is lost", 1)
+    operator.follow("A secret has leaked", 1)
     as_shop = "env -u QUORATE_CERTIFICATE quorate --user shop --password-file {}.password get payroll"
     assert "invalid token" in operator.run(as_shop.format("leaked"), codes=[5])
     assert "is not allowed to read" in operator.run(as_shop.format("shop"), codes=[5])
-    operator.follow("A secret is lost", 2, again=2)
+    operator.follow("A secret has leaked", 2, again=2)
 
 
 async def an_administrator_is_replaced(operator: Operator) -> None:
-    cluster, title = operator.cluster, "An administrator's key is lost"
+    cluster, title = operator.cluster, "An administrator's key has leaked"
     operator.run("quorate certificates create lost --signed-by certificates --user ada", codes=[0])
     operator.run("quorate --certificate lost/ada.pem user add ada", codes=[0])
     assert "remove the name from access.administrators" in operator.run("quorate user remove ada", codes=[2])
