@@ -1,4 +1,6 @@
-"""The replicated log interface that all higher layers build on. Replica implements it locally, and Client implements it remotely."""
+"""The replicated log interface that all higher layers build on. `Replica` implements the interface inside a node, and `Client` implements
+it over the network.
+"""
 
 from collections.abc import AsyncIterator
 from enum import IntEnum
@@ -7,7 +9,9 @@ from typing import NamedTuple, Protocol
 from quorate.protocols.core import MembershipChange
 
 DEFAULT_GROUP = "default"
-"""The group that is used when no other is named. It defines the cluster's membership, and its leader is the cluster's leader."""
+"""The replication group that is used when no group is specified. This group defines the cluster's membership, and its leader is the
+cluster's leader.
+"""
 
 OWN_GROUP = "_"
 """The name prefix of groups that belong to services. A configuration cannot declare a group with this prefix."""
@@ -19,20 +23,23 @@ BUILT_IN_GROUPS = (ACCESS_GROUP, "_topics", "_transactions")
 """The groups of Quorate's built-in services. Other groups with the OWN_GROUP prefix belong to third-party services."""
 
 COMMANDS_VERSION = 2
-"""The version of this release's replicated commands, which are the key-value commands and the envelopes in replica/group_machine.py.
+"""The version of the replicated commands in this release. It covers the key-value commands and the command wrappers in
+replica/group_machine.py.
 
-A release that adds commands or groups, or changes the effect of a command, increments it together with PROTOCOL_VERSION (peers/hello.py).
-Version 0 represents the releases that predate versioning.
+A release that adds commands or groups, or changes the effect of a command, must increment this version together with PROTOCOL_VERSION
+(peers/hello.py). Version 0 represents the releases that predate versioning.
 """
 
 OLDER_COMMANDS_VERSION = 1
 OLDER_OWN_GROUPS = ("_topics", "_transactions")
-"""The command version and the service groups of the previous release. No log uses newer ones until the upgrade is finished
-(node/upgrade.py).
+"""The command version and the service groups of the previous release. Newer commands and groups are not used until the rolling upgrade is
+finished (see node/upgrade.py).
 """
 
 COMMAND_BYTES_MAX = 2 * 1_048_576
-"""The maximum size of a command. It fits the largest key-value value with its envelope, and is well below the frame size limit."""
+"""The maximum size of a command. It is large enough for a put of the largest allowed value plus the session header, and is well below the
+frame size limit.
+"""
 
 
 class Consistency(IntEnum):
@@ -43,7 +50,7 @@ class Consistency(IntEnum):
     LEADER = 1
     """The leader serves the read under its lease without contacting the other nodes. The read is linearizable if clock drift is bounded."""
     LOCAL = 2
-    """The queried node serves the read from its local state. The result may be stale, and includes that node's revision."""
+    """The queried node serves the read from its local state. The result can be stale, and it includes that node's current revision."""
 
 
 class Leadership(NamedTuple):

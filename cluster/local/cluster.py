@@ -1,4 +1,4 @@
-"""LocalCluster, which starts, stops, kills, pauses and monitors nodes that run as real processes on this machine.
+"""Defines `LocalCluster`, which starts, stops, kills, pauses and monitors nodes that run as real processes on this machine.
 
 Attached nodes (the default) exit when this process exits, for any reason. Detached nodes (`quorate up --detach`) keep running and can be
 found again through cluster.json.
@@ -49,11 +49,11 @@ from quorate.inputs.files import expand_path
 from quorate.inputs.values import merged
 
 READY_S = 30.0
-"""The default readiness timeout. It allows three Python processes to start and replay their logs on a busy two-core machine."""
+"""The default readiness timeout. It is long enough for three Python processes to start and replay their logs on a busy two-core machine."""
 STOP_S = 15.0
-"""The time that a node has to transfer leadership, flush and exit before it is killed."""
+"""How long a node is given to transfer leadership, flush its log and exit before it is killed."""
 KILL_S = 5.0
-"""The time to wait for a killed process. It normally exits immediately, unless it is blocked on disk I/O."""
+"""How long to wait for a killed process to exit. A killed process exits immediately unless it is blocked on disk I/O."""
 POLL_S = 0.05
 """The interval between status requests to nodes that are not ready yet."""
 PAUSE_POLL_S = 0.001
@@ -105,7 +105,7 @@ class LocalCluster(RenamedMembers):
         :meta private:
         """
         self._expected_running: set[str] = set()
-        """The nodes that this object started and has not stopped or killed. If one of them is not running, it has failed."""
+        """The nodes that this object started and has not stopped or killed. A node in this set that is not running has failed."""
         self._command = command or (lambda config: node_command(config, attached=attached))
         self._kills_on_exit = True
         call_in_forked_child(self)
@@ -174,8 +174,8 @@ class LocalCluster(RenamedMembers):
         return cls(files, attached=attached, command=command)
 
     def _on_forked(self) -> None:
-        """Detaches from the nodes in a forked child. They belong to the parent, so exiting the `with` block in the child must not kill
-        them.
+        """Detaches from the nodes in a forked child process. The nodes belong to the parent, so they must not be killed when the child
+        exits the `with` block.
         """
         self._kills_on_exit = False
         self.proxy.leave_to_parent()
@@ -238,7 +238,7 @@ class LocalCluster(RenamedMembers):
     def exit_code(self, name: str) -> int | None:
         """Returns the exit code of the node `name`, or `None` if the node is still running or was not started by this object.
 
-        A negative value is the negated number of the signal that killed the process.
+        A negative value `-N` means that the process was killed by signal N.
         """
         child = self._children.get(name)
         return child.poll() if child is not None else None
@@ -364,7 +364,9 @@ class LocalCluster(RenamedMembers):
         return tuple(name for name in chosen if name in paused or name in started)
 
     def _is_healthy(self, name: str, silent_s: float) -> bool:
-        """Returns False if the node's process must be restarted. A node that is not listening yet may still be replaying a long log."""
+        """Returns False if the node's process must be restarted. A node that is not listening yet counts as healthy, because it might still
+        be replaying a long log.
+        """
         try:
             return not self.is_running(name) or not has_stopped(self.status(name, timeout_s=silent_s))
         except Silent:
@@ -453,7 +455,7 @@ class LocalCluster(RenamedMembers):
         """
         self.signal(name, signal.SIGSTOP)
         deadline = monotonic() + KILL_S
-        # The signal takes effect asynchronously, and the node may still respond until it does.
+        # The signal takes effect asynchronously. Until then, the node can still respond to requests.
         while not (node := self._node(name)).paused and node.running and monotonic() < deadline:
             sleep_blocking(PAUSE_POLL_S)
 

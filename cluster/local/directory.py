@@ -1,13 +1,13 @@
 """The files of a local cluster: cluster.json, and the configuration, data and log of each node.
 
-DIR/cluster.json     names, ports, settings and process IDs
-DIR/lock             held while cluster.json is being changed
-DIR/up.lock          held by a foreground `quorate up`
-DIR/certificates/    with TLS: the CA and the certificates of the nodes and the user admin
-DIR/proxy/           with a fault proxy: proxy.toml, which is generated on every start, and proxy.log
-DIR/n1/node.toml     generated from cluster.json on every start
-DIR/n1/data/         the node's data directory
-DIR/n1/node.log      JSON lines, appended across restarts
+- `DIR/cluster.json` holds the names, ports, settings and process IDs of the nodes.
+- `DIR/lock` is locked while cluster.json is being changed.
+- `DIR/up.lock` is locked while `quorate up` runs in the foreground.
+- `DIR/certificates/` holds the CA and the certificates of the nodes and of the user `admin`, if the cluster uses TLS.
+- `DIR/proxy/` holds proxy.toml and proxy.log, if the cluster has a fault proxy. proxy.toml is generated on every start.
+- `DIR/n1/node.toml` is the configuration of node n1. It is generated from cluster.json on every start.
+- `DIR/n1/data/` is the node's data directory.
+- `DIR/n1/node.log` is the node's log, as JSON lines. It is kept across restarts.
 """
 
 import contextlib
@@ -27,9 +27,11 @@ from quorate.inputs.values import merged
 
 FORMAT = 1
 NODES_MAX = 15
-"""The maximum number of nodes. More would make a cluster slower but no safer. Odd numbers up to seven are typical."""
+"""The maximum number of nodes in a local cluster. More nodes would make a cluster slower but no safer. A typical cluster has an odd number
+of nodes, up to seven.
+"""
 ADMINISTRATOR = "admin"
-"""The user that commands authenticate as in a cluster with TLS."""
+"""The user name with which CLI commands authenticate to a local cluster that uses TLS."""
 
 Setting = str | int | float | bool | list[str] | Mapping[str, "Setting"]
 Settings = Mapping[str, Setting]
@@ -53,7 +55,7 @@ class NodeRecord:
     """The entry for one node in `cluster.json`."""
 
     number: int
-    """The node's member number."""
+    """The node's numeric member ID."""
     peer: str
     """The node's peer address, as `host:port`."""
     client: str
@@ -63,7 +65,7 @@ class NodeRecord:
     join: bool = False
     """True if the node is not one of the initial members and waits to be added to the cluster."""
     removed: bool = False
-    """True if the node was removed from the cluster. It is then started only when it is named explicitly."""
+    """True if the node was removed from the cluster. A removed node is started only when it is named explicitly."""
     pid: int = 0
     """The ID of the most recently started process, or 0 if the node was never started."""
     started: str = ""
@@ -71,8 +73,8 @@ class NodeRecord:
     started_at: str = ""
     """The start time for display, in UTC and ISO 8601 format."""
     spawning: bool = False
-    """True while the process is being started. If the starter is killed before it records `pid`, this flag triggers a search for the
-    process.
+    """True while the node's process is being started. If the parent process is killed before it records `pid`, this flag tells the next
+    reader of `cluster.json` to search for the node's process.
     """
     settings: dict[str, Setting] = field(default_factory=dict)
     """The settings of this node, which override the cluster-wide settings."""
@@ -105,7 +107,7 @@ class ProxyRecord:
     pid: int = 0
     started: str = ""
     spawning: bool = False
-    """See NodeRecord.spawning."""
+    """True while the proxy's process is being started and `pid` has not been recorded yet."""
 
     @property
     def identity(self) -> Identity | None:
@@ -219,7 +221,9 @@ class Directory:
 
     @contextlib.contextmanager
     def changing(self) -> Iterator[ClusterRecord]:
-        """Yields the record while holding the lock, and writes it back unless the block raises an exception."""
+        """Locks cluster.json and yields its contents for modification. The contents are written back unless the `with` block raises an
+        exception.
+        """
         with self._locked():
             record = self.read()
             yield record
@@ -237,7 +241,7 @@ class Directory:
         return self.path / "lock"
 
     def create(self, make: Callable[[], ClusterRecord]) -> None:
-        """Writes the record that `make` returns. Raises LocalError if the directory already contains a cluster."""
+        """Creates cluster.json with the contents that `make` returns. Raises LocalError if the directory already contains a cluster."""
         try:
             self.path.mkdir(parents=True, exist_ok=True)
         except (FileExistsError, NotADirectoryError):
@@ -266,7 +270,7 @@ class Directory:
             os.close(handle)
 
     def acquire_up_lock(self) -> None:
-        """Acquires the `quorate up` lock for this directory. It is held until `release_up_lock` is called or this process exits."""
+        """Acquires the `quorate up` lock for this directory. The lock is held until `release_up_lock` is called or this process exits."""
         handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -286,7 +290,9 @@ class Directory:
             self._up_lock = None
 
     def up_lock_holder(self) -> int:
-        """Returns the process ID of the lock's last holder, or 0 if there was none. The value is valid only while the lock is held."""
+        """Returns the ID of the process that last acquired the `quorate up` lock, or 0 if no process has acquired it. The ID is meaningful
+        only while the lock is held.
+        """
         try:
             return int((self.path / "up.lock").read_text("ascii"))
         except (OSError, ValueError):
@@ -308,7 +314,9 @@ class Directory:
 
 
 def _find_process(record: NodeRecord | ProxyRecord, config: Path) -> None:
-    """Finds the process of a node or proxy whose start was interrupted."""
+    """Looks for the process of a node or proxy whose start was interrupted before its pid was recorded, and updates `record` if the process
+    is found.
+    """
     if record.spawning and (found := process_of(config)) is not None:
         (record.pid, record.started), record.spawning = found, False
 
@@ -358,7 +366,9 @@ def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
 
 
 def remove_atomically(folder: Path) -> None:
-    """Removes a directory atomically, even if this process is killed, because a partly deleted data directory would be corrupt."""
+    """Removes a directory atomically, even if this process is killed during the removal. A partly deleted data directory would
+    be corrupt.
+    """
     leaving = folder.with_name(f"{folder.name}.leaving")
     shutil.rmtree(leaving, ignore_errors=True)
     if folder.exists():

@@ -1,7 +1,7 @@
 """Detects nodes that exit unexpectedly, and replicas that stop while their process keeps running.
 
-Each process is reported at most once, and only if it was seen running. Call `expect_exit` before stopping a process, and `check` before
-starting its replacement, so that no exit is missed between two checks.
+Each process is reported at most once, and only if it was seen running. Call `expect_exit` before stopping a process, and call `check`
+before starting its replacement. Otherwise an exit between two checks could be missed.
 """
 
 from collections.abc import Callable, Mapping
@@ -27,9 +27,9 @@ class UnexpectedExit:
     at_ns: int
     """The time at which the exit was detected, according to BootClock."""
     what: str
-    """A description that completes a sentence: "its process ended" or "its replica stopped: ..."."""
+    """A description of what happened to the node, either "its process ended" or "its replica stopped: ..."."""
     log: tuple[str, ...]
-    """The last lines of the node's log at that time. If they contain an error, they end with the last error."""
+    """The last lines of the node's log at the time of the exit. Any lines after the last error are omitted."""
 
 
 class ExitMonitor:

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 LINE_BYTES = 4096
-"""The maximum line length that `tail` assumes. If the lines are longer, it returns fewer of them."""
+"""The maximum line length that `tail` assumes. If a file has longer lines, `tail` returns fewer lines than requested."""
 FIRST_KEYS = ("timestamp", "level", "event", "node")
-"""The fields that have their own columns. All other fields follow as name=value."""
+"""The log fields that are printed in their own columns. All other fields are printed after them as name=value."""
 
 
 class LogLine(NamedTuple):
@@ -36,7 +36,8 @@ def tail(path: Path, lines: int) -> list[str]:
     if start and found:
         del found[0]  # The first line is incomplete.
     if rest and (_fields(rest) or not rest.startswith("{")):
-        found.append(rest)  # Keep the last output of a crashed process, but not an incomplete JSON line, which is still being written.
+        # Keep an unterminated last line from a crashed process. Drop an incomplete JSON line, which is still being written.
+        found.append(rest)
     return found[-lines:]
 
 
@@ -66,12 +67,14 @@ def readable(node: str, text: str) -> str:
 
 
 def is_error(text: str) -> bool:
-    """Returns whether a line is an error entry or is not a log entry at all, such as part of a traceback."""
+    """Returns True if a line is logged at level error or critical, or if it is not a log entry at all (for example, part of a
+    traceback).
+    """
     return _fields(text).get("level", "error") in ("error", "critical")
 
 
 def follow(paths: Mapping[str, Path]) -> Iterator[tuple[str, str]]:
-    """Yields (node, line) for each newly written line, forever. After each pass over the files it yields ("", ""), so that the caller can
+    """Yields (node, line) for each newly written line, forever. After each pass over the files, it yields ("", "") so that the caller can
     sleep.
     """
     positions = {node: path.stat().st_size if path.exists() else 0 for node, path in paths.items()}

@@ -1,7 +1,8 @@
 """Allocates loopback ports for local clusters, so that no two clusters get the same port.
 
-A stopped node needs its ports again when it restarts, so they must not be reused. Each port is therefore reserved machine-wide by a
-symbolic link that is named after the port and points to a file of its owner. The reservation lasts as long as that file exists.
+A stopped node needs its ports again when it restarts, so no other cluster can be allowed to take them. Each port is therefore reserved
+machine-wide by a symbolic link that is named after the port. The link points to a file that belongs to the cluster, and the reservation
+lasts as long as that file exists.
 """
 
 import fcntl
@@ -13,7 +14,9 @@ from pathlib import Path
 from quorate.errors import QuorateError
 
 PORTS = range(21_000, 32_000)
-"""The ports to allocate from. They are below the Linux ephemeral range (from 32768), so outgoing connections never take a reserved port."""
+"""The range from which ports are allocated. It is below the Linux ephemeral range, which starts at 32768, so outgoing connections never
+take a reserved port.
+"""
 ATTEMPTS_MAX = 10_000
 RESERVATIONS = Path(f"/tmp/quorate-ports-{os.getuid()}")
 """The directory of reservations. It is shared across the machine and does not depend on TMPDIR."""
@@ -24,8 +27,8 @@ class NoFreePorts(QuorateError):
 
 
 def free_ports(count: int, owner: Path) -> list[int]:
-    """Reserves and returns ports that are neither in use nor reserved. They stay reserved until the file or directory `owner`
-    is removed.
+    """Reserves and returns `count` ports that are neither in use nor already reserved. The ports stay reserved until the file or directory
+    at the path `owner` is removed.
     """
     RESERVATIONS.mkdir(mode=0o700, exist_ok=True)
     lock = os.open(RESERVATIONS, os.O_RDONLY | os.O_CLOEXEC)

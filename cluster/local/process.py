@@ -18,7 +18,9 @@ THREADS, STARTED = 17, 19
 """The positions of num_threads and starttime in /proc/PID/stat, counted from 0 after the command name. See proc(5)."""
 ENVIRONMENT_PREFIX = "QUORATE_"
 POLL_S = 0.01
-"""The interval for polling an exiting process. It is short compared with a shutdown and long compared with one check."""
+"""The interval for polling a process that is exiting. It is much shorter than a node's shutdown, but much longer than a single
+check takes.
+"""
 LOG_BYTES_MAX = 64 << 20
 """A log file that exceeds this size when its node starts is rotated. One old file is kept."""
 
@@ -39,7 +41,7 @@ def identity_of(pid: int) -> Identity | None:
         text = Path(f"/proc/{pid}/stat").read_text("utf-8", "replace")
     except OSError:
         return None if Path("/proc/self/stat").exists() else _identity_by_ps(pid)
-    # The command name is in parentheses and can itself contain spaces and parentheses, so split at the last one.
+    # The command name is in parentheses and can itself contain spaces and parentheses, so split at the last closing parenthesis.
     fields = text.rpartition(")")[2].split()
     # The main thread may have exited while other threads, which still hold sockets and locks, are shutting down.
     if fields[0] in "ZX" and int(fields[THREADS]) <= 1:
@@ -86,7 +88,9 @@ def is_paused(identity: Identity) -> bool:
 
 
 def send(identity: Identity | None, number: signal.Signals) -> bool:
-    """Sends a signal to exactly this process. Returns False if the process has exited."""
+    """Sends a signal to the identified process, and never to another process that has reused its pid. Returns False if the process has
+    exited.
+    """
     if identity is None or not is_running(identity):
         return False
     try:
@@ -124,13 +128,14 @@ def leave_to_parent(child: "subprocess.Popen[bytes]") -> None:
 
 def node_command(config: Path, *, attached: bool) -> list[str]:
     """Returns the command that runs one node with the current Python interpreter."""
-    # This module exists in every release, so the node's environment can select a different release from the one in this process.
+    # This module exists in every release, so the node's environment variables can make it run a different Quorate release than this process
+    # does.
     command = [sys.executable, "-m", "quorate.cluster.cli.main", "node", "--config", str(config)]
     return [*command, "--until-stdin-closes"] if attached else command
 
 
 def spawn(command: list[str], *, log: Path, directory: Path, attached: bool, environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
-    """Starts a node in its own session, so that Ctrl-C in a terminal reaches only the process that started it."""
+    """Starts a node in its own session, so that Ctrl-C in a terminal interrupts the parent process but not the node."""
     if log.exists() and log.stat().st_size > LOG_BYTES_MAX:
         log.replace(log.with_name(log.name + ".1"))
     # QUORATE_* variables are meant for the caller. The nodes must not all inherit the same name or data directory.

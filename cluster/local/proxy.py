@@ -1,7 +1,8 @@
-"""The fault proxy of a local cluster. One process relays all traffic between the nodes. It starts before them and stops after them.
+"""The fault proxy of a local cluster, which is one process that relays all traffic between the nodes. The proxy starts before the nodes and
+stops after them.
 
-Each node is configured with one route per peer, which is a proxy port that only this pair uses. Only the proxy connects to the nodes' real
-peer addresses.
+Each node is configured with one route per peer. A route is a proxy port that only this pair of nodes uses. Only the proxy connects to the
+nodes' real peer addresses.
 """
 
 import shutil
@@ -58,8 +59,8 @@ class LocalProxy:
 
     @property
     def end_reason(self) -> str:
-        """A message saying that the proxy has exited, which explains why the nodes cannot connect. It is empty if the proxy is running or
-        not configured.
+        """A message that reports that the proxy has exited. It is used to explain why the nodes cannot connect to each other. The message
+        is empty if the proxy is running or is not configured.
         """
         if self._directory.read().proxy is None or self.pid:
             return ""
@@ -67,7 +68,9 @@ class LocalProxy:
         return f"the fault proxy between the nodes has exited; last line of its log ({log}): {' '.join(tail(log, 1))}"
 
     def start(self, record: ClusterRecord) -> None:
-        """Starts the proxy unless it is running or not configured. The caller must have obtained `record` from `Directory.changing`."""
+        """Starts the proxy, unless it is already running or the cluster has no proxy. The caller must have obtained `record` from
+        `Directory.changing`.
+        """
         proxy = record.proxy
         if proxy is None or is_running(proxy.identity):
             return
@@ -93,7 +96,7 @@ class LocalProxy:
             leave_to_parent(child)
 
     def kill(self) -> None:
-        """Kills the proxy with SIGKILL. The nodes lose their connections and cannot reach each other until it is restarted."""
+        """Kills the proxy with SIGKILL. The nodes lose their connections and cannot reach each other until the proxy is restarted."""
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:

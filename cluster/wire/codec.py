@@ -1,10 +1,10 @@
-"""Encodes a message as the msgpack array [tag, *fields], and validates the tag, the arity and every field's type when decoding.
+"""Encodes a message as the msgpack array [tag, *fields]. Decoding validates the tag, the number of fields and the type of every field.
 
 Encoding does not validate values. For any input, decoding either returns a well-typed message or raises ValueError.
 
-A field can be an int, bool, str, bytes, None in a union, an enum, or a tuple or dataclass of these. A dataclass is encoded as an array of
-its fields. A final field that was added later (OPTIONAL_TRAILING) is omitted while it has its default value, so that older releases
-can read the message.
+A field can be an int, a bool, a str, bytes, an enum, None (as part of a union), or a tuple or dataclass of these types. A dataclass is
+encoded as an array of its fields. A final field that was added in a later release is marked with OPTIONAL_TRAILING. That field is omitted
+while it has its default value, so that older releases can read the message.
 
 The schema of each class is derived once from its annotations. This module is not thread-safe, because the packer is shared.
 """
@@ -23,11 +23,13 @@ from msgpack import Packer, unpackb
 from quorate.protocols.core import TAGS, Message
 
 ACCEPTED_ROWS_MAX = 64
-"""The maximum number of precomputed type combinations. A class with n optional fields has 2**n, and above this limit it is validated field
-by field.
+"""The maximum number of valid field type combinations that are precomputed for a class. A class with n optional fields has 2**n
+combinations. A class that exceeds this limit is validated field by field.
 """
 QUOTE_CHARACTERS_MAX = 40
-"""The maximum length of an invalid value that an error quotes. It is enough to recognize the value, but never a whole batch of entries."""
+"""The maximum length of an invalid value that is quoted in an error message. It is long enough to recognize the value, and keeps whole
+batches of log entries out of the message.
+"""
 
 PLAIN_TYPES: tuple[type, ...] = (int, bool, str, bytes, NoneType)
 
@@ -43,7 +45,9 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> Message:
-    """Decodes a message. Raises ValueError with the message class, the field, and the expected and actual values."""
+    """Decodes a message. If the data is invalid, raises a ValueError that names the message class, the field, the expected type and the
+    actual value.
+    """
     try:
         row = unpackb(data, use_list=False, raw=False)
     except ValueError as problem:
@@ -58,12 +62,12 @@ def decode(data: bytes) -> Message:
 
 
 def pack_value(value: object) -> bytes:
-    """Encodes a dataclass that is not a message, such as a snapshot mark or a configuration, as an array of its fields."""
+    """Encodes a dataclass that is not a message, such as snapshot metadata or a cluster configuration, as an array of its fields."""
     return _pack(schema_of(type(value)).row(value))
 
 
 def unpack_value(kind: type[T], data: bytes) -> T:
-    """Decodes the output of `pack_value`, with the same validation as for a message."""
+    """Decodes and validates the output of `pack_value`. Raises ValueError if the data is not a valid encoding of `kind`."""
     try:
         row = unpackb(data, use_list=False, raw=False)
     except ValueError as problem:
@@ -82,7 +86,9 @@ class FieldType:
         return frozenset()
 
     def accept(self, value: object) -> object:
-        """Validates a decoded value and returns the constructor argument. Raises ValueError with the expected type."""
+        """Validates a decoded value and converts it to the field's type. If the value is invalid, raises a ValueError that names the
+        expected type.
+        """
         raise NotImplementedError
 
     def plain(self, value: object) -> object:
@@ -207,7 +213,7 @@ class _Mismatch(ValueError):
 
 
 class Schema(Generic[T]):
-    """Converts between instances of one class and rows of plain values. `schema_of` creates one schema per class."""
+    """Converts between instances of one class and tuples of plain field values. `schema_of` creates one schema per class."""
 
     __slots__ = ("accepted", "field_types", "kind", "late", "names", "row")
 
@@ -239,7 +245,9 @@ class Schema(Generic[T]):
         return self.kind(*values)
 
     def _accepted_rows(self) -> frozenset[tuple[type, ...]]:
-        """Returns the type combinations that need no further checks, so that one set lookup validates most messages."""
+        """Returns the combinations of field types that need no further checks. With this set, most messages are validated by a single
+        lookup.
+        """
         choices = [field_type.types for field_type in self.field_types]
         count = 1
         for choice in choices:
@@ -298,7 +306,9 @@ def _field_type(hint: object, where: str) -> FieldType:
 
 
 def _quote(value: object) -> str:
-    """Describes a received value briefly. It never descends into arrays, because a peer can nest them deeply."""
+    """Returns a short description of a received value. The contents of arrays are never described, because a peer could nest arrays very
+    deeply.
+    """
     match value:
         case None | bool() | int() | float():
             return f"{type(value).__name__} {value!r}" if value is not None else "None"

@@ -1,8 +1,4 @@
-"""Counts the requests that a node serves, and measures the latency of a sample of them.
-
-Every request is counted, but only one in every `stride` is timed. Each timed request is weighted by the number of requests since the
-previous one. The histogram therefore reflects the real load, while its cost does not grow with the load.
-"""
+"""Counts the requests that a node serves, and measures the latency of a random-like sample of them."""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
@@ -11,7 +7,9 @@ from typing import NamedTuple
 LATENCY_NS_BOUNDS = (*(step * 10**power for power in range(4, 9) for step in (10, 15, 20, 30, 50, 70)), 10**10)
 """The upper bounds of the histogram's buckets, from 0.1 ms to 10 s."""
 TIMED_COUNT = 500
-"""The target number of timed requests between two calls of `adapt`. It is enough to estimate the 99th percentile."""
+"""The target number of timed requests between two calls of `Meter.adapt`. This many measurements are enough to estimate the 99th
+percentile.
+"""
 NEVER = 1 << 62
 
 WRITE_METHODS = ("propose", "transactions_write", "topics_write")
@@ -28,7 +26,9 @@ class Meter:
     def __init__(self, now_ns: Callable[[], int], *, is_timed: bool = True) -> None:
         self.count = 0
         self.next_timed_count = 1 if is_timed else NEVER
-        """The count at which the next request is timed. The caller increments `count` and calls `start` when it reaches this value."""
+        """The value of `count` at which the next request is timed. The caller increments `count` for each request, and calls `start` when
+        `count` reaches this value.
+        """
         self.bucket_counts = [0] * (len(LATENCY_NS_BOUNDS) + 1)
         self.sum_ns = 0
         self._now_ns = now_ns
@@ -48,8 +48,8 @@ class Meter:
         self.sum_ns += elapsed_ns * timing.weight
 
     def adapt(self) -> None:
-        """Adjusts the stride to the load since the last call. The stride is odd, so that it does not always sample the same position in a
-        batch.
+        """Adjusts the sampling interval to the load since the last call. The interval is always odd, so that the timed request is not
+        always at the same position in a batch.
         """
         self._stride = (self.count - self._adapted_count) // TIMED_COUNT | 1
         self._adapted_count = self.count

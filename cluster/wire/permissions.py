@@ -39,10 +39,10 @@ class Permission(NamedTuple):
     end: bytes = b""
     """The exclusive end of the range. If it is empty, the range has no upper bound."""
     owner: bytes = b""
-    """The tag of the user who owns the lease or session concerned. That user does not need the permission."""
+    """The opaque tag of the user who owns the lease or session that the request uses. The owner does not need the permission."""
     action: str = ""
-    """A description of the action for the audit log, or an empty string if the action is not audited. It must never contain a value or a
-    secret.
+    """A description of the action for the audit log, or an empty string if the action is not audited. The description must never contain a
+    stored value or a secret.
     """
 
     @staticmethod
@@ -61,7 +61,8 @@ class Permission(NamedTuple):
         return self.describe()
 
     def describe(self, *, stored: bool = False) -> str:
-        """Returns a description of the permission. If `stored` is true, the text is for a replicated result and must never change.
+        """Returns a description of the permission. If `stored` is true, the text will be stored in replicated state, so its wording must
+        never change.
 
         :meta private:
         """
@@ -83,13 +84,13 @@ RequiredPermissions = tuple[Permission, ...] | Callable[..., Iterable[Permission
 """The permissions that a method requires, given either as a fixed tuple or as a function of the method's parameters."""
 
 ANYBODY: tuple[Permission, ...] = ()
-"""The `needs` value for a method that can be called without authentication."""
+"""The `Method.needs` value for a method that can be called without authentication."""
 ANY_USER = (Permission(None),)
-"""The `needs` value for a method that any authenticated user can call."""
+"""The `Method.needs` value for a method that any authenticated user can call."""
 OPERATOR = (Permission(Verb.OPERATE),)
-"""The `needs` value for a method that requires the `operate` permission."""
+"""The `Method.needs` value for a method that requires the `operate` permission."""
 ADMINISTRATOR = (Permission(Verb.ADMINISTER),)
-"""The `needs` value for a method that requires the `administer` permission."""
+"""The `Method.needs` value for a method that requires the `administer` permission."""
 
 
 def audited(action: str, verb: Verb = Verb.OPERATE) -> tuple[Permission, ...]:
@@ -107,7 +108,7 @@ def audited(action: str, verb: Verb = Verb.OPERATE) -> tuple[Permission, ...]:
 def describe_range(start: bytes, end: bytes, *, stored: bool = False) -> str:
     """Returns a human-readable description of a key range.
 
-    If `stored` is true, the text is for a replicated result and must never change (see stored_messages.py).
+    If `stored` is true, the text will be stored in replicated state, so its wording must never change (see stored_messages.py).
     """
     first, last = (repr(bound[:200].decode("utf-8", "backslashreplace")) for bound in (start, end))
     if not end:

@@ -1,4 +1,6 @@
-"""Rejects a request that is too large or cannot be encoded, before it is copied or sent. These errors are always definite."""
+"""Rejects a request that is too large or cannot be encoded, before the request is copied or sent. A request that is rejected here has no
+effect.
+"""
 
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
@@ -9,7 +11,9 @@ UNENCODABLE = (OverflowError, TypeError, ValueError)
 
 
 def exceeds(value: object, bytes_max: int) -> bool:
-    """Returns whether a value's encoding is certain to exceed `bytes_max` bytes. It copies no data and stops at the limit."""
+    """Returns True if a value's encoding is certain to exceed `bytes_max` bytes. This function copies no data, and stops counting once the
+    limit is reached.
+    """
     left, waiting = bytes_max, [value]
     while waiting and left >= 0:
         each = waiting.pop()
@@ -23,7 +27,7 @@ def exceeds(value: object, bytes_max: int) -> bool:
 
 
 def check_size(value: object, what: str, bytes_max: int = COMMAND_BYTES_MAX) -> None:
-    """Raises TooLarge if `exceeds` returns True. `what` describes the value in the error message."""
+    """Raises TooLarge if the value's encoding is certain to exceed `bytes_max` bytes. `what` describes the value in the error message."""
     if exceeds(value, bytes_max):
         raise too_large(what, bytes_max)
 

@@ -26,16 +26,20 @@ CLOSING_ID = -1
 """The ID of the error response that tells a client why its connection is being closed. No request uses this ID."""
 
 CLIENT_FRAME_MAX = 4 << 20
-"""The maximum size of a client frame. It fits the largest request, which services limit to 2 MiB, plus its envelope."""
+"""The maximum size of a client frame. It is large enough for the largest command, which services limit to 2 MiB, plus the RPC headers."""
 PEER_FRAME_MAX = 32 << 20
-"""The maximum size of a peer frame. It fits one snapshot chunk or one append, whose size is bounded by the engine and the service."""
+"""The maximum size of a frame between nodes. It is large enough for one snapshot chunk or one batch of log entries. The engine and the
+service limit the size of such a batch.
+"""
 WRITE_HIGH_WATER = 1 << 20
 """The amount of unsent data at which a connection stops reading requests until the peer reads its responses."""
 WRITE_BUFFER_MAX = 256 << 20
-"""The amount of unsent data at which a connection is aborted. It bounds the responses that backpressure could not prevent."""
+"""The amount of unsent data at which a connection is aborted. Backpressure stops only new requests, so this limit bounds the responses to
+requests that were already received.
+"""
 DECODER_BYTES = 64 << 10
-"""The initial size of a decoder's buffer, which grows as needed. The default of 1 MiB per connection would become resident as soon as that
-much data had been received.
+"""The initial size of a decoder's buffer, which grows as needed. With msgpack's default size, every connection that had received 1 MiB in
+total would keep 1 MiB of memory resident.
 """
 CLIENT_ELEMENTS_MAX = 256
 """The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
@@ -46,11 +50,13 @@ could allocate 80 MB.
 IN_FLIGHT_MAX = 8192
 """The maximum number of requests in flight on one connection."""
 CLIENT_KEEPALIVE_S = 60
-"""A client that acknowledges no data for this long is disconnected, which frees its connection slot, its watches and its unsent
-responses.
+"""How long a client can fail to acknowledge TCP data before it is disconnected. Disconnecting frees the client's connection slot, its
+watches and its unsent responses.
 """
 FEED_BYTES_MAX = 1 << 20
-"""The maximum amount of data fed to the decoder at once. With more, it would mistake many small frames for one oversized frame."""
+"""The maximum amount of data that is fed to the decoder at once. If it were given more data, the decoder would mistake many small frames
+for one oversized frame.
+"""
 HEAD_BYTES = 16
 """The number of bytes at the start of a request that are needed to read its ID."""
 LINGER_S = 0.25
@@ -73,7 +79,9 @@ class Flushable(Protocol):
 
 
 class Outbox:
-    """The streams that have data to write in this loop iteration. They are flushed explicitly, or at the latest by a scheduled callback."""
+    """The streams that have data to write in this event loop iteration. If `flush` is not called explicitly, a scheduled callback flushes
+    them.
+    """
 
     def __init__(self) -> None:
         self._streams: list[Flushable] = []
@@ -118,7 +126,7 @@ class Stream(asyncio.Protocol):
         self._paused = False
         self._outbox = outbox or Outbox()
         self.closed_because = ""
-        """The reason why this side closed the connection. It is empty if the peer closed it."""
+        """The reason why this side closed the connection. It is empty if the peer closed the connection."""
         self._received_bytes = 0
         self._frame_begins_at = 0
         self._frame_head = b""
@@ -154,8 +162,8 @@ class Stream(asyncio.Protocol):
         return not self._paused and self._outgoing_size < WRITE_HIGH_WATER
 
     def defer(self, work: Callable[[], None]) -> None:
-        """Runs `work`, which sends data, once the connection can take more. The work is dropped if the connection closes. The caller must
-        bound the amount of deferred work.
+        """Queues `work`, a callback that sends data, to run once the send buffer has room. The callback is dropped if the connection
+        closes. The caller must limit the number of queued callbacks.
         """
         self._deferred.append(work)
 
@@ -210,7 +218,8 @@ class Stream(asyncio.Protocol):
         self.close(f"received a frame larger than {self._frame_size_max} bytes")
 
     def end_if_unfinished(self, within_s: float, unfinished_at: int = -1) -> None:
-        """Aborts the connection if the same frame is incomplete in two checks `within_s` seconds apart.
+        """Checks every `within_s` seconds for an incomplete frame, and aborts the connection if the same frame is incomplete in two
+        consecutive checks.
 
         If a frame's length is corrupted in transit, the decoder treats all later data as part of that frame while the connection appears
         healthy.
@@ -251,7 +260,7 @@ class Stream(asyncio.Protocol):
         try:
             self._transport.write(b"".join(outgoing) if len(outgoing) > 1 else outgoing[0])
         except RuntimeError:
-            # If a connection attempt is cancelled, uvloop closes the connection without notifying its protocol.
+            # If a connection attempt is cancelled, uvloop closes the connection without notifying the protocol object.
             self._transport = None
             return
         if self._transport.get_write_buffer_size() > WRITE_BUFFER_MAX:
@@ -324,34 +333,34 @@ class Method(NamedTuple):
     """
 
     handler: Callable[..., None]
-    """The function that handles a request, called as `handler(connection, request_id, *params)`. It must either raise a `QuorateError`, or
-    call `connection.reply` or `connection.fail` exactly once, now or later.
+    """The function that handles a request, called as `handler(connection, request_id, *params)`. It must either raise a `QuorateError` or
+    respond exactly once with `connection.reply` or `connection.fail`. It can respond after it has returned.
     """
     types: tuple[type, ...]
     """The exact type of each parameter. A request with other types is rejected with `BadRequest`."""
     needs: RequiredPermissions | None = None
     """The permissions that a caller must have, as a tuple or as a function of the parameters. A node refuses to start if this is `None`."""
     claim: Callable[..., list[object]] | None = None
-    """An optional function, called as `claim(owner, *params)`, that returns the parameters for the handler. It rewrites them so that
-    whatever the request creates belongs to the calling user.
+    """An optional function that records the calling user as the owner of whatever the request creates. It is called as `claim(owner,
+    *params)` and returns the rewritten parameters for the handler.
     """
     written_key: Callable[..., tuple[str, bytes] | None] | None = None
-    """An optional fast path for authorization, called as `written_key(owner, *params)`. It returns a group and a key if the request
-    requires only write permission on that key and needs no `claim`. Otherwise it returns `None`.
+    """An optional fast path for authorization, called as `written_key(owner, *params)`. If the request only writes one key and does not
+    need the `claim` function, it returns the group and that key. Otherwise it returns `None`.
     """
 
 
 class Caller(Protocol):
-    """The client of a connection, when access control is enabled."""
+    """The interface through which a connection authorizes its client's requests when access control is enabled."""
 
     owner: bytes
-    """The tag of the client's user. It is empty for an anonymous client."""
+    """The opaque tag that identifies the client's user as the owner of leases and sessions. It is empty for an anonymous client."""
 
     def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
         """Authorizes a request and returns the parameters for the handler. Raises a QuorateError if the request is denied."""
 
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
-        """Returns whether a response may reveal the key `start` or, if `end` is given, the keys in [start, end)."""
+        """Returns True if the client is allowed to read the key `start` or, if `end` is given, all keys in [start, end)."""
 
 
 class ServerConnection(Stream):
@@ -413,7 +422,8 @@ class ServerConnection(Stream):
 
     def _on_frame(self, frame: object) -> None:
         if type(frame) is not list or len(frame) != 4 or frame[0] != REQUEST:
-            # Notifications are rejected too. A handler's response to one would decrement `in_flight` without a matching increment.
+            # Notifications are rejected too. If a handler responded to a notification, it would decrement `in_flight` without a matching
+            # increment.
             raise ProtocolError(f"a request must be [0, id, method, params], got {frame!r:.100}")
         request_id, name, params = frame[1], frame[2], frame[3]
         if type(request_id) is not int or type(params) is not list:
@@ -424,7 +434,7 @@ class ServerConnection(Stream):
             return
         method = self._methods.get(name) if type(name) is str else None
         if method is None:
-            self.fail(request_id, BadRequest(f"unknown method {name!r:.100}; known: {', '.join(sorted(self._methods))}"))
+            self.fail(request_id, BadRequest(f"unknown method {name!r:.100}; the available methods are {', '.join(sorted(self._methods))}"))
             return
         if (meter := self._meter_of(name)) is not None:
             meter.count += 1
@@ -450,15 +460,15 @@ class ServerConnection(Stream):
         super().data_received(data)
         self._has_grown = self._has_grown or buffered_bytes > DECODER_BYTES
         if self._has_grown and self._frame_begins_at == self._received_bytes:
-            # Replace the decoder, because its buffer never shrinks. Otherwise every client that once sent a large value would pin
-            # megabytes.
+            # Replace the decoder, because its buffer never shrinks. Otherwise every client that once sent a large value would keep
+            # megabytes of memory allocated.
             self._unpacker, self._has_grown = self._new_unpacker(), False
             self._received_bytes = self._frame_begins_at = 0
 
     def _on_oversized_frame(self) -> None:
-        """Responds to an oversized request with a definite error, and closes the connection shortly afterwards.
+        """Responds to an oversized request with TooLarge, and closes the connection shortly afterwards.
 
-        Closing it while the client is still sending would reset the connection, and the client would lose the response.
+        Closing the connection while the client is still sending would reset it, and the client would lose the response.
         """
         head = msgpack.Unpacker()
         head.feed(self._frame_head)

@@ -1,4 +1,4 @@
-"""The error messages that the key-value and access state machines store, and the wording that users see instead.
+"""The error messages that the key-value and access control state machines store, and the wording that users see instead.
 
 Client sessions keep the result of each command. These results are part of every snapshot, and their total size determines whether a later
 command is rejected (see RESULT_BYTES_MAX in protocols/shared/sessions.py). Replicas that run different releases would therefore diverge if
@@ -15,9 +15,11 @@ from string import Formatter
 
 @unique
 class StoredMessage(Enum):
-    """A pair of format strings: the stored text, and then the wording that users see if it is different."""
+    """An error message of a state machine. Each member has a format string for the stored text and, optionally, a second format string with
+    the wording that users see.
+    """
 
-    # Conflicts between transactions come first, because they are the most frequent.
+    # Transaction conflicts are listed first, because they are the most frequent errors and `reword` tries the messages in order.
     LOCKED = (
         "{subject} is locked by {branch}, a branch of a transaction that has not ended yet; nothing was written, try again",
         "{subject} is locked by branch {branch} of an unfinished transaction; nothing was written, so the request can be retried",
@@ -109,11 +111,11 @@ class StoredMessage(Enum):
     )
     INVALID_OPERAND = (
         "a value is compared with bytes, everything else with an integer",
-        "a value must be compared with bytes, and any other target with an integer",
+        "a key's value must be compared with bytes, and any other attribute of a key with an integer",
     )
     INVALID_EXPECTATION = (
         "what a swap expects is a value, a mod revision, or nil for absent",
-        "a compare-and-swap must expect a value, a mod revision, or nil for a key that does not exist",
+        "the expected state in a compare-and-swap must be a value, a mod revision, or nil for a key that does not exist",
     )
 
     # Branches of distributed transactions
@@ -169,7 +171,7 @@ class StoredMessage(Enum):
         "a role has at most {limit} rights; give shorter prefixes, or make a second role",
         "a role can have at most {limit} permissions; use shorter prefixes, or create a second role",
     )
-    # The next two are the cases of NOT_GRANTED in which the description of the key range needs rewording too.
+    # The next two messages are special cases of NOT_GRANTED. In these cases, the description of the key range must be reworded too.
     NOT_GRANTED_FROM_KEY = (
         "role {role} was not given the right to {verb} the keys from {start} on in group {group}; "
         "revoke a right as `quorate role list` shows it",

@@ -1,10 +1,10 @@
 """TCP support: address parsing, name resolution, connecting, and detection of dead connections.
 
-Each DNS lookup runs in its own daemon thread. An unresponsive DNS server blocks a thread for half a minute. In the shared thread pools of
-asyncio and libuv, that would delay all other lookups and the exit of the process.
+Each DNS lookup runs in its own daemon thread, because an unresponsive DNS server blocks a thread for half a minute. In the shared thread
+pools of asyncio and libuv, a blocked thread would delay all other lookups and the exit of the process.
 
-A machine that loses power sends no FIN, and a network partition drops it. Without `set_keepalive`, such a connection would keep its
-resources for a quarter of an hour, and data for a peer that has recovered would still be written to the dead connection.
+A machine that loses power sends no FIN, and a network partition drops the FIN. Without `set_keepalive`, such a dead connection would keep
+its resources for a quarter of an hour. Data would still be written to the dead connection even after the peer had recovered.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ from quorate.forks import call_in_forked_child
 NEXT_ADDRESS_S = 0.25
 """The delay before trying a host's next address while the previous attempt is still pending (RFC 8305, section 8)."""
 LOOKUP_S_MAX = 5.0
-"""The timeout of a lookup. The next attempt starts a new lookup, because the name may become resolvable long before the
-resolver gives up.
+"""The timeout of a DNS lookup. After a timeout, the next connection attempt starts a new lookup, because the name might become resolvable
+long before the system resolver gives up.
 """
 LOOKUPS_MAX = 256
 """The maximum number of concurrent lookups, including those that have timed out. It is far more than any cluster needs."""
@@ -39,7 +39,9 @@ Address = tuple[socket.AddressFamily, socket.SocketKind, int, str, SocketAddress
 Resolve = Callable[[str, int], Awaitable[Sequence[Address]]]
 AnyProtocol = TypeVar("AnyProtocol", bound=asyncio.BaseProtocol)
 Connect = Callable[[Callable[[], AnyProtocol], Sequence[Address]], Awaitable[tuple[asyncio.Transport, AnyProtocol]]]
-"""The signature of `connect`. Another implementation can connect a client to its nodes without TCP."""
+"""The signature of `connect`. A function with this signature can replace `connect`, for example to connect a client to its nodes without
+TCP.
+"""
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -81,7 +83,7 @@ class _Lookups:
         self._unfinished.clear()
 
     def begin(self, host: str) -> "Future[list[Address]]":
-        """Starts or joins a lookup. The returned future yields the addresses, with port 0."""
+        """Starts a DNS lookup, or joins one that is already in progress. The returned future yields the addresses, each with port 0."""
         running, began_s = self._latest.get(host, (None, 0.0))
         if running is not None and monotonic() - began_s < LOOKUP_S_MAX:
             return running
@@ -146,7 +148,7 @@ async def connect(make_protocol: Callable[[], AnyProtocol], addresses: Sequence[
 
 
 async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
-    """Like `connect`, but returns a bare socket."""
+    """Connects to the first address that accepts a connection, and returns the connected socket. Raises OSError if no address accepts."""
     try:
         return await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
     except RuntimeError as error:  # uvloop raises RuntimeError here.
@@ -154,7 +156,9 @@ async def connect_socket(addresses: Sequence[Address]) -> socket.socket:
 
 
 def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
-    """Connects without an event loop. The addresses are tried in turn, each with a share of the timeout. Raises OSError on failure."""
+    """Connects without an event loop. The addresses are tried one after another, and each attempt gets a share of the timeout. Raises
+    OSError on failure.
+    """
     deadline = monotonic() + timeout_s
     try:
         addresses = _numeric(host, port) or _with_port(_lookups.begin(host).result(timeout_s), port)
@@ -179,7 +183,7 @@ def _numeric(host: str, port: int) -> Sequence[Address]:
 
 
 def _host_of(address: Address) -> str:
-    """Returns the host of an address as text, including the interface that a link-local address needs."""
+    """Returns the host of an address as text. For a link-local address, the text includes the interface."""
     at = address[4]
     return f"{at[0]}%{at[3]}" if len(at) == 4 and at[3] else at[0]
 

@@ -1,7 +1,8 @@
-"""RPC methods with which chaos runs inject disk faults, clock faults and crashes. They are available only if `faults.admin` is set.
+"""The RPC methods that chaos runs use to inject disk faults, clock faults and crashes. They are available only if `faults.admin` is set.
 
-A fault with a TTL expires inside the node, even if the process that injected it has exited. A new fault replaces the previous one and its
-TTL. A fault that has an ID can be healed by that ID, without affecting a fault that has replaced it.
+A fault with a TTL is healed by the node itself, even if the process that injected the fault has exited. A new fault replaces the previous
+fault of the same kind, including its TTL. A request to heal a fault can specify the fault's ID, so that it does not heal a newer fault by
+accident.
 """
 
 import asyncio
@@ -41,7 +42,9 @@ class _Expiry:
         """The ID of the most recently injected fault."""
 
     def after(self, ttl_ms: int, end: Callable[[], None], fault_id: str = "") -> None:
-        """Schedules `end` in place of any earlier callback. A TTL of 0 means that the fault never expires."""
+        """Schedules `end` to run after `ttl_ms`, and cancels any callback that was scheduled earlier. A TTL of 0 means that the fault never
+        expires.
+        """
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadRequest(f"ttl_ms must be from 0 (no expiry) to {TTL_MS_MAX}, got {ttl_ms}")
         if self._timer is not None:
@@ -87,7 +90,7 @@ class FaultService:
         return files
 
     def _disk(self, connection: ServerConnection, id: int, requested: dict[str, object], ttl_ms: int, fault_id: str) -> None:
-        """Replaces all disk faults. Faults that are not named are turned off. See faulty_files.Faults."""
+        """Replaces the active disk faults with `requested`, whose keys are fields of `Faults`. Faults that are not named are turned off."""
         files = self._files
         known = {field.name for field in fields(Faults)}
         for name, value in requested.items():
@@ -143,8 +146,8 @@ class FaultService:
     def _crash(self, connection: ServerConnection, id: int, torn: bool, seed: int, stall_ms: int) -> None:
         """Stalls the disk for `stall_ms` so that unsynced data accumulates, and then kills the process.
 
-        Unsynced data is lost. With `torn`, only the end of the last write is lost, at a position that the seed determines. The response
-        contains the number of unsynced bytes.
+        Unsynced data is lost. If `torn` is true, only the end of the last write is lost, and `seed` determines where that write is cut off.
+        The response contains the number of unsynced bytes.
         """
         if not 0 <= stall_ms <= STALL_MS_MAX:
             raise BadRequest(f"stall_ms must be from 0 to {STALL_MS_MAX}, got {stall_ms}")

@@ -2,8 +2,8 @@
 
 The layer wraps real files. Writes, creations, renames and removals stay in this process's memory until they are synced, and only then reach
 the underlying files. A process that is killed with SIGKILL therefore loses its unsynced data, which the operating system's page cache would
-have kept. A test can also crash at any step, with only some of the unsynced sectors written. The fields of Faults turn faults on and off,
-and can be changed while a node is running.
+have kept. A test can also simulate a crash at any disk operation, with only some of the unsynced sectors written. The fields of `Faults`
+turn faults on and off, and can be changed while a node is running.
 """
 
 import os
@@ -24,20 +24,20 @@ STALL_POLL_S = 0.005
 
 @dataclass(slots=True)
 class Faults:
-    """The active disk faults. With the defaults, the disk is healthy but still loses unsynced data in a crash."""
+    """The active disk faults. With the default values, the disk is healthy but still loses unsynced data in a crash."""
 
     sync_delay_ms: int = 0
     """The additional latency of every sync."""
     fail_write: int | None = None
     """If set, every write fails with this errno after writing half of its data."""
     fail_sync: int | None = None
-    """If set, every sync fails with this errno. As on Linux, the affected data stays readable, but no later sync makes it durable unless it
-    is written again.
+    """If set, every sync fails with this errno. As on Linux, the affected data stays readable, but a later sync does not make it durable
+    unless the data is written again.
     """
     skip_sync: bool = False
     """If true, syncs report success without making anything durable."""
     free_bytes: int | None = None
-    """The space that is left for files to grow. Exceeding it raises ENOSPC."""
+    """The number of bytes by which files can still grow, or None for no limit. A write that needs more space fails with ENOSPC."""
     stall: bool = False
     """If true, file syncs block until this flag is cleared."""
 
@@ -76,9 +76,9 @@ class _Contents:
 
     def __init__(self, base: File | None) -> None:
         self.base = base
-        """The underlying file, or None while the file's name is not durable."""
+        """The underlying file, or None until the file's directory entry has been synced."""
         self.memory = bytearray()
-        """The synced contents of a file whose name is not durable yet."""
+        """The synced contents of a file whose directory entry has not been synced yet."""
         self.unsynced: list[_Write | _Resize] = []
         self.lost: list[_Write | _Resize] = []
         """The changes whose sync failed. Readers see them, but they never become durable."""
@@ -114,7 +114,7 @@ class _Contents:
         self.unsynced.clear()
 
     def _replace_lost(self, change: _Write | _Resize) -> None:
-        """Removes the bytes that `change` covers from the lost changes."""
+        """Removes the byte range that `change` overwrites from `lost`, the list of changes whose sync failed."""
         kept: list[_Write | _Resize] = []
         for lost in self.lost:
             if isinstance(lost, _Resize):
@@ -278,21 +278,23 @@ class FaultyFiles(Files):
         self.fault_counts = FaultCounts()
         self.lock = RLock()
         self.sync_below = sync_below
-        """True if a sync also syncs the underlying file. Tests that never cut the machine's power can turn this off."""
+        """True if a sync also syncs the underlying file. Tests can turn this off if they never cut the real machine's power."""
         self.sleep = sleep
         self.life = 1
         self.step_count = 0
         self.crash_at: int | None = None
-        """The number of the step, counted from 0, at which the process crashes instead of executing the step."""
+        """The index of the disk operation, counted from 0, at which the process crashes instead of executing the operation. None means no
+        crash.
+        """
         self.trace: Callable[[str], None] | None = None
-        """A callback that receives a description of each step before the step runs."""
+        """A callback that receives a description of each disk operation before the operation runs."""
         self._below = files
         self._live: dict[str, _Contents | None] = {}
         self._unsynced: dict[str, list[_Link | _Rename | _Remove]] = {}
 
     def step(self, what: str) -> None:
-        """Counts a disk operation, or raises Crash at the crash point. Every change calls this method, even after the process
-        has crashed.
+        """Counts a disk operation, or raises Crash if the count has reached `crash_at`. Every modifying operation calls this method, so
+        none succeeds after the crash.
         """
         if self.trace is not None:
             self.trace(what)
@@ -325,7 +327,9 @@ class FaultyFiles(Files):
             faults.free_bytes -= size
 
     def crash(self, rng: Random | None = None) -> None:
-        """Discards unsynced data. With `rng`, a random part of it is persisted instead. The faults and the crash point are then reset."""
+        """Simulates a crash by discarding unsynced data. If `rng` is given, a random part of that data is persisted. The active faults and
+        `crash_at` are then reset.
+        """
         with self.lock:
             nodes = {id(node): node for node in self._live.values() if node is not None}
             for changes in self._unsynced.values():
@@ -347,7 +351,8 @@ class FaultyFiles(Files):
             self.crash_at = None
 
     def cut_short(self, rng: Random) -> None:
-        """Persists all unsynced data except for the end of each file's last write. Files without a durable name are still lost.
+        """Persists all unsynced data except for the end of each file's last write. Files whose directory entries have not been synced are
+        still lost.
 
         Call this method immediately before the process exits.
         """
@@ -435,7 +440,7 @@ class FaultyFiles(Files):
         return self._below.claim(path)
 
     def sweep(self) -> None:
-        """Evicts the cached files that match their underlying files."""
+        """Evicts the cached files whose contents are identical to the underlying files."""
         with self.lock:
             for path, node in list(self._live.items()):
                 if not self._unsynced.get(os.path.dirname(path)) and (node is None or node.idle):

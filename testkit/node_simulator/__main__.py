@@ -15,8 +15,8 @@ from quorate.testkit.node_simulator.settings import CONSENSUS, swarm
 from quorate.testkit.node_simulator.workload import MODEL
 
 BUDGET = Budget(seconds=10)
-"""The time limit for checking one history. Most take under a tenth of a second, but many uncertain writes combined with range reads can
-take far longer.
+"""The time limit for checking one history. Most histories take under a tenth of a second. A history that combines many uncertain writes
+with range reads can take far longer.
 """
 
 

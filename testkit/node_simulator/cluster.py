@@ -32,7 +32,7 @@ from quorate.testkit.node_simulator.trace import Trace
 
 T = TypeVar("T")
 
-# The interval at which a wait checks its condition.
+# The interval at which `run_until` checks its condition.
 POLL_NS = 10 * MILLISECOND
 
 
@@ -54,9 +54,9 @@ class SimulatedTiming:
 
 
 class SimulatedCluster:
-    """A simulated cluster with hosts "n1", "n2", ... and clients "c1", "c2", ...
+    """A simulated cluster. Its hosts are named "n1", "n2" and so on, and its clients "c1", "c2" and so on.
 
-    Use it as a context manager, because it replaces the logging configuration of the process.
+    Use the cluster as a context manager, because it temporarily replaces the logging configuration of the process.
     """
 
     def __init__(self, seed: int, settings: RunSettings | None = None, *, core: MakeCore = make_core, trace: bool = False) -> None:
@@ -96,14 +96,16 @@ class SimulatedCluster:
         self.streams.network.set(pairs, rule)
 
     def restore(self, pairs: list[Pair] | None = None) -> None:
-        """Restores the initial rule on the given links between nodes, or on all of them."""
+        """Restores the initial network conditions (delay, loss and so on) on the given links, or on all links between nodes if `pairs` is
+        None.
+        """
         self.streams.network.set(self.links() if pairs is None else pairs, self.settings.rule)
 
     def links(self) -> list[Pair]:
         return [(one, other) for one in self.hosts for other in self.hosts if one != other]
 
     def heal(self) -> None:
-        """Heals all network and disk faults, resumes paused nodes, and restarts failed ones."""
+        """Heals all network and disk faults, resumes paused nodes, and restarts failed nodes."""
         sound = Rule(self.settings.rule.delay_ns, self.settings.rule.jitter_ns)
         self.streams.network.set(self.links(), sound)
         for host in self.hosts.values():
@@ -188,7 +190,7 @@ class SimulatedCluster:
         return len(applied) == len(self.hosts) and len({index for pair in applied for index in pair}) == 1
 
     def states(self) -> dict[NodeId, str]:
-        """Returns a hash of each node's state in snapshot form."""
+        """Returns a hash of each node's state, computed from the snapshots of all its groups."""
         images = dict.fromkeys(self.hosts, b"")
         for group in self.groups:
             for replica in self.replicas(group):
@@ -202,5 +204,5 @@ def quiet_cluster(seed: int, settings: RunSettings | None = None) -> Iterator[Si
     with SimulatedCluster(seed, settings) as cluster:
         cluster.start()
         if not cluster.run_until(lambda: cluster.leader() is not None, 30 * SECOND):
-            raise TimeLimitExceeded("no leader within 30 s")
+            raise TimeLimitExceeded("no leader was elected within 30 s")
         yield cluster

@@ -17,12 +17,12 @@ from quorate.protocols.core import Message, NodeId
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.loop import Process
 
-# The retransmission timeout on Linux starts at 200 ms and doubles each time. Its real maximum is two minutes, but all callers here time out
-# before that.
+# The retransmission timeout on Linux starts at 200 ms and doubles after each retransmission. The real maximum is two minutes, but all
+# simulated callers time out before that.
 RTO_NS_MIN, RTO_NS_MAX = 200 * MILLISECOND, 6_400 * MILLISECOND
-# On Linux, an unanswered connection attempt fails after about two minutes. The callers here time out much earlier.
+# On Linux, an unanswered connection attempt fails after about two minutes. The simulated callers time out much earlier.
 CONNECT_NS_MAX = 20 * SECOND
-# The sizes of the send buffer, above which the application is asked to pause writing, and of the receive buffer.
+# The sizes of the send and receive buffers. When the send buffer is full, the application is asked to pause writing.
 SEND_BUFFER_BYTES = 256 << 10
 RECEIVE_BUFFER_BYTES = 1 << 20
 
@@ -31,20 +31,22 @@ SYN, ACCEPT, DATA, ACK, RESET, PROBE = "syn", "accept", "data", "ack", "reset", 
 
 @dataclass(slots=True)
 class Segment(Message):
-    """One frame on a link."""
+    """A simulated TCP segment, which is sent as one frame on a link."""
 
     kind: str
     id: int
     """The connection ID."""
     number: int = 0
-    """The sequence number of a data segment in its direction. In an acknowledgement, it is the next expected number."""
+    """The sequence number of a data segment. Each direction is numbered separately. In an acknowledgement, this is the next expected
+    sequence number.
+    """
     data: bytes = b""
     is_last: bool = False
     port: int = 0
 
 
 class Kernel(Protocol):
-    """The machine services that one end of a connection uses."""
+    """The operating system services that one end of a connection uses."""
 
     ends: "dict[tuple[str, int], StreamEnd]"
     after: Callable[..., None]
@@ -53,7 +55,7 @@ class Kernel(Protocol):
     def now(self) -> int: ...
 
     def cut(self, size: int) -> int:
-        """Returns the size of the next segment."""
+        """Returns how many of `size` pending bytes go into the next segment."""
 
     def send(self, source: NodeId, destination: NodeId, segment: Segment) -> None: ...
 
@@ -90,11 +92,13 @@ class StreamEnd(asyncio.Transport):
         self._unacked_bytes = 0
         self._numbers = count(1)
         self._oldest_ns = 0
-        """The time at which the oldest unacknowledged segment was first sent, or at which its predecessor was acknowledged."""
+        """The start time of the retransmission timer. It is set when the oldest unacknowledged segment is first sent, or when the segment
+        before it is acknowledged.
+        """
         self._rto_ns = RTO_NS_MIN
         self._timer_due = False
         self._retransmit_until = 0
-        """The number of the last segment that had been sent when the retransmission timer fired."""
+        """The sequence number of the last segment that had been sent when the retransmission timer fired."""
         self._full_bytes = SEND_BUFFER_BYTES
         self._is_full = False
         # Receiving state
@@ -178,7 +182,9 @@ class StreamEnd(asyncio.Transport):
         return self._is_reading
 
     def set_keepalive(self, after_ns: int) -> None:
-        """Closes the connection if data stays unacknowledged for `after_ns`, and probes a peer that is silent for that long."""
+        """Enables TCP keepalive. The connection is closed if data stays unacknowledged for `after_ns`, and a peer that is silent for that
+        long is probed.
+        """
         if not self._timeout_ns:
             self._last_received_ns = self._kernel.now
             self._kernel.after(after_ns, self._check_silence)

@@ -15,8 +15,8 @@ from quorate.cluster.storage.journal import Journal
 from quorate.testkit.node_faults.faulty_files import Crash, FaultyFiles
 from quorate.testkit.node_simulator.loop import SimulatedLoop
 
-# The crash points range from just before a write to just after its sync, because a crash in the middle of a write has the most possible
-# outcomes.
+# A crash can interrupt a write at any of this many disk operations, from just before the write to just after its sync. A crash in that
+# interval has the widest range of possible outcomes.
 INTERRUPTED_STEPS_MAX = 3
 
 
@@ -98,7 +98,9 @@ class MemoryFiles(Files):
 
 
 class SimulatedDisk(FaultyFiles):
-    """The disk of one machine, which survives crashes. `on_crash` is called to kill the process when the crash point is reached."""
+    """The disk of one simulated machine. Its synced contents survive crashes. When a scheduled crash is due, `on_crash` is called to kill
+    the process.
+    """
 
     def __init__(self, rng: Random, on_crash: Callable[[], None]) -> None:
         super().__init__(MemoryFiles(), sync_below=False, sleep=lambda seconds: None)
@@ -126,7 +128,9 @@ class SimulatedDisk(FaultyFiles):
 
 
 class JournalSteps:
-    """Replaces the log's writer thread. It performs one write and sync at a time, `latency` ns after data is queued."""
+    """A replacement for the log's writer thread. It performs one write and sync at a time. Each write starts `latency()` nanoseconds after
+    data is queued.
+    """
 
     def __init__(self, loop: SimulatedLoop, latency: Callable[[], int]) -> None:
         self._loop = loop
@@ -150,7 +154,7 @@ class JournalSteps:
             pass
 
     def interrupt(self, disk: SimulatedDisk, rng: Random) -> None:
-        """Randomly crashes in the middle of the current write, if there is one."""
+        """If a write is in progress, crashes in the middle of that write with a probability of 50%."""
         if self._writing is not None and rng.random() < 0.5:
             disk.crash_within(rng.randrange(INTERRUPTED_STEPS_MAX))
             with suppress(Crash):

@@ -27,7 +27,8 @@ from quorate.testkit.node_simulator.trace import Trace
 PEER_PORT, CLIENT_PORT = 7000, 7001
 EPOCH_MS = 1_700_000_000_000
 """The wall-clock time at which every run starts."""
-# Each reading of the work clock advances it by this much, so that time slices end after a few steps, as on a busy machine.
+# The amount by which `WorkClock` advances each time it is read. It makes time-sliced work yield after a few steps, as it would on a busy
+# machine.
 WORK_STEP_S = 0.0007
 POWER_LOSS_STEPS_MAX = 12
 
@@ -47,7 +48,9 @@ class HostClock:
 
 
 class WorkClock:
-    """A clock that advances each time it is read, independently of virtual time."""
+    """The clock that a node uses to limit the duration of its work slices. It advances each time it is read, independently of
+    virtual time.
+    """
 
     def __init__(self) -> None:
         self._work_reads = 0
@@ -67,7 +70,7 @@ class Host:
         self.node: Node | None = None
         self.process: Process | None = None
         self.failure = ""
-        """The reason why the node exited unexpectedly."""
+        """The reason why the node exited unexpectedly, or an empty string if it did not."""
         self.has_slow_disk = False
         self.free_bytes = 1 << 40
         self.memory_limits: list[MemoryLimit] = []
@@ -174,7 +177,7 @@ class Host:
         self._streams.died(process, power_loss=power_loss)
 
     def lose_power_soon(self) -> None:
-        """Cuts the power during one of the next few disk operations."""
+        """Schedules a power loss during one of the next few disk operations."""
         self.disk.crash_within(self.rng.randrange(POWER_LOSS_STEPS_MAX))
 
     def fail_disk(self) -> None:

@@ -1,8 +1,9 @@
 """An asyncio event loop in virtual time. It runs many simulated processes in one real process, and its behaviour depends only on the seed.
 
-Time is an integer that jumps to the next event. Other asyncio features, such as real sockets, signals, threads and subprocesses, raise an
-error. Each callback belongs to the simulated process in whose context it was scheduled. It runs only while that process is alive, and is
-deferred while the process is paused. A crash is therefore immediate, and no `finally` or `except` block of the killed process ever runs.
+Virtual time is an integer that jumps directly to the next scheduled event. Using an asyncio feature that is not simulated, such as real
+sockets, signals, threads or subprocesses, raises an error. Each callback belongs to the simulated process in whose context it was
+scheduled. A callback runs only while that process is alive, and is deferred while the process is paused. A crash is therefore immediate,
+and no `finally` or `except` block of the killed process ever runs.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ class Stuck(RuntimeError):
 
 
 class Streams(Protocol):
-    """The network interface that the loop uses. The methods return the results of the loop's `create_connection` and `create_server`."""
+    """The network interface that the event loop uses to implement `create_connection` and `create_server`."""
 
     async def connect(
         self, process: "Process", factory: Factory, host: str, port: int
@@ -43,7 +44,7 @@ class Streams(Protocol):
 
 
 class Process:
-    """One run of a simulated program."""
+    """A simulated operating system process. Restarting a program creates a new `Process`."""
 
     def __init__(self, loop: "SimulatedLoop", name: str) -> None:
         self.loop = loop
@@ -55,9 +56,9 @@ class Process:
         self.backlog: list[Call] = []
         """The callbacks that became due while the process was paused."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """The process's tasks. They are kept after it is killed, because garbage collection would run their cleanup code."""
+        """The process's tasks. They are kept after the process is killed, because garbage collection would run their cleanup code."""
         self.work_ns: Callable[[], int] | None = None
-        """Returns the duration of the next executor call. It is None if the process has no executor."""
+        """A function that returns the simulated duration of the next executor call, or None if the process has no executor."""
         self.busy_until = 0
 
     def __repr__(self) -> str:
@@ -87,7 +88,7 @@ class Process:
 
 
 class Call(asyncio.TimerHandle):
-    """A scheduled callback. It belongs to no process if the simulation itself scheduled it."""
+    """A scheduled callback. Its `process` is None if the simulator itself scheduled the callback."""
 
     __slots__ = ("process",)
 
@@ -109,7 +110,9 @@ def _nothing() -> None: ...
 
 
 class _Numbered:
-    """Hashes by a sequence number. asyncio iterates over sets of tasks and futures, and their order must not depend on memory addresses."""
+    """A mixin that hashes an object by its sequence number. asyncio iterates over sets of tasks and futures, and the iteration order must
+    not depend on memory addresses.
+    """
 
     number: int
 
@@ -126,7 +129,7 @@ class SimulatedFuture(_Numbered, asyncio.Future[Any]):
 
 
 class SimulatedTask(_Numbered, asyncio.Task[Any]):
-    """A task that is hashed by its sequence number. Its process holds a reference to it until it is done."""
+    """A task that is hashed by its sequence number. The owning process holds a reference to the task until the task is done."""
 
     def __init__(self, coro: Coro[Any], *, loop: "SimulatedLoop", name: str | None, context: Context | None) -> None:
         self.number = loop.next_number()
@@ -178,7 +181,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return self.after(max(0, round(when * SECOND) - self.schedule.now), callback, *args, context=context)
 
     def after(self, delay_ns: int, callback: Callable[..., object], *args: object, context: Context | None = None) -> Call:
-        """Like `call_later`, but takes the delay in integer nanoseconds."""
+        """Schedules a callback to run after `delay_ns` nanoseconds of virtual time."""
         call = Call((self.schedule.now + delay_ns) / SECOND, callback, args, context)
         if not self._is_closed:
             self.schedule.after(delay_ns, self._due, call)
@@ -230,7 +233,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             self.call_exception_handler({"message": f"exception in callback {call._callback!r}", "exception": error})
 
     def run_until_complete(self, future: "Coro[T] | asyncio.Future[T]") -> T:  # type: ignore[override]
-        """Runs events until the future is done. It is intended for the simulation's own coroutines."""
+        """Runs events until the future is done. This method is intended for the simulator's own coroutines, not for simulated processes."""
         _set_running_loop(self)
         self._is_running = True
         try:

@@ -1,6 +1,6 @@
-"""Injects faults into a simulated cluster. The faults are those of the consensus simulator, applied to whole nodes.
+"""Injects faults into a simulated cluster. The faults are the same as in the consensus simulator, but are applied to whole nodes.
 
-Each injection has its own random number generator, so adding or omitting one fault does not change the others.
+Each injection has its own random number generator, so adding or omitting one fault does not change the other faults.
 """
 
 import re
@@ -23,7 +23,7 @@ FLAP_NS_MAX = 200 * MILLISECOND
 SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
 HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk")
-"""The faults that target one running host. Their methods take that host as an argument."""
+"""The faults that target one running host. The `Nemesis` method for each of these faults takes that host as an argument."""
 
 
 class Nemesis:
@@ -34,7 +34,9 @@ class Nemesis:
         self._settings = cluster.settings
         self._rng = Random(f"{cluster.seed}/nemesis")
         self._request = request
-        """Makes a client request a leadership "transfer" to a node, or a "snapshot" of a node."""
+        """A callback that makes a client send an operator request. Its arguments are the kind of request ("transfer" or "snapshot") and the
+        target node.
+        """
         self.on = True
         self.injection_count = 0
         self.counts: dict[str, int] = {}
@@ -106,7 +108,7 @@ class Nemesis:
         self._cluster.schedule.after(2 * self._settings.repair_ns, self._restart, host)
 
     def _kill_all(self) -> None:
-        """Crashes all machines, either immediately or each during one of its next disk operations."""
+        """Crashes all machines. Either they all crash immediately, or each machine crashes during one of its next few disk operations."""
         within = self._rng.random() < 0.5
         for host in self._cluster.hosts.values():
             if host.is_up and within:
@@ -177,7 +179,7 @@ class Nemesis:
         return self._play(shapes.swizzle(list(pairs), self._rng.randrange(SWIZZLE_NS_MAX) + 1, self._rng))
 
     def _play(self, steps: list[Step]) -> bool:
-        """Schedules a sequence of link cuts and restorations."""
+        """Schedules a sequence of steps that disconnect and reconnect network links. Returns True if any link is affected."""
         for step in steps:
             self._cluster.schedule.after(step.after_ns, self._step, step)
         return any(step.pairs for step in steps)

@@ -1,4 +1,5 @@
-"""Runs one seed. It applies load under faults, heals the faults, and then checks that the cluster makes progress and converges.
+"""Runs the simulation for one seed. A run applies load while injecting faults, heals the faults, and then checks that the cluster makes
+progress and converges.
 
 The result depends only on the seed and the arguments. A run reports the following violations:
 
@@ -26,9 +27,11 @@ from quorate.testkit.node_simulator.settings import RunSettings, swarm
 from quorate.testkit.node_simulator.workload import GROUP_KEY, LEASE_TTL_S, ClientBehavior, Workload
 
 PROGRESS_NS_MAX = 10 * SECOND
-"""The time after healing within which a write must be acknowledged. Partitioned connections time out after five seconds."""
+"""How long the cluster has to acknowledge a write after the faults are healed. It allows for partitioned connections, which take five
+seconds to time out.
+"""
 AGREEMENT_NS_MAX = 20 * SECOND
-"""The time after the last request within which all nodes must reach the same state, including lease expiries."""
+"""How long the nodes have to reach the same state after the last request. This includes the time for leases to expire."""
 
 Check = Callable[[History], Verdict]
 
@@ -44,10 +47,10 @@ class Result:
     trace_hash: str = ""
     virtual_ns: int = 0
     calls: int = 0
-    """The number of event loop callbacks."""
+    """The number of event loop callbacks that ran."""
     frames: int = 0
     operations: dict[str, int] = field(default_factory=dict)
-    """The number of operations, keyed by "function outcome"."""
+    """The number of operations of each kind and outcome. A key has the form "put ok"."""
     faults: dict[str, int] = field(default_factory=dict)
     events: dict[str, int] = field(default_factory=dict)
     """The number of times that the nodes logged each event."""
@@ -78,7 +81,9 @@ def run(
     behavior: ClientBehavior | None = None,
     trace: bool = False,
 ) -> Result:
-    """Runs one seed. Tests pass a deliberately broken `core` or `behavior` to check that violations are detected."""
+    """Runs the simulation for one seed and returns the result. Tests pass a deliberately broken `core` or `behavior` to check that
+    violations are detected.
+    """
     settings = settings or swarm(seed)
     with SimulatedCluster(seed, settings, core=core, trace=trace) as cluster:
         workload = Workload(cluster, behavior or ClientBehavior())

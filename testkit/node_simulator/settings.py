@@ -16,7 +16,7 @@ CONSENSUS = tuple(engine for engine in ENGINES if engine not in UNSAFE)
 """The engines that provide all the guarantees that a run checks."""
 
 QUIET = Rule(delay_ns=200 * MICROSECOND)
-"""A link without faults. The links between clients and nodes always use this rule."""
+"""The network conditions of a link without faults. The links between clients and nodes always have these conditions."""
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class RunSettings:
     slow_fsync_ppm: int = 0
     slow_fsync_ns: int = 200 * MILLISECOND
     reserve_mib: int = 0
-    """The nodes' `disk.reserve_mib` setting, which they compare with Host.free_bytes."""
+    """The nodes' `disk.reserve_mib` setting. Each node compares this reserve with `Host.free_bytes`."""
     clients: int = 3
     workers: int = 2
     """The number of concurrent operations per client."""
@@ -44,21 +44,21 @@ class RunSettings:
     timeout_ms: int = 2_000
     read_share: float = 0.4
     ranges: float = 0.0
-    """The fraction of reads that are range reads. A nonzero value also enables two-key transactions. Both prevent the checker from checking
-    keys separately.
+    """The fraction of reads that are range reads. A nonzero value also enables two-key transactions. Range reads and transactions prevent
+    the linearizability checker from checking each key separately.
     """
     lease_reads: float = 0.0
     """The fraction of reads that the leader serves under its lease."""
     faults_ns: int = 10 * SECOND
-    """The duration of the phase with load and faults."""
+    """The duration of the first phase of a run, in which the clients apply load and faults are injected."""
     fault_ns: int = 0
     """The mean time between faults, or 0 for no faults."""
     weights: dict[str, int] = field(default_factory=dict)
-    """The relative probability of each of NODE_FAULTS, keyed by name or alias."""
+    """The relative probability of each fault in NODE_FAULTS, keyed by the fault's name or alias."""
     repair_ns: int = 500 * MILLISECOND
-    """The mean time until a crashed node restarts. A cut link takes four times as long to be restored."""
+    """The mean time until a crashed node restarts. A disconnected link takes four times as long to be restored."""
     groups: int = 0
-    """The number of additional groups, named "g1", "g2" and so on. Each has its own worker and history."""
+    """The number of additional groups, named "g1", "g2" and so on. Each group has its own worker and its own history."""
 
     @property
     def group_names(self) -> tuple[str, ...]:
@@ -66,7 +66,7 @@ class RunSettings:
 
 
 def swarm(seed: int, engine: EngineName = "raft") -> RunSettings:
-    """Derives the settings for a seed (swarm testing). They are the same for every engine."""
+    """Derives random settings from a seed (swarm testing). A seed gives the same settings for every engine."""
     rng = Random(f"{seed}/runtime swarm")
     pick = rng.choice
     election_ms = pick((150, 300, 1_000))

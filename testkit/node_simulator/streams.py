@@ -1,6 +1,6 @@
 """TCP between simulated machines, built on the simulator's frame-based network.
 
-Frames can be lost, duplicated or reordered according to the link's rule, but streams are reliable. A lost frame delays the stream by a
+Depending on a link's settings, frames can be lost, duplicated or reordered, but streams are reliable. A lost frame delays the stream by a
 retransmission timeout. During a partition nothing arrives, and eventually one end reaches its socket timeout.
 """
 
@@ -18,7 +18,8 @@ from quorate.testkit.engine_simulator.world.policy import PPM, Rule
 from quorate.testkit.node_simulator.connection import RESET, SYN, Segment, StreamEnd
 from quorate.testkit.node_simulator.loop import Factory, Process, SimulatedLoop
 
-# The maximum size of a segment. Writes are sometimes split earlier, because readers must not rely on receiving whole frames.
+# The maximum size of a segment. Writes are sometimes split into smaller segments, to check that readers do not rely on receiving whole
+# messages.
 SEGMENT_BYTES_MAX = 64 << 10
 CUT_PPM = 20_000
 OnDelivery = Callable[[NodeId, NodeId, Segment], None]
@@ -126,7 +127,7 @@ class SimulatedStreams:
             end.lose(ConnectionResetError("connection reset by the network"))
 
     def died(self, process: Process, *, power_loss: bool) -> None:
-        """Handles the death of a process. Its kernel resets its connections, unless the whole machine lost power."""
+        """Handles the exit of a killed process. The kernel resets the process's connections, unless the whole machine lost power."""
         for place in [place for place, server in self.servers.items() if server.process is process]:
             del self.servers[place]
         for end in [end for end in self.ends.values() if end.process is process]:

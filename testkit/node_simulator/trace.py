@@ -1,6 +1,6 @@
-"""The trace of a simulated cluster, which consists of a hash of all events and optional readable lines.
+"""The trace of a simulated cluster, which consists of a hash of all events and, optionally, a readable line for each event.
 
-Both depend only on the seed. Equal hashes mean that two runs were identical, frame for frame.
+The hash and the lines depend only on the seed. If two runs have the same hash, they were identical, frame for frame.
 """
 
 from collections.abc import MutableMapping
@@ -15,7 +15,7 @@ from quorate.testkit.node_simulator.connection import DATA, Segment
 
 
 class Trace:
-    """Hashes every event, and also keeps readable lines while `on` is true."""
+    """Hashes every event. If `on` is true, it also stores a readable line for each event."""
 
     def __init__(self, schedule: Schedule, *, on: bool = False) -> None:
         self.on = on

@@ -44,7 +44,7 @@ class ClientBehavior:
 
 
 GROUP_KEY = "k"
-"""The only key that the worker of an additional group uses."""
+"""The only key that the workload uses in groups other than the default group."""
 
 
 class Workload:
@@ -64,7 +64,7 @@ class Workload:
         self.running = 0
         """The number of workers that are still running."""
         self.counts: dict[str, int] = {}
-        """The number of operations, keyed by "function outcome"."""
+        """The number of operations of each kind and outcome. A key has the form "put ok"."""
         self.written: dict[tuple[int, bytes], bytes] = {}
         """The value of each acknowledged write, keyed by (revision, key)."""
         self.seen: list[list[Change]] = []
@@ -118,7 +118,7 @@ class Workload:
         self.running -= 1
 
     async def _work_in_group(self, client: Client, group: str, recorder: Recorder) -> None:
-        """Runs the worker of an additional group, using the first client's connections."""
+        """Reads and writes a key in a group other than the default group, using the first client's connections."""
         rng = Random(f"{self._cluster.seed}/{group}")
         recorded = RecordedClient(self._behavior.client(client.group(group)), recorder)
         for number in count(1):
@@ -171,7 +171,7 @@ class Workload:
                 await sleep(self._timing, RETRY_DELAY_MS)
 
     async def _lease(self, client: Client, name: str) -> None:
-        """Alternates between leases that are revoked and leases that are left to expire. The keys of both kinds must be deleted."""
+        """Grants leases in a loop, alternately revoking a lease and letting one expire. In both cases, the lease's keys must be deleted."""
         for number in count(1):
             if not self.on:
                 break
@@ -192,7 +192,7 @@ class Workload:
         self.running -= 1
 
     def request(self, what: str, name: NodeId) -> None:
-        """Makes a client send an operator request on behalf of the nemesis."""
+        """Makes a client request a leadership transfer or a snapshot, on behalf of the fault injector."""
         client = self._cluster.clients["c1"]
         process = next(process for process in self._cluster.loop.processes if process.name == "c1")
         process.spawn(self._run_request(client, what, name))

@@ -1,8 +1,8 @@
 """The state machine of the `_access` group, which stores users and roles.
 
 A command is a msgpack array [Change, name, ...]. Its result is empty on success, and otherwise contains the error message. Sessions store
-results in snapshots, so these messages must stay the same across releases (see wire/stored_messages.py). The only query returns all users
-and roles, without the digests of their secrets.
+results in snapshots, so these messages must stay the same across releases (see wire/stored_messages.py). There is only one query. It
+returns all users and roles, without the digests of the users' secrets.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -20,9 +20,11 @@ from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, StateMachine
 
 USERS_MAX, ROLES_MAX = 10_000, 1_000
-"""The maximum numbers of users and roles. All of them must fit in one response."""
+"""The maximum user count and the maximum role count. All users and roles must fit in one response."""
 GRANTS_MAX = 256
-"""The maximum number of grants in one role. The permissions of a role's connected users are recomputed whenever it changes."""
+"""The maximum number of grants in one role. Whenever a role changes, the permissions of all connected users with that role are
+recomputed.
+"""
 SNAPSHOT_VERSION = 1
 MALFORMED = (ValueError, TypeError, UnpackException)
 

@@ -16,8 +16,8 @@ from quorate.cluster.wire.permissions import LeaseKeyPermission, Permission, Ver
 LISTED_MAX = 1_000
 """The maximum number of entries in the list of denied requests. The least recently seen entry is evicted first."""
 REFUSALS_PER_S_MAX = 100
-"""The maximum number of denials logged per user per second. Anyone can trigger a denial, and must not be able to fill the disk that way.
-The user's next log line reports the number of omitted lines.
+"""The maximum number of denied requests that are logged per user per second. The limit prevents a client from filling the disk by sending
+forbidden requests. The next log line for that user reports how many lines were omitted.
 """
 TEXT_LENGTH_MAX = 1_000
 
@@ -31,7 +31,7 @@ class Request(NamedTuple):
 
 
 class Refusals(NamedTuple):
-    """The number of denials of one kind, with the address and the reason of the latest one."""
+    """A summary of similar denied requests: how many there were, and the client address and reason of the latest one."""
 
     user: str
     address: str

@@ -11,17 +11,19 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 
 
 class Change(StrEnum):
-    """The kind of change. Each member's comment lists the arguments that follow the user or role name."""
+    """The kind of change to a user or role. The comment on each enum member lists the command arguments that follow the user or
+    role name.
+    """
 
-    ADD_USER = "user add"  # roles
+    ADD_USER = "user add"  # A list of roles.
     REMOVE_USER = "user remove"
-    SET_ROLES = "user roles"  # roles
-    ADD_TOKEN = "user token"  # digest
+    SET_ROLES = "user roles"  # A list of roles.
+    ADD_TOKEN = "user token"  # The token's digest.
     RETIRE_TOKEN = "user token --retire"
-    SET_PASSWORD = "user password"  # digest, or empty to remove the password
-    LIMIT = "user limit"  # connections and rate, where nil leaves a limit unchanged
-    ALLOW = "role allow"  # grants
-    REVOKE = "role revoke"  # grants
+    SET_PASSWORD = "user password"  # The password's digest, or empty bytes to remove the password.
+    LIMIT = "user limit"  # The connection limit and the rate limit. Nil leaves a limit unchanged.
+    ALLOW = "role allow"  # A list of grants.
+    REVOKE = "role revoke"  # A list of grants.
     REMOVE_ROLE = "role remove"
 
 
@@ -32,4 +34,4 @@ def grant_of(row: object) -> Grant:
             return Grant(Verb(str(verb)), group, start, end)
         case [Verb.OPERATE | Verb.ADMINISTER as verb, "", b"", b""]:
             return Grant(Verb(str(verb)))
-    raise ValueError("invalid grant")
+    raise ValueError(f"invalid grant: {row!r:.100}")

@@ -1,12 +1,15 @@
-"""Access control on one node: authenticates each connection and authorizes each request.
+"""Access control on one node, which authenticates each connection and authorizes each request.
 
-- A request is authorized when it arrives, using the users and roles that this node has applied. These remain in effect without a quorum.
-- After starting, a node recognizes no user until it has caught up once, because its snapshot may contain a user who has since been removed.
-  This does not affect other nodes or the administrators in its configuration.
-- A connection is closed when its user loses a permission or the secret that it logged in with. Its watches end too. The client then
-  reconnects, and each watch is authorized again.
-- An error names only keys that the request itself named. The audit log also contains the other keys.
-- `observe` mode allows what `required` mode would deny, except for changes to users and roles, which would persist after the mode changes.
+- A request is authorized when it arrives, using this node's copy of the users and roles. That copy remains in effect even if the cluster
+  has no quorum.
+- After starting, a node recognizes no user until it has caught up with the leader, because its snapshot might contain a user who has since
+  been removed. Other nodes and the administrators in the node's configuration can still connect during that time.
+- A connection is closed when its user loses a permission, or when the secret that was used to log in is revoked. Closing the connection
+  ends its watches. The client then reconnects, and each watch is authorized again.
+- An error message mentions only keys that appear in the request. The audit log can also contain other keys, such as those attached to a
+  lease.
+- `observe` mode allows the requests that `required` mode would deny. Changes to users and roles are an exception, because they would remain
+  in effect after the switch to `required` mode.
 """
 
 import asyncio
@@ -25,12 +28,16 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import Forbidden, Overloaded, QuorateError, Unavailable
 
 NODE = "node:"
-"""The name prefix of a node that connects as a client. User names cannot contain a colon."""
+"""The prefix of the name under which a node is authenticated when it connects as a client. It cannot collide with a user name, because user
+names cannot contain a colon.
+"""
 LOGIN_S_MAX = 10.0
-"""A connection that has not authenticated after this time is closed. It allows for a password check to wait behind a full queue."""
+"""How long a connection can remain unauthenticated before it is closed. This is long enough for a password check to wait behind a full
+queue.
+"""
 SEPARATE_RATE_LIMITS = {"keep_alive": "lease renewals", "locks_announce": "announcements"}
-"""The methods that have a separate rate limit. Other requests must not starve a lease renewal, and an announcement must not starve the lock
-release that follows it.
+"""The methods that have their own rate limit. Other requests must not starve a lease renewal. A `locks_announce` notification must not use
+up the rate limit that the following lock release needs.
 """
 AUTHENTICATION_REQUIRED = (
     f"this cluster requires authentication: pass --certificate FILE (a certificate with the URI {USER_URI}NAME), --token-file "
@@ -70,8 +77,8 @@ class Principal:
         return not 0 < user.connections_max < self.connection_count and (self.permissions is before or self.permissions.include(before))
 
     def count_request(self, now_ms: int, method: str = "") -> None:
-        """Counts a request against the rate limit (GCRA), and raises Overloaded if the limit is exceeded. Bursts of one second's worth are
-        allowed.
+        """Counts a request against the user's rate limit, and raises Overloaded if the limit is exceeded. It uses the generic cell rate
+        algorithm (GCRA), and allows a burst of one second's worth of requests.
         """
         rate = self.user.rate_max
         kind = SEPARATE_RATE_LIMITS.get(method, "requests")
@@ -105,7 +112,7 @@ class AccessControl:
         self._accounts: Accounts | None = None
         self._principals: dict[str, Principal] = {}
         self._callers: dict[ConnectedCaller, None] = {}
-        """An ordered set, so that a simulation closes connections in the same order in every run."""
+        """The connected clients, as an ordered set, so that a simulation closes connections in the same order in every run."""
         self._passwords = PasswordChecker()
 
     @property
@@ -113,7 +120,7 @@ class AccessControl:
         return self._accounts is not None
 
     def follow(self, accounts: Accounts) -> None:
-        """Starts using the replicated accounts. The caller must ensure that they have caught up."""
+        """Starts using the replicated users and roles. The caller must ensure that their replica has caught up with the leader."""
         self._accounts = accounts
         accounts.on_changed = self._on_changed
         self._on_changed()
@@ -135,8 +142,8 @@ class AccessControl:
         return Login(certificate.users[0]) if len(certificate.users) == 1 and ":" not in certificate.users[0] else Login()
 
     async def log_in(self, request: Request, known: Login, user: str, secret: str) -> Login:
-        """Authenticates a caller by a secret. `known` is the identity that the caller already has, if any. This never raises in `observe`
-        mode.
+        """Authenticates a caller by a token or password. `known` is the identity that the caller already has, if any. In `observe` mode,
+        this method never raises an error.
         """
         try:
             authenticated = await self._login_by_secret(user, secret)
@@ -155,8 +162,8 @@ class AccessControl:
         return known if known.user else authenticated
 
     async def _login_by_secret(self, user: str, secret: str) -> Login:
-        """Authenticates by password, or by token if `user` is empty. Returns an empty Login for a wrong secret. May raise Unavailable or
-        Overloaded.
+        """Authenticates by password, or by token if `user` is empty. Returns an empty Login if the secret is wrong. Raises Unavailable if
+        the users have not been loaded yet, and Overloaded if too many password checks are queued.
         """
         accounts = self._caught_up()
         if len(secret) > SECRET_LENGTH_MAX:
@@ -197,8 +204,8 @@ class AccessControl:
     # Authorization
 
     def authorize(self, request: Request, needs: Iterable[Permission]) -> Principal | None:
-        """Authorizes a request and returns its user. Raises Forbidden if it is denied, and Unavailable if the users have not been loaded
-        yet.
+        """Authorizes a request and returns the user who sent it. Raises Forbidden if the request is denied, and Unavailable if the users
+        have not been loaded yet.
         """
         needs = list(needs)
         is_enforced = self.is_required or any(need.verb is Verb.ADMINISTER and not need.owner for need in needs)
@@ -234,16 +241,18 @@ class AccessControl:
 
 
 class ConnectedCaller:
-    """The Caller of one connection to the client port."""
+    """The authentication state of one connection to the client port. It implements the `Caller` protocol."""
 
     def __init__(self, control: AccessControl, connection: ServerConnection) -> None:
         self._control = control
         self._connection: ServerConnection = weakref.proxy(connection)
-        """A weak reference, because the connection refers to this object and a node rarely runs the cyclic garbage collector."""
+        """A weak reference to the connection. A strong reference would create a cycle, and a node rarely runs the cyclic
+        garbage collector.
+        """
         self._address = connection.peer_name
         self.login = control.login_by_certificate(certificate_of(connection.transport))
         self.principal: Principal | None = None
-        """The connection's user. It is set once the connection has been counted against that user's limit."""
+        """The connection's user. It is set once the connection has been counted against that user's connection limit."""
         self.owner = b""
         self.has_unknown_secret = False
         """True if the caller sent an invalid secret in `observe` mode and continues anonymously."""
@@ -262,7 +271,7 @@ class ConnectedCaller:
         written = method.written_key(self.owner, *params) if method.written_key and not control.audits_writes else None
         if not (written and principal and principal.permissions.allow_writing(*written)):
             params = self._authorize_params(name, method, required if isinstance(required, tuple) else tuple(required(*params)), params)
-        # ANY_USER methods are exempt, so that a client at its limit can still find the leader.
+        # ANY_USER methods are exempt from the rate limit, so that a throttled client can still find the leader.
         if principal and principal.user.rate_max and required is not ANY_USER:
             principal.count_request(control.now_ms(), name)
         return params
@@ -300,8 +309,8 @@ class ConnectedCaller:
         self._connection.close(because)
 
     def _bind_user(self, method: str) -> Principal | None:
-        """Binds the connection to its user. This is the first check, so an unauthenticated caller learns nothing, not even which groups
-        exist.
+        """Associates the connection with its user. This check runs before all others, so an unauthenticated caller learns nothing, not even
+        which groups exist.
         """
         if not self._connection.is_open:
             raise Unavailable(self._connection.closed_because)

@@ -1,4 +1,4 @@
-"""The permissions that roles grant, and the check of whether they cover a request."""
+"""The permissions that roles grant, and the logic that checks a request against those permissions."""
 
 from bisect import bisect_right
 from collections.abc import Iterable
@@ -24,14 +24,16 @@ class Grant(NamedTuple):
 
 
 class PermissionSet:
-    """The permissions of one user, whose leases and sessions have the tag `owner`. Adjacent and overlapping ranges are merged."""
+    """The permissions of one user. `owner` is the tag that marks this user's leases and sessions. Adjacent and overlapping key ranges are
+    merged.
+    """
 
     def __init__(self, grants: Iterable[Grant], owner: bytes) -> None:
         self._grants = sorted(grants)
         self._owner = owner
         self._allows_all = Grant(Verb.ADMINISTER) in self._grants
         self._ranges: dict[tuple[Verb | None, str], tuple[list[bytes], list[bytes]]] = {}
-        """The sorted starts and the ends of the ranges, keyed by verb and group."""
+        """For each verb and group, two parallel sorted lists: the starts and the ends of the granted key ranges."""
         for verb, group, start, end in self._grants:
             starts, ends = self._ranges.setdefault((verb, group), ([], []))
             if not ends or (ends[-1] and ends[-1] < start):
@@ -56,7 +58,9 @@ class PermissionSet:
         return not allowed_end or b"" < end <= allowed_end
 
     def allow_writing(self, group: str, key: bytes) -> bool:
-        """Checks write permission on one key. It runs for every write, so it avoids creating the Permission that `allow` takes."""
+        """Returns True if the user can write `key`. This check runs for every write, so it avoids the cost of creating a `Permission`
+        object.
+        """
         starts, ends = self._ranges.get((_WRITE, group), ((), ()))
         after = bisect_right(starts, key)
         return (after > 0 and not b"" < ends[after - 1] <= key) or self._allows_all

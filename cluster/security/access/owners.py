@@ -1,15 +1,17 @@
-"""Ownership of sessions and leases. It is needed because their IDs are guessable, and a session replays its results to any caller.
+"""Ownership of sessions and leases. Ownership is needed because session and lease IDs are guessable, and a session would otherwise return
+its stored results to any caller.
 
-The node that accepts a request adds a tag for the user to whatever the request creates. The tag is prefixed to a session's nonce, or stored
-with a lease. The state machine only stores the tag. Sessions and leases that were created before access control was enabled have no tag.
+The node that accepts a request derives a short tag from the user name, and adds the tag to the session or lease that the request creates.
+The tag is prefixed to a session's nonce, or stored with a lease. The state machine stores the tag but does not check it. Sessions and
+leases that were created before access control was enabled have no tag.
 """
 
 from hashlib import blake2b
 
 MARK = b"usr"
-"""The prefix that distinguishes a tag from the start of a random nonce."""
+"""The prefix of every owner tag. It distinguishes a tag from the start of a random session nonce."""
 TAG_BYTES = 8
-"""The size of a tag, which is half of a nonce. The other half stays random."""
+"""The size of an owner tag. The tag occupies half of a session nonce, and the other half stays random."""
 
 
 def tag_of(user: str) -> bytes:
@@ -17,7 +19,7 @@ def tag_of(user: str) -> bytes:
 
 
 def owned_nonce(owner: bytes, nonce: bytes) -> bytes:
-    """Returns a nonce that starts with the owner's tag. The result is deterministic, so a retried open request finds the
-    original session.
+    """Returns a session nonce that starts with the owner's tag. The result is deterministic, so a retried request to open a session finds
+    the original session.
     """
     return owner + blake2b(nonce, digest_size=len(nonce) - TAG_BYTES).digest()

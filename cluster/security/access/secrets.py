@@ -1,4 +1,4 @@
-"""Tokens and passwords. Only their digests are replicated, and the client that sets a secret computes its digest."""
+"""Tokens and passwords. Only their digests are replicated. The digest is computed by the client that sets the secret."""
 
 import asyncio
 import hashlib
@@ -15,9 +15,9 @@ DIGEST_BYTES = 32
 SALT_BYTES = 16
 PASSWORD_LENGTH_MIN, SECRET_LENGTH_MAX = 12, 1_024
 CHECKS_MAX = 32
-"""The maximum number of password checks queued for the worker thread. Each takes about a tenth of a second."""
+"""The maximum number of password checks that can be queued for the worker thread. Each check takes about a tenth of a second."""
 VERIFIED_MAX = 10_000
-"""The maximum number of cached successful checks, which equals the maximum number of users."""
+"""The maximum number of successful password checks that are cached. It equals the maximum number of users."""
 
 
 def new_token() -> str:
@@ -49,8 +49,8 @@ class PasswordChecker:
         self._thread = ThreadPoolExecutor(1, "passwords")
 
     async def matches(self, password: str, digest: bytes) -> bool:
-        """Returns whether a password matches a digest. An empty digest never matches but takes equally long to check. Raises Overloaded if
-        the queue is full.
+        """Returns True if a password matches a digest. An empty digest never matches, but takes as long to check as a real one. Raises
+        Overloaded if too many checks are queued.
         """
         keyed = digest + hmac.digest(self._key, password.encode(), "sha256")
         if keyed in self._verified:

@@ -1,7 +1,9 @@
 """Creates a certificate authority (CA) and certificates for nodes and users, with P-256 keys and the extensions that RFC 5280 requires.
 
-    DIR/authority.pem  authority.key    the CA; its key signs new certificates, and no node needs it
-    DIR/NAME.pem       NAME.key         one pair per node and user; the certificate is followed by its intermediates
+- `DIR/authority.pem` and `DIR/authority.key` are the CA's certificate and key. The key is used only to sign new certificates, so the nodes
+  do not need it.
+- `DIR/NAME.pem` and `DIR/NAME.key` are the certificate and key of one node or user. The certificate file also contains any intermediate
+  certificates.
 
 Existing files are never overwritten. The new files are kept only if all of them can be written and OpenSSL accepts every new certificate.
 """
@@ -49,10 +51,11 @@ def create(
     life: timedelta = VALIDITY,
     signed_by: Path | None = None,
 ) -> list[Path]:
-    """Creates a certificate for each node, including its hosts, and for each user. Returns the new files, or raises BadRequest.
+    """Creates a certificate for each node and each user. `nodes` maps each node name to the hosts to list in its certificate. Returns the
+    paths of the new files, or raises BadRequest.
 
-    The CA is read from the directory `signed_by` if that is given, and otherwise from `directory`. If `directory` has no CA, a new one is
-    created. No certificate is valid for longer than the CA.
+    The CA is read from the directory `signed_by` if that argument is given, and otherwise from `directory`. If `directory` has no CA, a new
+    CA is created. No certificate is valid for longer than the CA.
     """
     names = [AUTHORITY, *nodes, *users]
     if twice := [name for name in names if names.count(name) > 1]:
@@ -105,7 +108,7 @@ def read(path: Path) -> Iterator[tuple[str, datetime]]:
 
 def _names(uri: str, hosts: Sequence[str], issuer: Issuer) -> x509.SubjectAlternativeName:
     if not (uri + "".join(hosts)).isascii():
-        raise BadRequest(f"{uri}: the names in a certificate must be ASCII")
+        raise BadRequest(f"the names in a certificate must be ASCII, got {', '.join((uri, *hosts))}")
     if not issuer.constrains(x509.UniformResourceIdentifier):
         return x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *map(_host, hosts)])
     # RFC 5280, 4.2.1.10: a URI without a host satisfies no constraint on URIs.
@@ -134,7 +137,7 @@ def _sign(name: str, issuer: Issuer | None, life: timedelta, extensions: Sequenc
     key, now, is_authority = ec.generate_private_key(ec.SECP256R1()), utc_now(), issuer is None
     subject = _subject(name, issuer)
     signing_key, chain = (key, []) if issuer is None else (issuer.key, issuer.chain)
-    # RFC 5280, 4.2.1.2: CAs compute their key identifiers in different ways, and OpenSSL compares them.
+    # RFC 5280, 4.2.1.2: reuse the CA's own key identifier, because CAs compute it in different ways and OpenSSL requires a match.
     identifier = extension_of(chain[0], x509.SubjectKeyIdentifier) if chain else None
     identifier = identifier or x509.SubjectKeyIdentifier.from_public_key(signing_key.public_key())
     usage = x509.KeyUsage(

@@ -16,7 +16,9 @@ CLOSED_AFTER_HANDSHAKE = (
     "closed the connection after the TLS handshake: the client certificate may have expired, or the node may not trust its CA; "
     "see the node's log for the reason"
 )
-"""In TLS 1.3, the client completes its handshake before the server verifies the client certificate."""
+"""The explanation for a connection that the node closed immediately after the handshake. In TLS 1.3, the client completes its handshake
+before the server verifies the client certificate, so this is how a rejection appears to the client.
+"""
 
 
 class Untrusted(OSError):
@@ -28,22 +30,22 @@ class NoHandshake(OSError):
 
 
 class Connector(NamedTuple):
-    """Connects to `node`, or to any node if `node` is None. The certificate must name that node or one of `hosts`. The first host is the
-    one being dialed.
+    """Opens TLS connections to `node`, or to any node if `node` is None. The server's certificate must name that node or one of `hosts`.
+    The first entry in `hosts` is the host that is dialed.
     """
 
     context: ssl.SSLContext
     hosts: Sequence[str]
     node: str | None = None
     accepts_plain: bool = False
-    """True if the connection may fall back to plaintext when the peer does not support TLS."""
+    """True if the connection is allowed to fall back to plaintext when the peer does not support TLS."""
     on_connected: Callable[[asyncio.Transport], None] = lambda transport: None
     """A callback that runs after the handshake, before any data is sent or read. It can reject the connection by raising Untrusted."""
 
     async def connect(
         self, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
-        """The TLS equivalent of `tcp.connect`."""
+        """Opens a TLS connection to the first address that accepts it, and verifies the server's certificate."""
         connected = await tcp.connect_socket(addresses)
         checking = VerifyingProtocol(self._admit, make_protocol)
         try:
@@ -60,8 +62,8 @@ class Connector(NamedTuple):
         self.on_connected(transport)
 
     async def _handshake(self, connected: socket.socket, protocol: asyncio.Protocol) -> asyncio.Transport:
-        """Performs the handshake. On cancellation it shuts the socket down so that the handshake fails, because uvloop logs a traceback if
-        the handshake itself is cancelled.
+        """Performs the TLS handshake. If the caller is cancelled, the socket is shut down so that the handshake fails. Cancelling the
+        handshake directly would make uvloop log a traceback.
         """
         loop = asyncio.get_running_loop()
         with connected:
@@ -79,7 +81,7 @@ class Connector(NamedTuple):
         return handshaking.result()[0]
 
     def connect_blocking(self, host: str, port: int, timeout_s: float) -> socket.socket:
-        """The TLS equivalent of `tcp.connect_blocking`."""
+        """Opens a TLS connection without an event loop, and verifies the server's certificate."""
         try:
             with tcp.connect_blocking(host, port, timeout_s) as plain, _translate_ssl_errors():
                 connected = self.context.wrap_socket(plain, server_hostname=host)
@@ -96,11 +98,15 @@ class Connector(NamedTuple):
 
     def _check(self, presented: Certificate | None) -> None:
         if presented is None or not presented.names_node(self.node, self.hosts):
-            raise Untrusted(f"the server presented {presented}, but one for {self.node or 'a node'} or {self.hosts[0]} is required")
+            raise Untrusted(
+                f"the server presented {presented}, but a certificate for {self.node or 'a node'} or {self.hosts[0]} is required"
+            )
 
 
 class VerifyingProtocol(asyncio.Protocol):
-    """Runs `check` after the handshake. The real protocol is created, and can read or write, only if `check` does not raise Untrusted."""
+    """A temporary protocol that runs `check` after the TLS handshake. Unless `check` raises Untrusted, it then creates the real protocol
+    and passes the connection to it.
+    """
 
     def __init__(self, check: Callable[[asyncio.Transport], None], make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
         self._check = check
@@ -120,7 +126,7 @@ class VerifyingProtocol(asyncio.Protocol):
         self._outcome.connection_made(transport)
 
     def result(self) -> asyncio.BaseProtocol:
-        """Returns the protocol that took over the connection, or raises the OSError that prevented it."""
+        """Returns the protocol that took over the connection. Raises an OSError if the connection was rejected or closed before then."""
         if isinstance(self._outcome, OSError):
             raise self._outcome
         return self._outcome
@@ -136,5 +142,5 @@ def _translate_ssl_errors() -> Iterator[None]:
         ) from None
     except (ssl.SSLError, ConnectionError) as error:
         raise NoHandshake(
-            f'TLS handshake failed ({reason_of(error)}): the node may have tls.mode = "off", or too many connections'
+            f'TLS handshake failed ({reason_of(error)}): the node may have tls.mode = "off", or it may have too many connections'
         ) from None

@@ -1,7 +1,7 @@
 """SSL contexts, built from files that can be replaced at any time.
 
-Changed files are loaded into new contexts, which replace the old ones only if they work. A context is never modified in place, because
-loading a mismatched key would break it, and a CA cannot be removed from it.
+Changed files are loaded into new contexts, which replace the old contexts only if loading succeeds. A context is never modified in place.
+Loading a mismatched key would break the context, and there is no way to remove a CA from it.
 """
 
 import os
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 AUTHORITY = "authority"
 FLIGHTS = 3
-"""The maximum number of flights that each side sends in a handshake."""
+"""The maximum number of flights (groups of handshake messages) that each side sends in a TLS handshake."""
 UNKNOWN_ISSUER_CODES = (19, 20)
 """OpenSSL's X509_V_ERR_SELF_SIGNED_CERT_IN_CHAIN and X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT_LOCALLY."""
 UNKNOWN_ISSUER = ": it was signed by a different CA, or its file lacks the intermediate certificates"
@@ -38,8 +38,8 @@ class TlsFiles(NamedTuple):
         return TlsFiles(directory / f"{AUTHORITY}.pem", directory / f"{name}.pem", directory / f"{name}.key")
 
     def context(self, *, is_server: bool, verify: ssl.VerifyMode = ssl.CERT_REQUIRED) -> ssl.SSLContext:
-        """Returns a context that trusts only the CAs in these files. The caller must verify names. Raises BadRequest with the name of an
-        unusable file.
+        """Returns an SSL context that trusts only the CAs in these files. The context does not verify the peer's name, so the caller must
+        do that. If a file is unusable, raises BadRequest with the file's name.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -50,7 +50,7 @@ class TlsFiles(NamedTuple):
         return self.load_into(context)
 
     def load_into(self, context: ssl.SSLContext) -> ssl.SSLContext:
-        # This flag makes an intermediate a trust anchor, without trusting its root or the root's other intermediates.
+        # This flag allows an intermediate CA to be a trust anchor, without trusting its root CA or the root's other intermediates.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         with _as_bad_request(f"{self.authority} cannot be used as a CA certificate"):
             authorities = PemFile.read(self.authority, CERTIFICATE)
@@ -68,7 +68,7 @@ class TlsFiles(NamedTuple):
 
 
 class FileReloader(Generic[T]):
-    """Caches the result of `load` and reloads it when one of the files changes. Raises BadRequest if the initial load fails."""
+    """Caches the result of `load`, and calls `load` again when one of the files changes. Raises BadRequest if the initial load fails."""
 
     def __init__(self, files: TlsFiles, load: Callable[[TlsFiles], T]) -> None:
         self._files = files

@@ -18,7 +18,7 @@ TOKEN_PREFIX = "quorate_"
 LIKE_A_TOKEN = re.compile(TOKEN_PREFIX + r"[\w-]{32,}")
 FILES = ("authority", "certificate", "key", "token_file", "password_file")
 VARIABLES = {name: f"QUORATE_{name.upper()}" for name in (*FILES, "user")}
-"""The environment variable for each field. None of these variables contains a secret."""
+"""The name of the environment variable for each field of `Credentials`. None of these variables contains a secret."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,8 +43,8 @@ class Credentials:
     certificate: str | Path | None = None
     """The path of a PEM file with the client certificate."""
     key: str | Path | None = None
-    """The path of the client certificate's private key. It defaults to the certificate's path with the suffix `.key` if that file exists,
-    and otherwise to the certificate file itself.
+    """The path of the client certificate's private key. By default, the client looks for a file with the certificate's name and the suffix
+    `.key`. If there is no such file, it reads the key from the certificate file.
     """
     token_file: str | Path | None = None
     """The path of a file that contains an access token."""
@@ -57,8 +57,8 @@ class Credentials:
     password: str | None = field(default=None, repr=False)
     """The user's password. It takes precedence over `password_file`."""
     accepts_plain: bool = False
-    """True to fall back to plaintext for nodes that do not use TLS yet, while TLS is being rolled out. Secrets are never sent
-    in plaintext.
+    """True to fall back to plaintext for nodes that do not use TLS yet. This option is meant for use while TLS is being rolled out. Secrets
+    are never sent in plaintext.
     """
 
     def __post_init__(self) -> None:
@@ -103,7 +103,8 @@ class Credentials:
         return {variable: str(value) for name, variable in VARIABLES.items() if (value := getattr(self, name))}
 
     def login(self) -> tuple[str, str]:
-        """Returns the user name and password, or an empty user name and the token, which may also be empty.
+        """Returns a pair of a user name and a secret. For token authentication, the user name is empty. If there is no password or token,
+        both are empty.
 
         Raises:
             BadRequest: The token file or the password file cannot be read.
@@ -135,7 +136,7 @@ def connector_to(host: str, credentials: Credentials) -> Connector | None:
 
 @lru_cache
 def _context(files: TlsFiles) -> FileReloader[ssl.SSLContext]:
-    """Returns the SSL context for these files, which all clients in the process share."""
+    """Returns the reloadable SSL context for these files. All clients in the process share that context."""
     return FileReloader(files, lambda files: files.context(is_server=False))
 
 

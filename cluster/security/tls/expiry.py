@@ -11,7 +11,8 @@ from quorate.cluster.security.tls.pem import CERTIFICATE, Block, PemFile, author
 
 
 def chain_expiries(files: TlsFiles, verified: Sequence[Certificate], accepting: ssl.SSLContext) -> dict[str, int]:
-    """Returns the earliest expiry, in Unix seconds, of the "certificate", the "intermediate" certificates (if any) and the "authority".
+    """Returns the earliest expiry time of each part of a node's certificate chain, in Unix seconds. The keys are "certificate", "authority"
+    and, if the chain has intermediate certificates, "intermediate".
 
     `verified` is the node's chain up to the trusted CA. `accepting` is a server context that was built from `files`.
     """
@@ -33,8 +34,8 @@ def _authorities_in(path: Path) -> dict[Certificate, Block]:
 
 
 def _renewals(authority: Certificate, trusted: dict[Certificate, Block], accepting: ssl.SSLContext) -> list[Certificate]:
-    """Returns the trusted certificates that replace `authority` when it expires. Each is verified, because a CA with the same name may have
-    a different key.
+    """Returns the trusted CA certificates that can replace `authority` when it expires. Each candidate is tested with a handshake, because
+    a CA with the same name might have a different key.
     """
     return [
         each

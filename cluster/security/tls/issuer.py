@@ -25,7 +25,7 @@ class Issuer(NamedTuple):
     """A CA and its private key."""
 
     chain: list[x509.Certificate]
-    """The CA's certificate, followed by the certificates of any of its issuers that are in the same file."""
+    """The CA's certificate, followed by any certificates of its issuers that were found in the same file."""
     key: SigningKey
 
     @staticmethod
@@ -47,7 +47,7 @@ class Issuer(NamedTuple):
         return any(isinstance(name, kind) for name in (*self._subtrees("permitted"), *self._subtrees("excluded")))
 
     def required_subject(self) -> x509.Name:
-        """Returns the subject prefix that the name constraints require, which is usually empty."""
+        """Returns the prefix that the CA's name constraints require in the subject of every certificate. The prefix is usually empty."""
         return next((name.value for name in self._subtrees("permitted") if isinstance(name, x509.DirectoryName)), x509.Name([]))
 
     def restrictions(self) -> str:
@@ -77,7 +77,7 @@ def extension_of(certificate: x509.Certificate, kind: type[Extension]) -> Extens
 
 
 def _read(certificate_path: Path, key_path: Path) -> Issuer:
-    # A renewed CA may appear in the file twice. Prefer the certificate that expires later.
+    # A renewed CA can appear in the file twice. Prefer the certificate that expires later.
     certificates = sorted(certificates_in(certificate_path), key=lambda each: each.not_valid_after_utc, reverse=True)
     try:
         key = serialization.load_pem_private_key(PemFile.read(key_path, KEY).of_kind(KEY)[0].text.encode(), None)

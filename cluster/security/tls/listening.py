@@ -1,9 +1,9 @@
 """A TLS listener. It accepts a connection, peeks at the first byte, and performs the handshake with the current SSL context.
 
-Only a few handshakes run at a time. Each one blocks the event loop for a few milliseconds, so many clients reconnecting after a failover
-could delay heartbeats for longer than the election timeout. A slow client gives up its slot to the next one. Its remaining data is then
-read in turns, so that handshake messages that arrive together are not all processed at once. Each port has its own limit, so peers never
-wait behind clients.
+Only a few handshakes run at a time. Each handshake blocks the event loop for a few milliseconds, so many clients reconnecting after a
+failover could otherwise delay heartbeats for longer than the election timeout. A handshake with a slow client releases its concurrency slot
+to the next connection. Slow handshakes are then allowed to read only a few at a time, so that messages that arrive together are not all
+processed at once. Each port has its own limit, so peers never wait behind clients.
 """
 
 import asyncio
@@ -19,21 +19,27 @@ from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
 
 HANDSHAKES_MAX = 4
-"""The maximum number of concurrent handshakes per port. The same number of slow handshakes can take a turn in addition."""
+"""The maximum number of concurrent handshakes per port. In addition, the same number of slow handshakes, which have released their slots,
+can read at the same time.
+"""
 SLOT_S_MAX = 0.05
-"""The time for which a handshake keeps its slot. A slower handshake is waiting for the network, so the next one starts, and silent clients
-cannot block others.
+"""How long a handshake can hold its concurrency slot. A handshake that takes longer is waiting for the network, so the next handshake is
+started. This prevents silent clients from blocking other clients.
 """
 TURN_S = 0.001
-"""The length of a slow handshake's turn. It is the shortest sleep during which the event loop reads once."""
+"""How long a slow handshake is allowed to read before it is paused again. This is the shortest sleep during which the event loop polls its
+sockets.
+"""
 PAUSE_LOW_WATER_BYTES = 32_768
-"""The low-water mark that pauses a handshake. It is more than a client sends in a handshake, but too small to make the kernel enlarge the
-buffer.
+"""The SO_RCVLOWAT value that is used to pause a handshake. It is larger than the data that a client sends in a handshake, but small enough
+that the kernel does not enlarge the receive buffer.
 """
 HANDSHAKE_TIMEOUT_S = 2.0
-"""The timeout for the first byte, and separately for the handshake."""
+"""The timeout for receiving the first byte of a connection. The same timeout then applies separately to the handshake."""
 BACKLOG = 1_024
-"""The listen backlog. Connections in it use no file descriptors in this process. If it overflows, clients retry a second later."""
+"""The size of the listen backlog. Connections in the backlog use no file descriptors in this process. If the backlog overflows, clients
+retry a second later.
+"""
 ACCEPT_RETRY_S = 0.1
 """The delay after `accept` fails, which happens when file descriptors or memory run out."""
 
@@ -43,7 +49,9 @@ class Port(NamedTuple):
 
     make_protocol: Callable[[], asyncio.BaseProtocol]
     refusal: Callable[[int], str]
-    """Returns the reason for rejecting the connection with this file descriptor, or an empty string to accept it."""
+    """A function that takes the file descriptor of a new connection. It returns the reason for rejecting the connection, or an empty string
+    to accept it.
+    """
     plaintext_response: bytes | None = None
     """The response to a plaintext client when TLS is required. If it is None, plaintext clients are served normally."""
     needs_certificate: bool = False
@@ -139,7 +147,8 @@ class TlsListener:
         await self._slots.acquire()
         if _has_disconnected(accepted):
             self._slots.release()
-            return  # In a long queue, handshakes with clients that have disconnected would make the remaining clients time out too.
+            # Skip clients that have disconnected. In a long queue, handshakes with them would make the remaining clients time out too.
+            return
         taken = _detached(accepted)
         slot: asyncio.Future[None] = self._loop.create_future()
         slot.add_done_callback(lambda _: self._slots.release())
@@ -160,7 +169,9 @@ class TlsListener:
         checking.result()
 
     async def _pace(self, handshaking: socket.socket, slot: asyncio.Future[None]) -> None:
-        """Releases the slot of a slow handshake, and then lets it read only in turns. This task is cancelled when the handshake ends."""
+        """Releases the concurrency slot of a slow handshake, and then allows the handshake to read only during short, periodic intervals.
+        This task is cancelled when the handshake ends.
+        """
         await asyncio.sleep(SLOT_S_MAX)
         slot.cancel()
         while True:
@@ -180,7 +191,9 @@ class TlsListener:
 
 
 class _FixedResponse(asyncio.Protocol):
-    """Sends a fixed response after reading the request. Closing a socket with unread data would reset it and discard the response."""
+    """Sends a fixed response after reading the request. The request must be read first, because closing a socket with unread data resets
+    the connection and discards the response.
+    """
 
     def __init__(self, response: bytes) -> None:
         self._response = response
@@ -194,7 +207,9 @@ class _FixedResponse(asyncio.Protocol):
 
 
 def _set_low_water_mark(connection: socket.socket, byte_count: int) -> None:
-    """Makes the socket readable only once `byte_count` bytes have arrived. During a handshake there is no transport to pause."""
+    """Makes the socket readable only once `byte_count` bytes have arrived. This is used to pause reading during a handshake, when no
+    transport exists yet.
+    """
     with suppress(OSError):  # The socket is already closed.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)
 

@@ -1,8 +1,9 @@
-"""The identity in a certificate. A node is identified by the URI `quorate:node:NAME` or by its host, and a user by `quorate:user:NAME`.
+"""The identity in a certificate. A node is identified by the URI `quorate:node:NAME` or by its host. A user is identified by the URI
+`quorate:user:NAME`.
 
-A certificate with a user URI never identifies a node, and a certificate with a node URI identifies only that node, regardless of the hosts
-that they list. The common name is ignored. A wildcard matches exactly one label, which must be the first label of the host name (RFC 9525,
-section 6.3).
+A certificate with a user URI never identifies a node, and a certificate with a node URI identifies only that node. In both cases, the hosts
+in the certificate are ignored. The common name is always ignored. A wildcard matches exactly one label, which must be the first label of
+the host name (RFC 9525, section 6.3).
 """
 
 import asyncio
@@ -65,7 +66,7 @@ def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
 
 def verified_chain(connection: ssl.SSLObject) -> list[Certificate]:
     """Returns the peer's certificate and its issuers, up to the trusted CA. The list is empty if the peer did not present a certificate."""
-    # The public method requires Python 3.13 and does not decode the certificates.
+    # Use the private method, because the public one requires Python 3.13 and does not decode the certificates.
     chain = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]
     return [Certificate.decode(each.get_info()) for each in chain or ()]
 

@@ -24,9 +24,11 @@ from quorate.errors import BadRequest
 CHECK_S = 1.0
 """The interval for checking the files and the certificate expiry times. The files are also checked for each new connection."""
 WARNING_S = 10.0
-"""The minimum interval between log entries for handshakes that fail for the same reason. A client retries many times a second."""
+"""The minimum interval between log entries for handshakes that fail for the same reason. It prevents log flooding, because a client retries
+many times a second.
+"""
 IN_USE_S = 86_400
-"""A CA counts as in use for this long after the last connection from a user whose certificate it signed."""
+"""How long a CA is still considered to be in use after the last connection that presented a user certificate from that CA."""
 
 Listening = asyncio.Server | TlsListener
 
@@ -37,15 +39,17 @@ class Contexts(NamedTuple):
     dialing: ssl.SSLContext
     for_peers: ssl.SSLContext
     for_clients: ssl.SSLContext
-    """The server context for clients. A certificate is optional, because clients can log in with a token or a password."""
+    """The server context for client connections. A client certificate is optional, because clients can log in with a token or a
+    password.
+    """
     own: Certificate
     authorities: frozenset[Certificate]
     ends_unix_s: Mapping[str, int]
-    """The expiry time of each part of this node's chain. See `chain_expiries`."""
+    """The expiry time of each part of this node's certificate chain, as returned by `chain_expiries`."""
 
 
 class FailedHandshakes:
-    """Counts and logs failed handshakes, because the client sees only that its connection was closed."""
+    """Counts and logs failed handshakes. The node must log the reason, because the client sees only that its connection was closed."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -85,7 +89,9 @@ class NodeTls:
         self._in_use = self._reloading.current()
         self._connections: list[_Connection] = []
         self._users_authorities: dict[Certificate, float] = {}
-        """For each CA, the last time since the files were loaded that a user was connected with a certificate from that CA."""
+        """Maps each CA to the last time that a connected user had a certificate from that CA. The map is cleared when the node's
+        certificates change.
+        """
         self._log = structlog.get_logger()
         self.problem = ""
         """The reason why the current files could not be loaded, or an empty string if they are in use."""
@@ -98,7 +104,9 @@ class NodeTls:
         return self._in_use
 
     def reload(self) -> str:
-        """Reloads the files even if they appear unchanged. Returns the reason why they cannot be used, or an empty string."""
+        """Reloads the files even if they appear unchanged. Returns an empty string on success, and otherwise the reason why the files
+        cannot be used.
+        """
         self._reloading.reload()
         self._use(self._reloading.current())
         return self._reloading.problem
@@ -110,10 +118,10 @@ class NodeTls:
         self._close_connections(lambda connection: _has_lost_trust(connection.authority, before.authorities, newest.authorities))
 
     def ends_unix_s(self) -> dict[str, int]:
-        """Returns the expiry time of each part of this node's chain.
+        """Returns the expiry time of each part of this node's certificate chain.
 
-        Other trusted CAs count only while users depend on them, so a CA that remains in the file after a rotation does not trigger an
-        alert.
+        A trusted CA outside that chain is included only while users have certificates from it. An unused CA that remains in the file after
+        a rotation therefore does not trigger an alert.
         """
         ends = dict(self.contexts().ends_unix_s)
         for authority, used_s in self._users_authorities.items():
@@ -133,7 +141,9 @@ class NodeTls:
     async def connect(
         self, peer: str, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
-        """The TLS equivalent of `tcp.connect`. Raises BadRequest if the server is not `peer`. If `peer` is empty, any node is accepted."""
+        """Opens a TLS connection to the node `peer`. Raises BadRequest if the server's certificate does not identify that node. If `peer`
+        is empty, any node is accepted.
+        """
         hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
         connector = Connector(self.contexts().dialing, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._track)
         try:
@@ -188,7 +198,9 @@ class NodeTls:
         self._note_authorities([connection])
 
     def _origin_of(self, transport: asyncio.Transport) -> "_Origin":
-        """Returns the certificates with which the handshake started. Newer files may have been loaded since then."""
+        """Returns the certificates that were in use when the connection's handshake started. Newer files might have been loaded
+        since then.
+        """
         return self._origins[transport.get_extra_info("sslcontext")]
 
     def _close_connections(self, should_close: "Callable[[_Connection], bool]") -> None:
@@ -243,5 +255,5 @@ def _has_lost_trust(authority: Certificate | None, before: frozenset[Certificate
 
 
 def _own_chain(dialing: ssl.SSLContext, accepting: ssl.SSLContext) -> list[Certificate]:
-    """Returns this node's chain, as another node with the same files would verify it."""
+    """Returns this node's certificate chain, as verified by a peer that uses the same CA file."""
     return verified_chain(handshake_in_memory(dialing, accepting))

@@ -1,7 +1,7 @@
 """Reads PEM certificate and key files (RFC 7468) in the variants that CAs, editors and Windows produce, and diagnoses other formats.
 
 OpenSSL silently skips a block that does not start at the beginning of a line, and assumes that the first certificate in a file is the leaf.
-OpenSSL is therefore given the original file only if it is already in that form, and a normalized copy otherwise.
+The original file is therefore passed to OpenSSL only if it already meets both expectations. Otherwise OpenSSL gets a normalized copy.
 """
 
 import io
@@ -31,7 +31,9 @@ _OTHER_FORMATS = (
     (re.compile(rb"\x30[\x81\x82].{1,2}\x30", re.DOTALL), "DER-encoded", "openssl {tool} -inform DER -in {file} -out {new}"),
     (re.compile(rb"\s*LS0tLS1CRUdJTi"), "still Base64-encoded", "base64 -d {file} >{new}"),
 )
-"""For each other format, a pattern for the start of the file, a description, and the command that converts the file."""
+"""The file formats that are commonly mistaken for PEM. Each entry holds a pattern for the start of the file, a description, and the command
+that converts the file to PEM.
+"""
 
 
 class Block(NamedTuple):
@@ -54,8 +56,8 @@ class PemFile(NamedTuple):
 
     @staticmethod
     def read(path: Path, needed: str = "") -> "PemFile":
-        """Reads a file that must contain a block of the `needed` kind: CERTIFICATE, KEY, or any kind if it is empty. Otherwise raises
-        OSError with the cause and the remedy.
+        """Reads a PEM file. `needed` is the kind of block that the file must contain: CERTIFICATE, KEY, or an empty string for any kind. If
+        the file is unusable, raises an OSError that explains the cause and the remedy.
         """
         with open(path, "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
@@ -129,8 +131,8 @@ def _unconverted(path: Path, name: str, command: str) -> OSError:
 
 @contextmanager
 def _private_file(content: bytes) -> Iterator[Path]:
-    """Yields a temporary file, because `ssl` loads keys only from files. On Linux the file is in memory, so no writable disk is needed and
-    no key is left behind.
+    """Yields the path of a temporary file with this content, because `ssl` loads keys only from files. On Linux the file is kept in memory,
+    so no writable disk is needed and no key is left behind.
     """
     if hasattr(os, "memfd_create"):
         with open(os.memfd_create("pem"), "wb", buffering=0) as file:
