@@ -1,7 +1,6 @@
 """The server side of the primitives.
 
-The leader decides rate limits in memory and notifies the next holder of a lock. All other state is stored in the keys of the key-value
-service.
+The leader makes rate limit decisions in memory and notifies the next holder of a lock. All other state is stored in the key-value store.
 """
 
 from collections.abc import Iterable, Mapping
@@ -39,7 +38,9 @@ class PrimitivesService(Service):
         return [route(self.node)]
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """Admits any user, because the page checks the read permission for each lock that it shows."""
+        """Returns the permissions for the lock page. Any user is allowed, because the page checks the read permission for each lock it
+        shows.
+        """
         return ANY_USER
 
     def facts(self) -> Iterable[StatusLine]:

@@ -1,7 +1,8 @@
 """The lock that protects the in-process state of circuit breakers, bulkheads, throttles, retry budgets and load balancers.
 
-It is one reentrant lock for all of them, because the garbage collector can close a generator, and so leave a block of any of them, while
-the thread is inside another. Separate locks could then deadlock. Nothing waits, logs or does I/O while it holds the lock.
+All of these objects share one reentrant lock. The garbage collector can close a generator at any time, and thereby exit one object's `with`
+block while the thread is running another object's code. Separate locks could then deadlock. Code that holds the lock never waits, logs or
+performs I/O.
 """
 
 import os
@@ -19,7 +20,9 @@ os.register_at_fork(before=STATE_LOCK.acquire, after_in_parent=STATE_LOCK.releas
 
 
 def drained(items: deque[T]) -> Iterator[T]:
-    """Removes and yields the items from the left. Several threads may do so at once, without the lock."""
+    """Removes and yields the items of a deque, oldest first. Several threads can drain the same deque at once without holding
+    STATE_LOCK.
+    """
     while True:
         try:
             item = items.popleft()

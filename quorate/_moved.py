@@ -1,7 +1,7 @@
 """Keeps the import paths and `python -m` targets of earlier releases working after their modules have moved.
 
-An old path yields the module that replaced it, so classes and module state exist only once. docs/reference/compatibility.md lists
-those that the manual of a release named; the others are used by tools that inspect or check Quorate.
+Importing an old path returns the module that replaced it, so classes and module state exist only once. docs/reference/compatibility.md
+lists the old paths that were documented in a released manual. The remaining paths are used by tools that inspect or check Quorate.
 """
 
 import sys
@@ -36,11 +36,11 @@ MOVED = {
     "quorate.transactions.chaos.audit": "quorate.testkit.chaos.workloads.transactions.audit",
     "quorate.transactions.chaos.groups": "quorate.testkit.chaos.workloads.transactions.groups",
 }
-"""Each old module path, with the path of the module that has its contents today."""
+"""Maps each old module path to the path of the module that replaced it."""
 
 
 class MovedModules:
-    """The finder and loader of the paths in MOVED. Python asks it only after the standard finders have found nothing."""
+    """The import finder and loader for the old paths in MOVED. Python consults it only after the standard finders have found nothing."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name not in MOVED:
@@ -49,22 +49,22 @@ class MovedModules:
         return ModuleSpec(name, self, origin=MOVED[name], is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Lets Python create the default module."""
+        """Returns None, so that Python creates the module object in the default way."""
 
     def exec_module(self, module: ModuleType) -> None:
         current = import_module(MOVED[module.__name__])
         if hasattr(module, "__path__"):
-            # An old package stays a module of its own with an empty __path__. With the path of the current package, Python would
-            # load each submodule a second time under its old name.
+            # An old package remains a separate module with an empty __path__. If it had the current package's __path__, Python would load
+            # each submodule a second time under its old name.
             vars(module).update(__getattr__=lambda name: getattr(current, name), __dir__=lambda: dir(current), __doc__=current.__doc__)
         else:
             sys.modules[module.__name__] = current
 
     def get_code(self, name: str) -> CodeType:
-        """Returns the program that `python -m` runs for an old path."""
+        """Returns the code that `python -m` runs for an old module path."""
         return compile(f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)", name, "exec")
 
 
 def install() -> None:
-    """Makes the old paths importable. `quorate/__init__.py` calls it, and Python imports that module before any of the paths."""
+    """Makes the old module paths importable. `quorate/__init__.py` calls this function, so it runs before any old path is imported."""
     sys.meta_path.append(MovedModules())

@@ -1,6 +1,6 @@
 """Keeps the public names of earlier releases working after a class, member or keyword argument has been renamed.
 
-The three tables are the only place where the old names are defined. docs/reference/compatibility.md lists them.
+The old names are defined only in the tables EXPORTS, MEMBERS and ARGUMENTS. docs/reference/compatibility.md lists the old names.
 """
 
 import inspect
@@ -56,7 +56,7 @@ EXPORTS = {
     "quorate.services": {"Need": "Permission"},
     "quorate.transactions": {"Join": "TransactionMiddleware", "Joined": "JoinedTransaction", "Message": "TopicMessage"},
 }
-"""For each public module, the old names that it exported, with the current name of each."""
+"""For each public module, a mapping from old exported names to current names."""
 
 MEMBERS: dict[str, dict[str, str]] = {
     "LocalCluster": {"bring_back": "ensure_running"},
@@ -80,7 +80,7 @@ MEMBERS: dict[str, dict[str, str]] = {
         "parts": "open_branches",
     },
 }
-"""For each subclass of `RenamedMembers`, the old names of its methods and attributes, with the current name of each."""
+"""For each subclass of `RenamedMembers`, a mapping from old method and attribute names to current names."""
 
 ARGUMENTS: dict[str, dict[str, str]] = {
     "ConcurrencyLimiter": {"least": "minimum", "most": "maximum"},
@@ -88,13 +88,16 @@ ARGUMENTS: dict[str, dict[str, str]] = {
     "retry": {"pause": "backoff"},
     "Database.outbox": {"pause": "backoff"},
 }
-"""For each function that is decorated with `renamed_arguments`, its old keyword-only arguments, with the current name of each."""
+"""For each function that is decorated with `renamed_arguments`, a mapping from old keyword argument names to current names."""
 
 
 def with_old_exports(
     module: str, names: list[str], lookup: Callable[[str], Any] | None = None
 ) -> tuple[Callable[[str], Any], Callable[[], list[str]], list[str]]:
-    """Returns a module's `__getattr__`, `__dir__` and `__all__`, extended by its old names. `lookup` is its previous `__getattr__`."""
+    """Returns replacements for a module's `__getattr__`, `__dir__` and `__all__` that also provide the module's old names.
+
+    `lookup` is the module's existing `__getattr__`, if it has one.
+    """
     all_names = [*names, *EXPORTS[module]]
 
     def get(name: str) -> Any:
@@ -108,7 +111,10 @@ def with_old_exports(
 
 
 class RenamedMembers:
-    """Gives a class in MEMBERS, and its subclasses, both names of each renamed member. A subclass may override either name."""
+    """A base class that keeps the old names of renamed methods and attributes working.
+
+    The names are listed in MEMBERS. A subclass can override a member under either its old name or its current name.
+    """
 
     __slots__ = ()
 
@@ -118,8 +124,8 @@ class RenamedMembers:
         defined = ChainMap(*(dict(vars(each)) for each in (cls, *mixins)))
         for base in cls.__mro__:
             for old, new in MEMBERS.get(base.__name__, {}).items() if RenamedMembers in base.__bases__ else ():
-                # A method is copied rather than forwarded, so that an override can call `super()` under either name.
-                # So is an abstract property, so that a subclass can implement it under either name.
+                # A method is copied rather than forwarded, so that an override can call `super()` under either name. An abstract property
+                # is also copied, so that a subclass can implement it under either name.
                 if old in defined:
                     setattr(cls, new, defined.get(new, defined[old]))
                 elif new in defined and (inspect.isfunction(defined[new]) or getattr(vars(base).get(new), "__isabstractmethod__", False)):
@@ -133,7 +139,7 @@ def _forwarding_property(name: str) -> property:
 
 
 def renamed_arguments(function: Callable[P, T]) -> Callable[P, T]:
-    """Makes a function in ARGUMENTS accept its old keyword arguments. A constructor is listed under the name of its class."""
+    """Makes a function accept the old keyword arguments that ARGUMENTS lists for it. A constructor is listed under its class name."""
     name = function.__qualname__.removesuffix(".__init__")
     renamed = ARGUMENTS[name]
 

@@ -9,7 +9,10 @@ from random import Random
 from typing import Generic, TypeVar
 
 DOUBLINGS_MAX = 64
-"""The maximum number of doublings. A delay reaches any practical cap sooner, and a float would overflow after about 1,024."""
+"""The maximum number of times that a delay is doubled.
+
+A delay reaches any practical cap in fewer doublings, and a float would overflow after about 1,024 doublings.
+"""
 
 Delay = TypeVar("Delay", int, float)
 
@@ -33,5 +36,7 @@ class Backoff(Generic[Delay]):
         return min(2 * delay, self.longest)
 
     def jittered(self, delay: Delay, rng: Random) -> float:
-        """Shortens a delay by a random amount, so that callers that failed together do not retry together. Draws from `rng` once."""
+        """Shortens a delay by a random amount, so that callers that failed together do not retry together. Uses exactly one value from
+        `rng`.
+        """
         return delay * rng.uniform(1 - self.jitter, 1)

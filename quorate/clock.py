@@ -1,7 +1,7 @@
-"""Clocks and timers: the real ones, a skewed clock for fault injection, and a manual clock for tests.
+"""Clocks and timers, including the system clocks, a skewed clock for fault injection, and a manual clock for tests.
 
-Other modules do not import `time`. An import contract in pyproject.toml enforces this and lists the standalone modules that are exempt.
-Leases and elections use the boot clock, which is monotonic and keeps counting while the machine is suspended.
+Other modules do not import `time`. An import contract in pyproject.toml enforces this rule and lists the standalone modules that are
+exempt. Leases and elections use the boot clock (CLOCK_BOOTTIME), which is monotonic and keeps counting while the machine is suspended.
 
 asyncio is imported only where it is used, because commands such as `quorate logs` load this module and need no event loop.
 """
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
 TIMEOUT_S_MAX = 24 * 3600.0
-"""The maximum timeout. A longer one is rejected, because the caller probably meant milliseconds."""
+"""The maximum timeout in seconds. A longer timeout is rejected, because the caller probably meant milliseconds."""
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 # These are aliases rather than wrappers, because they are called on hot paths.
@@ -48,7 +48,9 @@ def utc_date(at_unix_s: float) -> str:
 
 
 class Clock(Protocol):
-    """A monotonic clock. `quorate.protocols.core.Clock` is the same interface, for pure code that must not import this module."""
+    """A monotonic clock. `quorate.protocols.core.Clock` is a copy of this interface for protocol code, which must not import
+    this module.
+    """
 
     def now_ms(self) -> int: ...
 
@@ -79,7 +81,9 @@ class Timing(Protocol):
 
 
 class PreciseTiming(Protocol):
-    """A clock with nanosecond timers. The fault proxy needs it, because its delays can be shorter than a millisecond."""
+    """A clock with nanosecond timers. The fault injection proxy needs this precision, because its delays can be shorter than a
+    millisecond.
+    """
 
     def now_ns(self) -> int: ...
 
@@ -110,21 +114,26 @@ class LoopTiming:
         return self._running_loop().call_later(delay_ms / 1000, callback)
 
     def call_at(self, when_ns: int, callback: Callable[[], object]) -> Cancellable:
-        """Schedules a callback. The event loop has its own clock, so a callback that must not run early has to check the time."""
+        """Schedules a callback for the time `when_ns`.
+
+        The event loop has its own clock, so the callback can run slightly early. A callback that must not run early has to check the time.
+        """
         return self._first_loop.call_later(max(0, when_ns - self.now_ns()) / NS_PER_S, callback)
 
     @cached_property
     def _first_loop(self) -> "AbstractEventLoop":
-        """The event loop, cached because the lookup costs a system call. The proxy has one loop and calls `call_at` for each
-        delayed frame.
+        """The event loop that was running at the first `call_at`.
+
+        The loop is cached because looking it up costs a system call. The fault injection proxy has only one loop, and calls `call_at` for
+        each delayed frame.
         """
         return self._running_loop()
 
 
 class SkewedClock:
-    """Wraps a clock to simulate a faulty one, which is ahead or behind and runs fast or slow.
+    """Wraps a clock to simulate a faulty clock that has an offset or runs fast or slow.
 
-    Like a real faulty clock, it can move backwards. Callers that count ticks must treat that as no elapsed time.
+    Like a real faulty clock, this clock can move backwards. Callers that count ticks must treat a backward step as no elapsed time.
     """
 
     def __init__(self, clock: Clock) -> None:

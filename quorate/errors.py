@@ -173,7 +173,11 @@ def to_wire(error: QuorateError) -> list[object]:
 
 
 def from_wire(body: object) -> QuorateError:
-    """Decodes the error in a response. An unknown error becomes its nearest known base class, or else an Uncertain that quotes it."""
+    """Decodes the error in a response.
+
+    An error with an unknown code is decoded as its nearest known base class. If no base class is known either, the result is an `Uncertain`
+    error whose message quotes the response.
+    """
     match body:
         case [str(code), str(message), dict(details), *_]:
             nearest = details.pop(BASE_CODE_DETAIL, None)

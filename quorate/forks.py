@@ -1,7 +1,7 @@
 """Notifies objects after a fork, so that the child does not use its parent's connections, sessions, leases or child processes.
 
-Each object that owns such a resource is called once in the child, before any other code runs there. This avoids comparing process ids on
-every use.
+The `_on_forked` method of each registered object is called once in the child, before any other code runs there. This avoids comparing
+process IDs on every use of such a resource.
 """
 
 import os

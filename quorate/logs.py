@@ -29,8 +29,9 @@ class Logger(Protocol):
 
 
 def configure(node: str, *, form: str = "auto", level: str = "info") -> None:
-    """Configures logging, and must be called once per process. `form` is "human", "json", or "auto" (human on a terminal,
-    otherwise JSON).
+    """Configures logging. This function must be called once per process.
+
+    `form` is "human", "json" or "auto". With "auto", the output is human-readable on a terminal and JSON otherwise.
     """
     import structlog
 
@@ -51,8 +52,9 @@ def configure(node: str, *, form: str = "auto", level: str = "info") -> None:
 
 
 class _StandardError:
-    """Writes and flushes each log line. A line that cannot be written is dropped, so a node survives a closed terminal or a
-    full log disk.
+    """Writes each log line to standard error and flushes it.
+
+    A line that cannot be written is dropped, so a node keeps running if its terminal is closed or its log disk is full.
     """
 
     def msg(self, line: str) -> None:
@@ -64,13 +66,14 @@ class _StandardError:
 
 
 def use_application_logging() -> None:
-    """Makes loggers that are later created in this context write to `logging.getLogger("quorate")`, which the application configures."""
+    """Makes later calls of `logger()` in this context log to `logging.getLogger("quorate")`, which the application configures."""
     _is_embedded.set(True)
 
 
 def logger() -> Logger:
-    """Returns the logger of a node, which is a structlog logger in a standalone process and the application's logger in an
-    embedded node.
+    """Returns the logger for a node.
+
+    A standalone node uses a structlog logger. A node that is embedded in an application uses the standard `logging` module.
     """
     if _is_embedded.get():
         return application_logger()

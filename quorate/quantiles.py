@@ -4,8 +4,9 @@ from collections.abc import Iterable
 
 
 def quantile(samples: Iterable[float], fraction: float) -> float:
-    """Returns the smallest sample that ranks above `fraction` of the samples, or the largest if `fraction` is 1. `samples` must not be
-    empty.
+    """Returns the sample at index `int(fraction * n)` of the `n` sorted samples, or the largest sample if `fraction` is 1.
+
+    `samples` must not be empty.
     """
     ranked = sorted(samples)
     return ranked[min(int(fraction * len(ranked)), len(ranked) - 1)]

@@ -65,7 +65,9 @@ def with_client(context: "Context", work: "Callable[[Client], Awaitable[T]]", *,
 if not TYPE_CHECKING:  # A type checker accepts any name, even a mistyped one, from a module that has __getattr__.
 
     def __getattr__(name: str) -> object:
-        """Imports Replica lazily. It is slow to import and is needed only for annotations, so service commands avoid loading it."""
+        """Imports `Replica` lazily, so that CLI commands of services do not load it. It is slow to import and is needed only for
+        annotations.
+        """
         if name != "Replica":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from quorate.cluster.replica.replica import Replica

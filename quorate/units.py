@@ -14,15 +14,17 @@ from typing import Literal
 from quorate.text import counted, quoted
 
 Style = Literal["rounded", "precise", "parseable"]
-"""An output style. "rounded" is for status displays, and "precise" is for measurements and limits. "parseable" produces a single word that
-parses back to the same value.
+"""An output style for durations and sizes.
+
+"rounded" is for status displays, and "precise" is for measurements and limits. "parseable" produces a string without spaces that parses
+back to the same value.
 """
 INTEGER_MAX = (1 << 63) - 1
 """The largest accepted integer. Numbers are stored and sent as signed 64-bit integers."""
 YEARS_MAX = 100
-"""The longest accepted duration. A deadline this far in the future still fits in 64 bits as nanoseconds."""
+"""The longest accepted duration in years. A deadline this far in the future still fits in 64 bits as nanoseconds."""
 LENGTH_MAX = 100
-"""The maximum length of a number with its unit. No realistic value is longer, and the limit keeps the arithmetic cheap."""
+"""The maximum length in characters of a number with its unit. No realistic value is longer, and the limit keeps the arithmetic cheap."""
 
 
 def _table(values: Mapping[str, int | str]) -> dict[str, Fraction]:
@@ -46,7 +48,7 @@ BYTES = _table(
     | {f"{prefix}b": 1000**power for power, prefix in enumerate("kmgt", 1)}
     | {f"{prefix} {prefix}i {prefix}ib": 1024**power for power, prefix in enumerate("kmgt", 1)}
 )
-"""The number of bytes in each unit of size. A single letter denotes a power of 1,024, as in Docker and systemd."""
+"""The number of bytes in each unit of size. A single-letter unit such as "k" or "m" denotes a power of 1,024, as in Docker and systemd."""
 
 _TERM = re.compile(r"(?P<digits>[0-9.,](?:[0-9.,_' ]*[0-9.])?)(?P<exponent>e[+-]?[0-9]{1,3})? *(?P<unit>[^\W\d_]+|%|) *")
 _GROUPED = re.compile(r"[0-9]{1,3}(?:([ '])[0-9]{3}(?:\1[0-9]{3})*|([,.])[0-9]{3}(?:\2[0-9]{3})+)")
@@ -58,9 +60,10 @@ class AmbiguousValue(ValueError):
 
 
 def parse_quantity(value: object, units: Mapping[str, Fraction], *, expected: str, signed: bool = False, summed: bool = False) -> Fraction:
-    """Parses a number followed by one of `units`, ignoring case, and returns their product. The unit "" allows a plain number.
+    """Parses a number followed by one of `units`, ignoring case, and returns the number multiplied by the unit's value.
 
-    `expected` describes the accepted forms in the error message. `summed` allows several terms with decreasing units, as in `1m30s`.
+    A plain number is accepted if `units` contains the key "". `expected` describes the accepted forms in the error message. If `summed` is
+    true, several terms with decreasing units are accepted, as in `1m30s`.
     """
     wrong = ValueError(f"expected {expected}, got {quoted(value)}")
     if isinstance(value, int) and abs(value) > INTEGER_MAX:
@@ -112,14 +115,14 @@ def parse_duration(value: object, unit: str = "s", *, signed: bool = False, year
     expected = f"a duration such as 500ms, 30s or 1m30s, or a number of {'seconds' if unit == 's' else unit}"
     seconds = parse_quantity(value, {**SECONDS, "": SECONDS[unit]}, expected=expected, signed=signed, summed=True)
     if re.fullmatch(r"[^a-zA-Z]*M\s*", str(value)):
-        raise AmbiguousValue(f"{quoted(value)} can mean minutes or months; write min or a number of days")
+        raise AmbiguousValue(f'{quoted(value)} can mean minutes or months; write "min" for minutes, or specify a number of days')
     if abs(seconds) > years_max * 365 * SECONDS["d"]:
         raise _too_large(value, f"{years_max:,} years")
     return float(seconds / SECONDS[unit])
 
 
 def parse_whole_duration(value: object, unit: str) -> int:
-    """Parses a duration like `parse_duration`, and rounds it to whole units."""
+    """Parses a duration such as `30s` or `1m30s`, and returns it in `unit`, rounded to an integer."""
     return _rounded(parse_duration(value, unit), value, unit)
 
 
@@ -134,7 +137,11 @@ def parse_size(value: object, unit: str = "B") -> int:
 
 
 def format_duration(ms: float, style: Style = "rounded") -> str:
-    """Formats milliseconds. Rounded: "340 ms", "12 s", "3 min 4 s". Precise: "340 ns", "12.35 s", "184 s". Parseable: "50ms", "1.5s"."""
+    """Formats a duration that is given in milliseconds.
+
+    For example, the style "rounded" gives "340 ms" or "3 min 4 s", "precise" gives "340 ns" or "12.35 s", and "parseable" gives "50ms" or
+    "1.5s".
+    """
     if style == "parseable":
         return f"{format_number(ms / 1_000)}s" if ms % 100 == 0 and abs(ms) >= 1_000 else f"{format_number(ms)}ms"
     if style == "precise":
@@ -152,7 +159,10 @@ def format_duration(ms: float, style: Style = "rounded") -> str:
 
 
 def format_size(byte_count: int, style: Style = "rounded") -> str:
-    """Formats bytes. Rounded: "1 byte", "1.5 MiB". Precise: "4 KiB", "1,500 bytes". Parseable: "100kB", "1500B"."""
+    """Formats a size that is given in bytes.
+
+    For example, the style "rounded" gives "1.5 MiB", "precise" gives "4 KiB" or "1,500 bytes", and "parseable" gives "100kB" or "1500B".
+    """
     for unit in ("GB", "MB", "kB") if style == "parseable" else ("TiB", "GiB", "MiB", "KiB"):
         size = int(BYTES[unit.lower()])
         if style == "rounded" and byte_count >= size:
@@ -174,7 +184,10 @@ def _reject_ambiguous_separator(text: str, separator: str) -> None:
 
 
 def _rounded(amount: float | Fraction, value: object, unit: str) -> int:
-    """Rounds a value that has a unit, but never to 0, which disables many settings. A plain number must already be an integer."""
+    """Rounds `amount` to an integer if the input `value` had a unit. An input without a unit must already be an integer.
+
+    Raises ValueError if a non-zero amount would round to 0, because 0 disables many settings.
+    """
     if not str(value).rstrip()[-1].isalpha():
         return parse_whole_number(value)
     if amount and not round(amount):

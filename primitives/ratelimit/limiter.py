@@ -198,14 +198,16 @@ class RateLimiter(WaitingLimiter):
             raise BadRequest(f"algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}")
         if exact and algorithm != "sliding-log":
             raise BadRequest(f"exact=True requires the algorithm sliding-log, got {algorithm}; omit one of the two arguments")
-        if burst is not None and (algorithm not in WITH_BURST or burst < 1):
-            raise BadRequest(
-                f"burst must be at least 1 and requires one of the algorithms {', '.join(WITH_BURST)}, got {burst} with {algorithm}"
-            )
-        if (warm_up is None) == (algorithm == "warm-up") or (warm_up is not None and warm_up <= 0):
-            raise BadRequest(
-                f"warm_up must be greater than 0 with the algorithm warm-up and omitted otherwise, got {warm_up} with {algorithm}"
-            )
+        if burst is not None and algorithm not in WITH_BURST:
+            raise BadRequest(f"burst requires one of the algorithms {', '.join(WITH_BURST)}, got {algorithm}")
+        if burst is not None and burst < 1:
+            raise BadRequest(f"burst must be at least 1, got {burst}")
+        if warm_up is None and algorithm == "warm-up":
+            raise BadRequest("the algorithm warm-up requires the warm_up argument")
+        if warm_up is not None and algorithm != "warm-up":
+            raise BadRequest(f"warm_up requires the algorithm warm-up, got {algorithm}")
+        if warm_up is not None and warm_up <= 0:
+            raise BadRequest(f"warm_up must be greater than 0, got {warm_up}")
         # A caller-supplied clock ticks in milliseconds. Counting in that clock's ticks keeps the reported times exact.
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
         self._timing = clock or LoopTiming()

@@ -1,8 +1,8 @@
-"""Distinguishes an unreachable cluster from one that is busy or rejects requests, on behalf of a DistributedRateLimiter.
+"""Distinguishes an unreachable cluster from one that is busy or is rejecting requests, on behalf of a `DistributedRateLimiter`.
 
-Only an outage justifies the fallback, which can exceed the limit. An outage is silence: for the whole timeout, the cluster has neither
-responded to nor rejected any request of the limiter. Time that a request spends in a queue, or in a blocked event loop, does not count as
-silence.
+Only an outage justifies falling back to a local limit, because the fallback can exceed the shared limit. The cluster counts as unreachable
+if it has neither answered nor rejected any of the limiter's requests for the whole timeout. Time that a request spends in a local queue, or
+in a blocked event loop, does not count towards the timeout.
 """
 
 import asyncio
@@ -24,15 +24,18 @@ T = TypeVar("T")
 REFUSALS = Refused, LimitReached
 """The errors that show that the cluster is reachable."""
 IN_FLIGHT_MAX = 512
-"""The maximum number of decisions in flight. Others wait in this process, where they neither delay keep-alives nor hit deadlines."""
+"""The maximum number of rate limit requests in flight to the cluster.
+
+Further requests wait in this process, where they do not delay keep-alives or run into their deadlines.
+"""
 PENDING_MAX = 100_000
-"""The maximum number of decisions that are in flight or queued. Each is a task of a few kilobytes."""
+"""The maximum number of rate limit requests that are in flight or queued. Each request holds a task of a few kilobytes."""
 BACKLOG_MS = 30_000
-"""The longest wait behind other decisions, unless the timeout is longer. Few callers still need a result after that."""
+"""How long a request can wait behind other requests, unless the limiter's timeout is longer. Few callers still need a result later."""
 
 
 class KeyedLocks:
-    """An asyncio lock for each key. It exists only while it is used, and so never outlives its event loop."""
+    """A set of asyncio locks, one per key. A lock exists only while it is in use, so it never outlives its event loop."""
 
     def __init__(self) -> None:
         self._locks: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], asyncio.Lock] = WeakValueDictionary()
@@ -57,16 +60,17 @@ class OutageMonitor:
         """The error of the last attempt that got no response, unless the cluster has responded since."""
 
     async def track(self, request: Awaitable[T]) -> T:
-        """Awaits a request to the cluster, and records that a response arrived."""
+        """Awaits a request to the cluster, and records the response as evidence that the cluster is reachable."""
         response = await request
         self.response_count += 1
         self._verdict = None
         return response
 
     async def attempt(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Runs the requests for one decision.
+        """Runs `work`, which sends the cluster requests for one rate limit decision, and returns its result.
 
-        Raises Unavailable after silence, and Overloaded if there were only rejections or if the backlog has lasted too long.
+        Raises Unavailable if the cluster does not respond within the timeout. Raises Overloaded if the cluster only rejects requests, or if
+        this attempt has been queued for too long.
         """
         if self._pending_count >= PENDING_MAX:
             raise Overloaded(f"{PENDING_MAX:,} requests of this rate limiter are already waiting for the cluster")
@@ -75,7 +79,7 @@ class OutageMonitor:
         try:
             await in_flight.acquire()
             try:
-                # A queued attempt needs no timer of its own, because all attempts ahead of it end before it would.
+                # A queued attempt needs no timer of its own, because all attempts ahead of it finish before its deadline.
                 if self._verdict is not None and self._verdict is not verdict:
                     raise copy(self._verdict)
                 if self._timing.now_ms() >= due_ms:
@@ -109,19 +113,22 @@ class OutageMonitor:
         return Overloaded(f"this request was queued behind other requests of the rate limiter for {self._backlog_ms / 1000:g} s")
 
     def _overloads(self) -> list[Overloaded | None]:
-        """Returns each client's last Overloaded error. A client retries such requests, which looks like silence from the outside."""
+        """Returns each client's last Overloaded error.
+
+        A client retries overloaded requests internally, so without this check overload would look like an unresponsive cluster.
+        """
         return [internals.last_overload() for internals in self._internals]
 
 
 class AttemptWatchdog(Watchdog):
-    """Cancels one attempt after a whole timeout of silence, or at `due_ms` if the cluster responds only to other attempts."""
+    """Cancels one attempt if the cluster sends no response for the whole timeout, or at `due_ms` if it responds only to other attempts."""
 
     def __init__(self, monitor: OutageMonitor, due_ms: int) -> None:
         Watchdog.__init__(self, monitor._timing, monitor._step_ms, lambda: monitor.response_count)
         self._monitor = monitor
         self._due_ms = due_ms
         self.overloads = monitor._overloads()
-        """The clients' last Overloaded errors when the silence began."""
+        """Each client's last Overloaded error as of the cluster's most recent response."""
 
     def _on_response(self) -> bool:
         self.overloads = self._monitor._overloads()

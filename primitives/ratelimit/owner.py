@@ -1,7 +1,7 @@
-"""The owner mode of distributed rate limits, in which the leader decides in memory without writing to the log.
+"""The "owner" mode of distributed rate limits, in which the leader decides each request in memory without writing to the log.
 
-Invariant: a node admits a request only after it has just confirmed its leadership. A new leader starts with zero usage. A node that has no
-room for another key rejects it, and never evicts usage to make room.
+Invariant: a node admits a request only immediately after confirming its leadership. A new leader starts with zero usage. A node that has
+reached its key limit rejects requests for new keys, and never evicts recorded usage to make room.
 """
 
 from collections import OrderedDict
@@ -25,15 +25,18 @@ METHOD = "limit_take"
 LIMITS_MAX = 10_000
 """The maximum number of limits that a node tracks. A limit is dropped once the usage of all its keys has expired."""
 KEYS_MAX = 1_000_000
-"""The maximum number of keys across all limits on one node, which take about 130 MB with short keys."""
+"""The maximum number of keys across all limits on one node. That many short keys take about 130 MB."""
 FULL_RETRY_S = 1.0
-"""The `retry_after` of a request that the node has no room for."""
+"""The `retry_after` for a request that is rejected because the node has reached LIMITS_MAX or KEYS_MAX."""
 WARNING_MS = 60_000
-"""The minimum interval between two warnings about requests that the node has no room for."""
+"""The minimum interval between warnings that the node has reached LIMITS_MAX or KEYS_MAX."""
 
 
 class Definition(NamedTuple):
-    """Identifies a limit. It includes the term, because other leaders may have admitted requests since an earlier one."""
+    """The identity of a rate limit on this node.
+
+    It includes the leader's term, because usage from an earlier term is stale: other leaders may have admitted requests since then.
+    """
 
     group: str
     term: int
@@ -76,9 +79,14 @@ class OwnedLimits:
         key = short_key(key)
         limiter = self._limiters.get(limit)
         if limiter is None and len(self._limiters) >= LIMITS_MAX:
-            return self._refuse(limit, f"this node already tracks {LIMITS_MAX:,} limits; use keys of one limit instead of many names")
+            return self._refuse(
+                limit, f"this node already tracks {LIMITS_MAX:,} rate limits; use one limiter with many keys instead of many limiter names"
+            )
         if self._key_count >= KEYS_MAX and (limiter is None or limiter._state(key) is None):
-            return self._refuse(limit, f"this node already tracks {KEYS_MAX:,} keys; spread them over groups, or shorten the period")
+            return self._refuse(
+                limit,
+                f"this node already tracks {KEYS_MAX:,} rate limit keys; spread the keys over several groups, or shorten the rate's period",
+            )
         if limiter is None:
             limiter = RateLimiter(limit.name, rate=limit.rate, burst=limit.burst, max_keys=KEYS_MAX, clock=self._timing)
             self._limiters[limit] = limiter
@@ -89,7 +97,7 @@ class OwnedLimits:
             self._key_count += limiter._key_count - before
 
     def _sweep_one(self) -> None:
-        """Frees the expired keys of one limit, in round-robin order, so that unused limits make room."""
+        """Frees the expired keys of the next rate limit in round-robin order, and drops that limit if it is no longer in use."""
         if not self._limiters:
             return
         limit, limiter = self._limiters.popitem(last=False)
@@ -100,7 +108,7 @@ class OwnedLimits:
             self._key_count += limiter._key_count
 
     def _refuse(self, limit: Definition, reason: str) -> RateLimitDecision:
-        """Returns a rejection rather than an error, which older clients would mistake for an outage."""
+        """Logs that the node is full and returns a rejection. No error is raised, because older clients would mistake it for an outage."""
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
             logger().warning("rate limiter is rejecting new keys", name=limit.name, reason=reason)
@@ -108,7 +116,7 @@ class OwnedLimits:
 
 
 def _permissions(group: str, name: str, *_: object) -> tuple[Permission, ...]:
-    """Returns the permissions that the limit would need if it were stored in keys, like the limits of the other modes."""
+    """Returns the permissions needed to use a rate limit. They are the same as in the other modes, which store the limit in keys."""
     return (Permission.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 

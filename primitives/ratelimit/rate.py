@@ -1,7 +1,7 @@
-"""Rates, and the parser for their usual notations: "100/min", "100 per minute", "30r/m".
+"""Rates, and the parser for their common notations, such as "100/min", "100 per minute" and "30r/m".
 
-The parser accepts what limits (and with it slowapi and Flask-Limiter), Django REST framework, Celery and nginx agree on. It never guesses:
-a notation with several meanings is refused, and the error says what to write instead.
+The parser accepts the notations on which the `limits` package (used by slowapi and Flask-Limiter), Django REST framework, Celery and nginx
+agree. It never guesses. A notation with several meanings is rejected, and the error says what to write instead.
 """
 
 import re
@@ -14,7 +14,10 @@ from quorate.units import SECONDS
 PERIODS_S = {unit: int(SECONDS[unit]) for unit in ("day", "h", "min", "s")}
 WORDS = {"h": "hour", "min": "minute", "s": "second"}
 CALENDAR_DAYS = {**dict.fromkeys(("mo", "mon", "month", "months"), 30), **dict.fromkeys(("y", "yr", "yrs", "year", "years"), 365)}
-"""The approximate length in days of the calendar units, which are refused. Django REST framework even reads "month" as a minute."""
+"""The approximate length in days of each calendar unit, for use in error messages.
+
+Calendar units are rejected as ambiguous. For example, Django REST framework reads "month" as a minute.
+"""
 NOTATION = re.compile(
     r"""(?P<count> \d{1,3}(?:[,_]\d{3}){1,3} | \d{1,10} | \d{0,10}\.\d{1,9} )
     (?: (?:r|reqs?|requests?|calls?|times)? (?:/|per|every) (?P<multiple> \d{1,10} | \d{0,10}\.\d{1,9} )? | rp(?=[smhd]$) )
@@ -23,9 +26,9 @@ NOTATION = re.compile(
 )
 """Matches a rate from which all white space has been removed."""
 COUNT_MAX = 1_000_000_000
-"""The largest count. A larger one is either a mistake or effectively unlimited."""
+"""The largest count that a rate can have. A larger count is either a mistake or effectively unlimited."""
 PERIOD_S_MAX = 300 * 86_400
-"""The longest period. Shared usage is stored on leases, which last a tenth longer than a period and at most a year."""
+"""The longest period that a rate can have. Shared usage is stored on leases that last 1.1 times the period, and at most one year."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +45,11 @@ class Rate:
     """The length of the period in whole seconds, from 1 second to 300 days."""
 
     def __post_init__(self) -> None:
-        is_whole = isinstance(self.count, int) and isinstance(self.period_s, int)
-        if not (is_whole and 0 < self.count <= COUNT_MAX and 0 < self.period_s <= PERIOD_S_MAX):
-            bounds = f"1 to {COUNT_MAX:,} and a period of 1 s to {PERIOD_S_MAX // 86_400} days"
-            raise BadRequest(f"a rate must have a count of {bounds}, both as integers, got {self.count} in {self.period_s} s")
+        if not (isinstance(self.count, int) and 0 < self.count <= COUNT_MAX):
+            raise BadRequest(f"a rate's count must be an integer from 1 to {COUNT_MAX:,}, got {self.count}")
+        if not (isinstance(self.period_s, int) and 0 < self.period_s <= PERIOD_S_MAX):
+            days_max = PERIOD_S_MAX // 86_400
+            raise BadRequest(f"a rate's period must be a whole number of seconds from 1 s to {days_max} days, got {self.period_s} s")
 
     def __str__(self) -> str:
         number, unit = self._period()
@@ -63,16 +67,17 @@ class Rate:
 
 
 def parse_rate(text: str | Rate) -> Rate:
-    """Returns the rate that `text` describes. A fractional count lengthens the period: "0.5/s" is 1 in 2 seconds.
+    """Returns the rate that `text` describes. A fractional count lengthens the period, so "0.5/s" becomes 1 per 2 seconds.
 
-    Raises BadRequest if the text is not a rate, is ambiguous, or is out of range."""
+    Raises BadRequest if the text is not a rate, is ambiguous, or is out of range.
+    """
     if isinstance(text, Rate):
         return text
     compact = "".join(str(text).split())
     match = NOTATION.fullmatch(compact)
     if match is None or compact.startswith("0,"):
         if sum(bool(NOTATION.fullmatch(part)) for part in re.split("[;,|]", compact)) > 1:
-            raise _not_a_rate(text, "use one limiter for each of these rates")
+            raise _not_a_rate(text, "only one rate is allowed; use a separate limiter for each rate")
         raise _not_a_rate(text, 'specify a count and a period, such as "100/min", "5 per second" or "1000/15min"')
     count, multiple = Fraction(match["count"].replace(",", "")), Fraction(match["multiple"] or 1)
     unit = match["unit"].lower()

@@ -1,7 +1,7 @@
-"""Distributed rate limits, which all processes of a cluster share.
+"""Distributed rate limits, which all processes that use a cluster share.
 
-While the cluster is reachable, at most `max_per_period` units are admitted, and a request that the cluster cannot account for is rejected.
-Only during an outage (see outages.py) does each process fall back to its equal share of the rate.
+While the cluster is reachable, at most `max_per_period` units are admitted per period, and a request that the cluster cannot record is
+rejected. Only during an outage (see outages.py) does each process fall back to an equal share of the rate.
 """
 
 from collections import OrderedDict
@@ -33,31 +33,32 @@ from quorate.primitives.ratelimit.uses import UsageLog
 Mode = Literal["local", "owner", "quota", "strict"]
 
 TIMEOUT_S = 1.0
-"""The default timeout. A leader election takes about a third of it."""
+"""The default timeout for a response from the cluster. It is about three times as long as a leader election."""
 RETRY_MS = 1_000
-"""The time for which an unresponsive cluster is not queried again."""
+"""How long the limiter waits before it queries an unresponsive cluster again."""
 CHUNKS = 20
-"""The number of chunks into which the quota mode divides the rate.
+"""The number of chunks into which "quota" mode divides the rate. A process reserves one chunk at a time.
 
-If a process stops making requests, the rest of its chunk is unavailable to the others for one period.
+If a process stops making requests, the rest of its chunk is unavailable to other processes for one period.
 """
 CHUNKS_MAX = 100_000
-"""The maximum number of keys for which a process keeps unused quota (about 25 MB).
+"""The maximum number of keys for which a process keeps unused quota. That many entries take about 25 MB.
 
-Beyond that, the oldest quota is discarded and stays counted as used.
+Beyond this limit, the oldest quota is discarded, and the cluster still counts it as used.
 """
 WARNING_MS = 60_000
-"""The minimum interval between two warnings about requests that the cluster has no capacity for."""
+"""The minimum interval between warnings that requests are rejected because the cluster has no capacity."""
 STRICT_COUNT_MAX = 10_000
-"""The largest count in strict mode. At higher rates, the difference from quota mode is negligible."""
+"""The largest count per period in "strict" mode. At higher rates, the difference from "quota" mode is negligible."""
 STRICT_COST_MAX = 500
-"""The largest cost in strict mode, which is the number of keys that one transaction writes."""
+"""The largest cost of a request in "strict" mode. A request writes one key per unit of cost, all in one transaction."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimiterDisconnected:
-    """The `DistributedRateLimiter` event that reports that the cluster is not responding. This process falls back to its share
-    of the rate.
+    """A `DistributedRateLimiter` event reporting that the cluster is not responding.
+
+    Until the cluster responds again, this process enforces its share of the rate locally.
     """
 
     why: str
@@ -68,12 +69,12 @@ class LimiterDisconnected:
 
 @dataclass(frozen=True, slots=True)
 class LimiterReconnected:
-    """The `DistributedRateLimiter` event that reports that the cluster is responding again."""
+    """A `DistributedRateLimiter` event reporting that the cluster is responding again."""
 
 
 @dataclass(slots=True)
 class Chunk:
-    """Quota that this process has reserved in the log and can use locally."""
+    """Quota that this process has reserved from the cluster and can use locally."""
 
     left: int
     until_ms: int
@@ -86,18 +87,19 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
     request is admitted. Creating a limiter needs neither an event loop nor a connection. There are four modes:
 
     - "local": each process enforces an equal share of the rate.
-    - "owner": the leader decides each request in memory.
-    - "quota": each process reserves a twentieth of the rate at a time in the log.
-    - "strict": each use is recorded in the log.
+    - "owner": the cluster's leader decides each request in memory.
+    - "quota": each process reserves 1/20 of the rate at a time through the replicated log.
+    - "strict": each admitted request is recorded in the replicated log.
 
     Args:
         name: The name of the limit.
         rate: The rate, as a `Rate` or a string such as "100/min".
         on: A `Client`, or an `InMemoryBackend` in any mode except "owner".
         mode: The way in which requests are counted, as described above.
-        burst: The number of units that can be admitted at once after an idle time, in the modes "local" and "owner". The default is the
-            count of one period.
-        groups: The groups across whose leaders the keys are spread, in the mode "owner".
+        burst: The number of units that can be admitted at once after an idle period. The default is the rate's count per period. This
+            argument applies only to the modes "local" and "owner".
+        groups: The replication groups over which the keys are distributed, so that several leaders share the load. This argument applies
+            only to the mode "owner".
         timeout: The time in seconds without any response after which the cluster counts as unreachable.
         fallback: Whether this process uses its share of the rate while the cluster is unreachable. If False, requests raise `Unavailable`.
 
@@ -132,26 +134,28 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         self._fallback = fallback
         if mode not in get_args(Mode):
             raise BadRequest(f"mode must be one of {', '.join(get_args(Mode))}, got {mode!r}")
-        if burst is not None and (mode in ("quota", "strict") or not 1 <= burst <= COUNT_MAX):
-            raise BadRequest(f"burst must be from 1 to {COUNT_MAX:,} and requires local or owner mode, got {burst} in {mode} mode")
+        if burst is not None and mode in ("quota", "strict"):
+            raise BadRequest(f"burst requires local or owner mode, got {mode} mode")
+        if burst is not None and not 1 <= burst <= COUNT_MAX:
+            raise BadRequest(f"burst must be from 1 to {COUNT_MAX:,}, got {burst}")
         if mode == "strict" and self.rate.count > STRICT_COUNT_MAX:
             raise BadRequest(
                 f"rate must be at most {STRICT_COUNT_MAX:,} per period in strict mode, got {self.rate.count:,}; use quota mode"
             )
         if groups and mode != "owner":
-            raise BadRequest(f"groups requires owner mode, got {mode} mode")
+            raise BadRequest(f"the groups argument requires owner mode, got {mode} mode")
         store = self._backend.store
         client = store.client if isinstance(store, ClientStore) else None
         if mode == "owner" and client is None:
             raise BadRequest("owner mode requires a cluster; use another mode with an InMemoryBackend")
         self._owners = {group: client.group(group) for group in groups or [client.group_name]} if client else {}
-        """The clients that owner mode queries, by the name of their group."""
+        """The clients that "owner" mode sends requests to, keyed by group name."""
         self._hashing = Rendezvous(list(self._owners))
         self._burst = burst or self.rate.count
         self._share = LocalShare(name, self.rate, self._burst, self._timing)
         self._monitor = OutageMonitor(self._timing, timeout, [client] if client else [])
         self._group_monitors = {group: OutageMonitor(self._timing, timeout, [self._owners[group]]) for group in groups}
-        """One monitor for each group, because the responses of one leader say nothing about another."""
+        """One outage monitor per group, because a response from one group's leader says nothing about the other groups."""
         self._members = ShareMembership(self._backend, name, self._share, self._monitor)
         self._uses = UsageLog(store, prefix_of("limit", name) + b"use/", self.rate.period_s * 1000, self._monitor)
         self._chunk_size = max(1, self.rate.count // CHUNKS)
@@ -160,7 +164,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         self._turns = KeyedLocks()
         """The locks that order the waiters for each key."""
         self._taking = KeyedLocks()
-        """The locks that let one request for each key reserve a chunk on behalf of all."""
+        """The per-key locks that ensure that only one request at a time reserves quota for a key. The other requests share that quota."""
         self._warning_due_ms = 0
         self._outages: dict[OutageMonitor, int] = {}
         """The monitors that have detected an outage, each with the time of the next attempt."""
@@ -188,20 +192,21 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
     async def take(self, key: str = "", *, cost: int = 1) -> RateLimitDecision:
         """Admits the request if the limit allows it now.
 
-        While the cluster is responding to earlier requests, the call can take up to 30 s longer than the limiter's `timeout`.
+        If the request is queued behind earlier requests that the cluster is still answering, the call can take up to 30 s longer than the
+        limiter's `timeout`.
 
         Args:
             key: The rate limit key, such as a user ID.
             cost: The number of units to consume.
 
         Returns:
-            The decision. In the modes "quota" and "strict", its `retry_after` is only a suggestion of when to try again.
+            The decision. In the modes "quota" and "strict", the decision's `retry_after` is only a suggestion of when to try again.
 
         Raises:
             BadRequest: `cost` is invalid.
             Forbidden: The user lacks permission for the limit.
             Unavailable: The cluster is unreachable, and `fallback` is False.
-            Overloaded: The cluster has no capacity, and `fallback` is False. `LimitReached` is also possible in this case.
+            Overloaded: The cluster has no capacity, and `fallback` is False. `LimitReached` can also be raised in this case.
         """
         if cost < 0:
             raise negative_cost_error(cost)
@@ -232,7 +237,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         return decision
 
     async def require(self, key: str = "", *, cost: int = 1) -> None:
-        """Like `take`, but raises an exception if the request is rejected.
+        """Admits the request if the limit allows it now, and otherwise raises `RateLimited`.
 
         Args:
             key: The rate limit key.
@@ -246,7 +251,9 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             raise rate_limited_error(self.name, self.rate, key, cost, decision.retry_after)
 
     async def wait(self, key: str = "", *, cost: int = 1, timeout: float | None = None) -> None:
-        """Waits until the request is admitted. Waiters in one process are admitted in order of arrival, but processes are not ordered.
+        """Waits until the request is admitted.
+
+        Waiters in the same process are admitted in order of arrival. There is no ordering between different processes.
 
         Args:
             key: The rate limit key.
@@ -254,7 +261,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
 
         Raises:
-            RateLimited: The timeout expired, or the cost can never be admitted.
+            RateLimited: The timeout expired, or the cost is too large ever to be admitted.
         """
         turn = self._turns.of(key)
         decision = self._refused() if turn.locked() else await self.take(key, cost=cost)
@@ -281,7 +288,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         )
 
     def _on_forked(self) -> None:
-        """Discards the unused quota, which belongs to the parent."""
+        """Discards the unused quota after a fork, because that quota belongs to the parent process."""
         self._chunks.clear()
 
     @property
@@ -311,7 +318,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
 
     async def _request_decision(self, monitor: OutageMonitor, group: str, key: str, cost: int) -> RateLimitDecision:
         response_count = monitor.response_count
-        # Otherwise the number of processes is not needed.
+        # The number of processes is needed only for the fallback and in "local" and "quota" mode.
         if not self._members.are_known and (self._fallback or self.mode in ("local", "quota")):
             await self._monitor.attempt(self._members.join)
         if self.mode == "local":
@@ -342,7 +349,9 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             return await self._take_chunks(key, cost)
 
     async def _take_chunks(self, key: str, cost: int) -> RateLimitDecision:
-        """Reserves chunks on behalf of all requests for the key. Meanwhile other requests may use the rest of the previous chunk."""
+        """Reserves quota for the key until the request can be admitted. Meanwhile, other requests can use up the previously
+        reserved quota.
+        """
         while (left := self._use_chunk(key, cost)) is None:
             number, chunks = ceil((cost - self._left_of(key)) / self._chunk_size), ceil(self.rate.count / self._chunk_size)
             free = await self._uses.add(key, number, chunks)
@@ -369,7 +378,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         return 0 if chunk is None or chunk.until_ms <= self._timing.now_ms() else chunk.left
 
     def _use_chunk(self, key: str, cost: int) -> int | None:
-        """Returns the quota that is left after this use, or None if there is too little."""
+        """Consumes `cost` units of the key's reserved quota. Returns the remaining quota, or None if the quota is insufficient."""
         if not cost or self._left_of(key) < cost:
             return None
         chunk = self._chunks[short_key(key)]

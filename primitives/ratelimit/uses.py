@@ -1,8 +1,10 @@
-"""The uses of a limit by all processes in the last period, stored in the cluster as one key for each use.
+"""Records how much of a rate limit all processes have used in the last period, by storing one cluster key per use.
 
-A key exists from before its use until a period after it, whatever happens to the process, so a period never has more uses than the allowed
-number of keys. The process that made a use deletes the key on time. If that process dies, the key expires with its lease. Keys that are
-written close together form a batch, which shares a lease and expires with it.
+A use is one admitted unit in "strict" mode, or one reserved chunk in "quota" mode. Its key exists from before the use until one period
+after it, even if the process crashes. Limiting the number of keys therefore limits the number of uses in any period.
+
+Keys that are written close together in time form a batch and share a lease. The process revokes the lease one period after the batch's last
+use. If the process dies, the lease expires instead.
 """
 
 import asyncio
@@ -21,19 +23,22 @@ from quorate.primitives.backends.per_loop import is_running
 from quorate.primitives.ratelimit.outages import KeyedLocks, OutageMonitor
 
 BATCHES = 20
-"""The number of batches per period. On average a key exists for half a batch, a fortieth of the period, longer than necessary."""
+"""The number of batches per period. Batching keeps a key alive longer than necessary, on average by 1/40 of the period."""
 BATCH_KEYS_MAX = 5_000
-"""The maximum size of a batch, which is half of what a lease may hold. Every node deletes these keys in one step, in about 15 ms."""
+"""The maximum number of keys in a batch, which is half of a lease's key limit. Every node deletes a full batch in about 15 ms."""
 USES_MAX = 1_000_000
-"""The maximum number of keys of one limit. It is checked once for each batch, so each process may exceed it by one batch."""
+"""The maximum number of stored keys per rate limit. The count is checked once per batch, so each process can exceed it by one batch."""
 SPARE_MS = 2_000
-"""The time by which a lease outlasts a period, so that a slow write or a failover does not make it expire early."""
+"""The margin by which a lease outlasts the rate's period, so that a slow write or a failover does not make the keys expire early."""
 WRITES_MAX = 3
-"""The maximum number of attempts to record one use. A write is retried if its lease has expired, or expires too soon after the reply."""
+"""The maximum number of attempts to record one use. A write is retried if its lease has expired or has less than one period left."""
 FULL_MAX = 10_000
-"""The maximum number of exhausted keys that a process caches. Evicting one loses no usage: its next rejection merely costs a write."""
+"""The maximum number of exhausted rate limit keys that a process caches.
+
+Evicting a key from this cache is safe. The only cost is one extra write when the next request for that key is rejected.
+"""
 RECHECKS_PER_BATCH = 4
-"""The number of times per batch that an exhausted key is rechecked, regardless of the number of requests."""
+"""How many times per batch interval an exhausted rate limit key is rechecked, regardless of the number of requests."""
 KEY_BYTES_MAX = 200
 """The maximum length of a rate limit key. A longer key is replaced by its hash, because keys may come from untrusted input."""
 
@@ -50,7 +55,7 @@ class Batch:
 
 
 class UsageLog:
-    """One process's access to the uses of one limit."""
+    """Records this process's uses of one rate limit in the cluster, and deletes them after one period."""
 
     def __init__(self, store: KeyStore, prefix: bytes, period_ms: int, monitor: OutageMonitor) -> None:
         self._store = store
@@ -60,19 +65,23 @@ class UsageLog:
         self._monitor = monitor
         self.batch_ms = max(1, period_ms // BATCHES)
         self._batches: deque[Batch] = deque()
-        """The live batches, oldest first. New keys go into the last one."""
+        """The batches whose leases are still active, oldest first. New keys go into the last batch."""
         self._granting = KeyedLocks()
         self._expiring: asyncio.Task[None] | None = None
         self._numbers = count()
         self._full: OrderedDict[bytes, int] = OrderedDict()
-        """The exhausted prefixes, each with the time to recheck it. A recheck is a read, which is cheaper than a rejected write."""
+        """The key prefixes whose limit is exhausted, with the time to recheck each prefix.
+
+        A recheck is a read, which is cheaper than a write that is then rejected.
+        """
         self._crowded_until_ms: int | None = None
-        """The time at which to count the keys again. It is set only while the limit has USES_MAX keys."""
+        """The time at which to count the stored keys again, or None if the rate limit has fewer than USES_MAX stored keys."""
 
     async def add(self, key: str, number: int, count_max: int) -> int | None:
-        """Records `number` uses if the key then has at most `most`. Returns how many more fit, or None if these did not.
+        """Records `number` uses of `key`, unless the key's total would exceed `count_max`.
 
-        Raises Overloaded if the cluster cannot store them."""
+        Returns how many more uses are allowed, or None if the uses were rejected. Raises Overloaded if the cluster cannot store the uses.
+        """
         if self._batches and not is_running(self._expiring):  # The client was restarted, or this is a forked child.
             self._expiring = self._store.background.start(self._keep_expiring())
             await self._expire()
@@ -92,7 +101,10 @@ class UsageLog:
                 return None
             if left is not None:
                 return left
-        raise Overloaded(f"{WRITES_MAX} writes to the cluster completed too late for their leases")
+        raise Overloaded(
+            f"the cluster is too slow to record rate limit usage: {WRITES_MAX} consecutive writes completed too close to their "
+            "lease's expiry"
+        )
 
     async def _count(self, prefix: bytes) -> int:
         return (await self._monitor.track(self._store.range(prefix=prefix, limit=1, keys_only=True))).total
@@ -106,13 +118,18 @@ class UsageLog:
         if self._crowded_until_ms is not None and self._crowded_until_ms <= self._timing.now_ms():
             self._note_total(await self._count(self._prefix))
         if self._crowded_until_ms is not None:
-            raise Overloaded(f"the cluster already stores the maximum of {USES_MAX:,} uses for this limit; shorten the period")
+            raise Overloaded(
+                f"the cluster already stores the maximum of {USES_MAX:,} usage records for this rate limit; shorten the rate's period"
+            )
 
     def _note_total(self, total: int) -> None:
         self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // RECHECKS_PER_BATCH if total >= USES_MAX else None
 
     async def _write(self, prefix: bytes, number: int, count_max: int) -> int | None:
-        """Records the uses. Returns how many more fit, which is negative if these did not, or None if the write has to be retried."""
+        """Writes `number` uses, and returns how many more uses are allowed.
+
+        A negative result means that the limit was exceeded and the uses are rejected. None means that the write must be retried.
+        """
         batch = await self._open_batch(number)
         own = [prefix + f"{batch.lease.id:x}/{next(self._numbers)}".encode() for _ in range(number)]
         operations = [commands.range(prefix=prefix, count_only=True), *(commands.put(each, b"", lease=batch.lease.id) for each in own)]
@@ -171,16 +188,19 @@ class UsageLog:
             await self._expire()
 
     async def _expire(self) -> None:
-        """Revokes the leases of the batches whose last use was a period ago."""
+        """Revokes the leases of the batches whose last use was at least one period ago."""
         batches = self._batches
         while batches and not batches[0].pending_count and batches[0].last_ms + self._period_ms <= self._timing.now_ms():
             lease = batches.popleft().lease
-            if not lease.lost.is_set():  # In a forked child the lease is lost, and may hold later uses of the parent.
+            # In a forked child, the lease is marked as lost. It must not be revoked, because the parent may still be using it.
+            if not lease.lost.is_set():
                 with suppress(QuorateError):  # The lease is no longer renewed, so it expires anyway.
                     await lease.revoke()
 
 
 def name_of(key: str) -> bytes:
-    """Encodes a rate limit key for use in a cluster key. The result contains no NUL, so no key's prefix overlaps with another's."""
+    """Encodes a rate limit key for use inside a cluster key. The result has no NUL byte, so the prefixes of different keys
+    never overlap.
+    """
     name = key.encode("utf-8", "surrogatepass")
     return name if len(name) <= KEY_BYTES_MAX and b"\0" not in name else blake2b(name, digest_size=16).hexdigest().encode()

@@ -1,4 +1,4 @@
 """Circuit breakers, bulkheads, adaptive concurrency limits, retries and timeouts.
 
-Guard combines them. See docs/guides/circuit-breakers.md.
+`Guard` combines these policies. See docs/guides/circuit-breakers.md.
 """

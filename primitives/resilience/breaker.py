@@ -1,10 +1,11 @@
-"""A circuit breaker, which rejects calls while too many fail, and periodically admits trial calls to detect recovery.
+"""A circuit breaker, which rejects calls while too many calls are failing, and periodically admits trial calls to detect recovery.
 
-- The window is evaluated when a call fails or is slow. A success is only counted, and never opens the breaker.
-- In the half-open state exactly `trials` calls are admitted, including the one that caused the transition. A trial without an outcome,
-  because its caller cancelled it or this process rejected it, frees its slot for another trial.
-- The timeout of a Guard or a ServiceClient is a failure. Any other cancellation is a slow call if the call had run for `slow` seconds.
-- A call counts towards the state in which it began. A call that ends in a later state has no effect.
+- The sliding window of recent calls is evaluated when a call fails or is slow. A success is only counted, and never opens the breaker.
+- In the half-open state, exactly `trials` calls are admitted, including the call that caused the transition. If a trial call has no
+  outcome, because its caller cancelled it or this process rejected it, another trial call is admitted in its place.
+- A timeout of a `Guard` or a `ServiceClient` is a failure. Any other cancellation counts as a slow call if the call had run for `slow`
+  seconds.
+- A call's outcome counts only in the state in which the call began. If the state has changed since then, the outcome has no effect.
 """
 
 import asyncio
@@ -30,18 +31,18 @@ R = TypeVar("R")
 
 State = Literal["closed", "open", "half-open", "forced-open", "disabled", "metrics-only"]
 FORBIDDEN_TRANSITIONS = {("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")}
-"""The forbidden transitions. Trials only follow the open state, and a breaker that only collects metrics never opens."""
+"""The forbidden state transitions. A closed breaker cannot become half-open, and a breaker that only collects metrics never opens."""
 ADMITTING_STATES = ("closed", "disabled", "metrics-only")
 OPEN_S_MIN = 0.001
 """The minimum time in the open state. With a duration of zero, every call would be a trial."""
 CallStart = tuple[Window, int]
-"""The state of a call in progress: the window in which it counts, and its start time if slow calls are tracked."""
+"""The state of a call in progress, as a pair: the sliding window that counts the call, and its start time (0 unless `slow` is set)."""
 LOG = logging.getLogger("quorate")
 
 
 @dataclass(frozen=True, slots=True)
 class CircuitBreakerStateChanged:
-    """The `CircuitBreaker` event that reports a state transition."""
+    """A `CircuitBreaker` event reporting a state transition."""
 
     name: str
     """The name of the circuit breaker."""
@@ -62,29 +63,29 @@ class CircuitBreakerObserver(Protocol):
 
 
 observer: CircuitBreakerObserver | None = None
-"""The observer that is notified about all circuit breakers in this process."""
+"""The observer that is notified of the rejections and state changes of all circuit breakers in this process."""
 
 
 class CircuitBreaker(BlockPolicy):
     """A circuit breaker, which rejects calls while too many recent calls have failed or were slow.
 
-    By default it opens when half of the last 100 calls have failed, and admits a trial call after 30 s. Use it as a decorator, or in an
-    `async with` or `with` statement. Threads and event loops can share a breaker. A timeout of a `Guard` or a `ServiceClient` is always a
-    failure, unless `ignored` includes `TimeoutError`.
+    By default, the breaker opens when half of the last 100 calls have failed, and admits a trial call after 30 s. Use the breaker as a
+    decorator, or in an `async with` or `with` statement. Threads and event loops can share a breaker. A timeout of a `Guard` or a
+    `ServiceClient` is always a failure, unless `ignored` includes `TimeoutError`.
 
     Args:
         name: The name of the breaker, for errors, logs and metrics. The default is the name of the first decorated function.
         failure_rate: The fraction of failed calls in the sliding window at which the breaker opens.
         window: The size of the sliding window, as a number of calls.
-        period: The size of the sliding window in seconds. If given, it replaces `window`.
+        period: The size of the sliding window in seconds. If given, it is used instead of `window`.
         minimum: The minimum number of calls in the window before the breaker can open.
-        slow: The duration in seconds from which a call counts as slow. None disables slow call detection.
+        slow: The duration in seconds at or above which a call counts as slow. None disables slow call detection.
         slow_rate: The fraction of slow calls at which the breaker opens. The default is `failure_rate`.
-        open_for: The time in seconds that the breaker stays open, or a function that computes it from the number of consecutive openings,
-            starting at 1.
+        open_for: The time in seconds for which the breaker stays open. Alternatively, a function that returns this time, given how many
+            times in a row the breaker has opened (1 for the first time).
         trials: The number of trial calls in the half-open state. Their outcomes decide whether the breaker closes.
-        half_open_for: The time in seconds after which unfinished trial calls reopen the breaker. The default is the duration of the
-            previous open state.
+        half_open_for: The time in seconds after which the breaker reopens if the trial calls have not finished. The default is the duration
+            of the previous open state.
         failures: The exceptions that count as failures. Other exceptions count as successes.
         ignored: The exceptions that count as neither failures nor successes.
         clock: The clock to use, for tests.
@@ -127,11 +128,11 @@ class CircuitBreaker(BlockPolicy):
         for what, seconds in (("period", period), ("slow", slow), ("half_open_for", half_open_for)):
             if seconds is not None and seconds <= 0:
                 raise BadRequest(f"{what} must be greater than 0 seconds, got {seconds!r}")
-        if trials < 1 or minimum < 1 or (period is None and window < minimum):
-            raise BadRequest(
-                f"trials and minimum must be at least 1, and window must be at least minimum, got trials={trials}, "
-                f"minimum={minimum}, window={window}"
-            )
+        for what, count in (("trials", trials), ("minimum", minimum)):
+            if count < 1:
+                raise BadRequest(f"{what} must be at least 1, got {count}")
+        if period is None and window < minimum:
+            raise BadRequest(f"window must be at least as large as minimum ({minimum}), got {window}")
         self.name = name
         self._failure_rate, self._slow_rate = failure_rate, slow_rate
         self._size, self._period, self._minimum = window, period, minimum
@@ -157,13 +158,15 @@ class CircuitBreaker(BlockPolicy):
         self._begin("closed")
 
     def _begin(self, state: State) -> None:
-        """Enters a state with a new window. A call whose window has been replaced belongs to an earlier state."""
+        """Switches to `state` and starts a new sliding window. Calls that began under the previous window no longer affect the breaker."""
         self._state = state
         self._window: Window = CallWindow(self._trials if state == "half-open" else self._size)
         if self._period is not None and state != "half-open":
             self._window = TimeWindow(round(self._period * 1e9), self._now)
         self._counting = self._window if state in ("closed", "metrics-only") else None
-        """The current window if all calls are admitted and a success only has to be counted, and otherwise None."""
+        """The current sliding window while the state is "closed" or "metrics-only", and otherwise None. It enables a fast path for
+        successes.
+        """
 
     def __repr__(self) -> str:
         calls, failed, slow = self._window.count()
@@ -203,8 +206,8 @@ class CircuitBreaker(BlockPolicy):
     def switch(self, state: State) -> None:
         """Changes the state manually.
 
-        Until the next switch, "forced-open" rejects all calls, "disabled" admits all calls, and "metrics-only" admits and counts all calls.
-        "closed" resets the breaker.
+        Three states last until the next call of `switch`: "forced-open" rejects all calls, "disabled" admits all calls, and "metrics-only"
+        admits and counts all calls. Switching to "closed" resets the breaker.
 
         Args:
             state: The new state.
@@ -225,10 +228,12 @@ class CircuitBreaker(BlockPolicy):
         self._report()
 
     def call(self) -> "CircuitBreakerCall":
-        """Returns a context manager for one call, for `async with` or `with`. Its `fail` method records a failure without an exception.
+        """Returns a context manager that protects one call, for use with `async with` or `with`.
+
+        The context manager's `fail` method records a failure without raising an exception.
 
         Raises:
-            BreakerOpen: On entering the block, the breaker rejects the call.
+            BreakerOpen: The breaker rejects the call when the block is entered.
         """
         return CircuitBreakerCall(self)
 
@@ -250,7 +255,7 @@ class CircuitBreaker(BlockPolicy):
         return self.call()
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
-        """Counts a success without the lock and without a block object, because nearly every call takes this path."""
+        """Wraps a coroutine function. The wrapper counts a success without locking or allocating, because nearly every call succeeds."""
         slow_ns, now = self._slow_ns, self._now
 
         async def guarded(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -336,7 +341,7 @@ class CircuitBreaker(BlockPolicy):
         self._report()
 
     def _outcome(self, began_ns: int, error: BaseException | None) -> tuple[bool | None, bool]:
-        """Returns whether the call failed (None if it does not count), and whether it was slow."""
+        """Classifies a finished call as a pair `(failed, slow)`. `failed` is None if the call counts as neither a failure nor a success."""
         if isinstance(error, GeneratorExit):  # The stream was working, and its consumer stopped reading at an unknown time.
             return False, False
         if issubclass(TimeoutError if is_timeout(error) else type(error), self._ignored):
@@ -418,7 +423,7 @@ class CircuitBreaker(BlockPolicy):
 
 
 class CircuitBreakerCall:
-    """The context manager for one call that `CircuitBreaker.call` returns. It records the outcome of the call on exit."""
+    """The context manager that `CircuitBreaker.call` returns. It records the outcome of one call when the block exits."""
 
     __slots__ = ("_breaker", "_failure", "_start")
 

@@ -1,6 +1,6 @@
-"""A bulkhead limits the number of concurrent calls, so that one slow peer does not take all connections, tasks and memory.
+"""A bulkhead limits the number of concurrent calls, so that one slow dependency cannot use up all connections, tasks and memory.
 
-Invariant: whenever the state lock is free, a call waits only if every slot is taken. A new call therefore never overtakes a waiter.
+Invariant: whenever STATE_LOCK is not held, a call is waiting only if every slot is taken. A new call therefore never overtakes a waiter.
 """
 
 import asyncio
@@ -20,18 +20,22 @@ from quorate.primitives.resilience.timeouts import mark_never_sent
 from quorate.primitives.threads import STATE_LOCK
 
 COLLECTION_SHARE_MAX = 0.02
-"""The maximum fraction of time that all bulkheads and concurrency limiters together may spend in garbage collection."""
+"""The maximum fraction of time that all bulkheads and concurrency limiters together can spend on forced garbage collection."""
 CLOSING_TURN_COUNT = 3
-"""The event loop iterations that asyncio needs to close a collected async generator: one each to schedule, start and run a task."""
+"""The number of event loop iterations that asyncio needs to close a garbage-collected async generator.
+
+One iteration schedules the closing task, one starts the task, and one runs it.
+"""
 
 _collect_at_ns = 0
 
 
 def collect_abandoned_streams() -> bool:
-    """Runs the garbage collector if that is due, and returns whether it ran.
+    """Runs the garbage collector to free slots held by abandoned generators, unless it ran too recently. Returns True if it ran.
 
-    When a client disconnects, Starlette leaves the generator of its response suspended in a reference cycle. The generator holds its slot
-    until the next full collection, which a large process may not run for hours."""
+    When a client disconnects, Starlette leaves the generator of the streaming response suspended in a reference cycle. The generator holds
+    its slot until the next full collection, which may not happen for hours in a large process.
+    """
     global _collect_at_ns
     began_ns = boot_ns()
     if began_ns < _collect_at_ns or not gc.isenabled():
@@ -43,7 +47,7 @@ def collect_abandoned_streams() -> bool:
 
 @dataclass(slots=True, eq=False)
 class Waiter:
-    """A call in the queue."""
+    """A call that is waiting for a free slot in the bulkhead."""
 
     woken: asyncio.Future[None]
     has_slot: bool = False
@@ -76,15 +80,17 @@ class Bulkhead(BlockPolicy):
     """
 
     def __init__(self, name: str = "", *, concurrency: int, queue: int | None = None) -> None:
-        if concurrency < 1 or (queue or 0) < 0:
-            raise BadRequest(f"concurrency must be at least 1 and queue at least 0, got {concurrency} and {queue}")
+        if concurrency < 1:
+            raise BadRequest(f"concurrency must be at least 1, got {concurrency}")
+        if (queue or 0) < 0:
+            raise BadRequest(f"queue must be at least 0, got {queue}")
         self.name = name
         self._concurrency = concurrency
         self._queue = concurrency if queue is None else queue
         self._in_flight = 0
         self._waiting: OrderedDict[Waiter, None] = OrderedDict()
         self._has_streams = False
-        """True once a generator has entered."""
+        """True once the bulkhead has been entered from inside a generator."""
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
@@ -149,6 +155,6 @@ class Bulkhead(BlockPolicy):
         return BulkheadFull(f"{self.name} is full: {self._in_flight} in flight, {len(self._waiting)} waiting")
 
     def _on_forked(self) -> None:
-        """Resets the counts, because the parent's calls never end in the child."""
+        """Resets the counts after a fork, because the parent's calls never finish in the child process."""
         self._in_flight = 0
         self._waiting.clear()

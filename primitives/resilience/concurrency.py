@@ -1,6 +1,7 @@
-"""An adaptive concurrency limit, which rises while responses stay fast and falls when they slow down or fail.
+"""An adaptive concurrency limit, which rises while responses stay fast and falls when responses slow down or fail.
 
-With every algorithm, a dropped request lowers the limit, and the limit does not rise while less than half of it is in use.
+With every algorithm, a dropped (timed-out or refused) request lowers the limit, and the limit does not rise while less than half of it is
+in use.
 """
 
 from abc import ABC, abstractmethod
@@ -30,21 +31,23 @@ class LimitAlgorithm(ABC):
 
     @abstractmethod
     def next(self, limit: float, latency_s: float) -> float:
-        """Returns the limit after a request that completed in `latency_s` seconds while at least half of the limit was in use."""
+        """Returns the new limit after a request has completed in `latency_s` seconds. It is called only if at least half the limit was in
+        use.
+        """
 
 
 class Aimd(LimitAlgorithm):
     """Additive increase, multiplicative decrease, as in TCP Reno. Only dropped requests lower the limit."""
 
     def next(self, limit: float, latency_s: float) -> float:
-        return limit + 1 / limit  # The limit grows by one for each round of requests.
+        return limit + 1 / limit  # The limit grows by one after every `limit` requests.
 
 
 class Vegas(LimitAlgorithm):
-    """Estimates the server's queue from the latency above the minimum, and keeps that queue short, as in TCP Vegas."""
+    """Estimates the server's queue length from how far the latency exceeds its minimum, and keeps that queue short, as TCP Vegas does."""
 
     PROBE_ROUNDS = 30
-    """The number of rounds of requests after which the minimum latency is measured again, because the route may have changed."""
+    """The minimum latency is measured again after `PROBE_ROUNDS * limit` requests, because the network route may have changed."""
 
     def __init__(self) -> None:
         self._min_latency_s = 0.0
@@ -92,7 +95,7 @@ ALGORITHMS: dict[str, type[LimitAlgorithm]] = {"aimd": Aimd, "vegas": Vegas, "gr
 
 
 class LimitedRequest:
-    """A request in flight under a `ConcurrencyLimiter`. Entering the block of `ConcurrencyLimiter.request` returns it."""
+    """A request in flight under a `ConcurrencyLimiter`. `async with limiter.request() as request` provides this object."""
 
     def __init__(self) -> None:
         self.is_dropped = False
@@ -104,9 +107,10 @@ class LimitedRequest:
 
 
 class RequestBlock(BlockPolicy):
-    """The context manager for one request that `ConcurrencyLimiter.request` returns.
+    """The context manager that `ConcurrencyLimiter.request` returns for one request.
 
-    Entering it, with `with` or `async with`, returns a `LimitedRequest`. As a decorator, it is equivalent to its limiter.
+    Entering it with `with` or `async with` returns a `LimitedRequest`. Using it as a decorator has the same effect as decorating with the
+    limiter itself.
     """
 
     def __init__(self, limiter: "ConcurrencyLimiter") -> None:
@@ -187,7 +191,7 @@ class ConcurrencyLimiter(BlockPolicy):
         self._now, self._second = (boot_ns, 1_000_000_000) if clock is None else (clock.now_ms, 1_000)
         self._in_flight: set[LimitedRequest] = set()
         self._has_streams = False
-        """True once a generator has entered."""
+        """True once the limiter has been entered from inside a generator."""
         call_in_forked_child(self)
 
     def __repr__(self) -> str:
@@ -238,7 +242,7 @@ class ConcurrencyLimiter(BlockPolicy):
                     self._set(self._adaptation.next(self._limit, latency_s))
 
     def _on_forked(self) -> None:
-        """Forgets the requests in flight, because the parent's requests never end in the child."""
+        """Forgets the requests in flight after a fork, because the parent's requests never finish in the child process."""
         self._in_flight = set()
 
     def _set(self, limit: float) -> None:

@@ -1,7 +1,9 @@
-"""Combines the resilience policies of a call in a fixed order: fallback > timeout > retry > rate > breaker > bulkhead > attempt timeout.
+"""Combines the resilience policies of a call in a fixed order.
 
-The callee counts every attempt, so the rate limit is inside the retries. A rejection by this process says nothing about the callee, so the
-circuit breaker ignores it. Both timeouts are failures for the circuit breaker: see timeouts.py.
+From the outermost to the innermost, the order is: fallback, timeout, retry, rate limit, circuit breaker, bulkhead, attempt timeout.
+
+The rate limit is inside the retries because the callee counts every attempt. The circuit breaker ignores local rejections, because they say
+nothing about the callee. Both timeouts count as failures for the circuit breaker (see timeouts.py).
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
@@ -61,7 +63,7 @@ class RateLimitPolicy(Policy):
 
 
 class Fallback(Policy):
-    """Calls another function, with the same arguments, when the first one raises an exception."""
+    """Calls a fallback function with the same arguments when the decorated function raises an exception."""
 
     _needs_result = True
 
@@ -72,7 +74,7 @@ class Fallback(Policy):
         return f"<Fallback {name_of(self._other)}>"
 
     def _block(self) -> AbstractAsyncContextManager[object]:
-        raise BadRequest("a fallback cannot replace the result of a `with` block; move the code into a function and decorate that")
+        raise BadRequest("a fallback cannot replace the result of a `with` block; move the code into a function and decorate that function")
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def replaced(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -105,22 +107,24 @@ class Fallback(Policy):
 
 
 class Guard(BlockPolicy):
-    """Combines a fallback, timeouts, retries, a rate limit, a circuit breaker and a bulkhead. Only the policies that are given apply.
+    """Combines a fallback, timeouts, retries, a rate limit, a circuit breaker and a bulkhead. Only the policies that you configure apply.
 
     From the outermost to the innermost, the order is: fallback, `timeout`, retry, rate limit, circuit breaker, bulkhead, `attempt_timeout`.
-    Use a guard as a decorator, or in an `async with` statement if it has neither retries nor a fallback. Threads and event loops can share
-    a guard.
+    Use a guard as a decorator. A guard without retries or a fallback can also be used in an `async with` statement. Threads and event loops
+    can share a guard.
 
     Args:
         name: The name of the guard, for errors, logs and metrics.
         timeout: The timeout in seconds for all attempts together.
         attempts: The maximum number of attempts including the first, or a `Retry`.
-        retry_on: The exceptions to retry, like the `on` argument of `retry`. It requires `attempts` to be a number.
+        retry_on: The exceptions to retry, in the same form as the `on` argument of `retry`. This argument requires `attempts` to be a
+            number.
         rate: A rate such as "50/s", or a `RateLimiter`. Asynchronous calls wait until they are admitted.
-        breaker: A `CircuitBreaker`. Both timeouts count as failures for it.
+        breaker: A `CircuitBreaker`. The breaker counts an expired `timeout` or `attempt_timeout` as a failure.
         concurrency: The maximum number of concurrent calls, or a `Bulkhead`.
         attempt_timeout: The timeout in seconds for each attempt.
-        fallback: A function that is called with the same arguments if the call finally fails. Its result is returned instead.
+        fallback: A function that is called with the same arguments if the call fails after all retries. The guard then returns the
+            fallback's result.
         clock: The clock to use, for tests.
         rng: The random number generator to use, for tests.
 

@@ -1,9 +1,9 @@
 """Retries with exponential backoff and a retry budget.
 
-- A cancellation is never retried. An error after which the call may have taken effect (`definite` is False) is retried only if the call is
-  idempotent.
-- The last exception is raised unchanged, with a note that gives the number of the attempt.
-- By default, retries are limited to a fifth of the calls, so that they do not prevent an overloaded service from recovering.
+- A cancellation is never retried.
+- An error after which the call may have taken effect (`definite` is False) is retried only if the call is idempotent.
+- The last exception is raised unchanged, with an added note that gives the attempt number.
+- By default, retries are limited to 20% of the number of calls, so that retries do not prevent an overloaded service from recovering.
 """
 
 from collections.abc import Awaitable, Callable, Coroutine
@@ -25,17 +25,17 @@ RetryOn = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], 
 """Selects the exceptions to retry: a class, a tuple of classes, or a predicate."""
 
 BACKOFF_S_MAX = 5.0
-"""The default upper bound of the backoff. A longer wait does not belong inside a call."""
+"""The default upper bound of the backoff. A caller should not be kept waiting longer than this between attempts."""
 
 
 class RetryBudget:
-    """A retry budget, which limits retries to a fraction of all calls so that they cannot overwhelm a struggling service.
+    """A retry budget, which limits retries to a fraction of all calls so that retries cannot overwhelm a struggling service.
 
-    Over any interval, the number of retries is at most `free` plus `share` times the number of calls. Several functions can share a budget.
+    Over any interval, the number of retries is at most `free + share * calls`. Several functions can share a budget.
 
     Args:
-        share: The number of retries that each call adds to the budget.
-        free: The initial number of retries in the budget, which is also the most that can accumulate.
+        share: The number of retries that each call adds to the budget, usually a fraction.
+        free: The initial number of retries in the budget. This is also the maximum number that can accumulate.
     """
 
     def __init__(self, *, share: float = 0.2, free: int = 10) -> None:
@@ -47,7 +47,7 @@ class RetryBudget:
         return f"<RetryBudget {int(self._left)} retries left>"
 
     def count_call(self) -> None:
-        """Adds the share of one call to the budget."""
+        """Records a call, which adds `share` retries to the budget."""
         if self._left < self._capacity:
             with STATE_LOCK:
                 self._left = min(self._capacity, self._left + self._share)
@@ -62,7 +62,7 @@ class RetryBudget:
 
 
 def is_definite(error: Exception) -> bool:
-    """Returns whether the error means that the call had no effect. Errors without a `definite` attribute are assumed to mean that."""
+    """Returns True if the error means that the call had no effect. The result is also True for an error without a `definite` attribute."""
     return bool(getattr(error, "definite", True))
 
 
@@ -71,7 +71,9 @@ def predicate_of(on: RetryOn) -> Callable[[Exception], bool]:
         return on
     classes = on if isinstance(on, tuple) else (on,)
     if not classes or not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
-        raise BadRequest(f"on must be a subclass of Exception, a tuple of them, or a plain function that returns a bool, got {on!r}")
+        raise BadRequest(
+            f"`on` must be an Exception subclass, a tuple of such classes, or a synchronous function that returns a bool, got {on!r}"
+        )
     return partial(_is_one_of, cast("tuple[type, ...]", classes))  # Unlike a lambda, a partial can be pickled.
 
 
@@ -80,19 +82,19 @@ def _is_one_of(classes: tuple[type, ...], error: Exception) -> bool:
 
 
 class Retry(Policy):
-    """The retry policy that `retry` returns. Use it as a decorator, or as the `attempts` of a `Guard`.
+    """The retry policy that `retry` returns. Use it as a decorator, or as the `attempts` argument of a `Guard`.
 
-    Threads and event loops can share it.
+    Threads and event loops can share the policy.
 
     Args:
         on: The exceptions to retry, as a class, a tuple of classes, or a function that takes the exception and returns a bool.
         attempts: The maximum number of attempts, including the first.
-        backoff: The maximum delay in seconds before the second attempt. It doubles for each further attempt, and the actual delay is
-            random.
-        backoff_max: The upper bound of the backoff in seconds. An error whose `retry_after` exceeds it is not retried.
+        backoff: The maximum delay in seconds before the second attempt. The maximum doubles for each further attempt. The actual delay is a
+            random value up to the maximum.
+        backoff_max: The upper bound of the backoff in seconds. An error whose `retry_after` exceeds this bound is not retried.
         idempotent: Whether to also retry errors after which the call may have taken effect.
         budget: The retry budget. By default the policy has its own `RetryBudget`.
-        is_definite: A function that returns whether an exception means that the call had no effect.
+        is_definite: A function that takes an exception and returns True if the exception means that the call had no effect.
         clock: The clock to use, for tests.
         rng: The random number generator to use, for tests.
 
@@ -114,8 +116,10 @@ class Retry(Policy):
         clock: Timing | None = None,
         rng: Random | None = None,
     ) -> None:
-        if attempts < 1 or backoff < 0:
-            raise BadRequest(f"attempts must be at least 1 and backoff at least 0, got {attempts} and {backoff}")
+        if attempts < 1:
+            raise BadRequest(f"attempts must be at least 1, got {attempts}")
+        if backoff < 0:
+            raise BadRequest(f"backoff must be at least 0, got {backoff}")
         self._is_selected = predicate_of(on)
         self._attempts = attempts
         self._backoff = Backoff(backoff, backoff_max, jitter=1)
@@ -129,7 +133,7 @@ class Retry(Policy):
         return f"<Retry {self._attempts} attempts>"
 
     def _block(self) -> AbstractAsyncContextManager[object]:
-        raise BadRequest("a `with` block cannot be retried; move the code into a function and decorate that")
+        raise BadRequest("a `with` block cannot be retried; move the code into a function and decorate that function")
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:
         async def retried(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -167,7 +171,10 @@ class Retry(Policy):
         return retried
 
     def _backoff_ms(self, error: Exception, attempt: int) -> int | None:
-        """Returns the backoff before the next attempt, or None to stop. A retryable error then gets a note with the reason."""
+        """Returns the backoff before the next attempt, or None to stop retrying.
+
+        If the error is retryable but is not retried, a note with the reason is added to the error.
+        """
         if not self._is_selected(error):
             return None
         backoff_s = self._backoff.jittered(self._backoff.delay(attempt - 1), self._rng)
@@ -219,19 +226,20 @@ def retry(
 ) -> Callable[P, R] | Retry:
     """Decorates a function so that it is retried with exponential backoff when it raises an exception.
 
-    Write `@retry`, or `@retry(...)` with arguments. If no attempt succeeds, the last exception is raised. A generator is retried until it
-    yields its first item, and a context manager until it is entered.
+    Write `@retry`, or `@retry(...)` with arguments. If no attempt succeeds, the last exception is raised. A generator is retried only until
+    it yields its first item, and a context manager only until it has been entered.
 
-    Errors of other libraries do not say whether the call took effect, and are retried. Only decorate functions that are safe to run twice.
+    Exceptions from other libraries are retried even though they do not say whether the call took effect. Therefore, decorate only functions
+    that are safe to run twice.
 
     Args:
         function: The function to decorate, when the decorator is used without parentheses.
         on: The exceptions to retry, as a class, a tuple of classes, or a function that takes the exception and returns a bool.
         attempts: The maximum number of attempts, including the first.
-        backoff: The maximum delay in seconds before the second attempt. It doubles for each further attempt, up to 5 s, and the actual
-            delay is random.
+        backoff: The maximum delay in seconds before the second attempt. The maximum doubles for each further attempt, up to 5 s. The actual
+            delay is a random value up to the maximum.
         idempotent: Whether to also retry errors whose `definite` attribute is False.
-        budget: A `RetryBudget` that several functions share. By default the decorator has its own.
+        budget: A `RetryBudget` that several functions share. By default the decorator has its own budget.
         clock: The clock to use, for tests.
         rng: The random number generator to use, for tests.
 

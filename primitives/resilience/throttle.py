@@ -1,7 +1,7 @@
 """Client-side adaptive throttling. Source: Beyer et al., "Site Reliability Engineering", chapter 21.
 
-A circuit breaker admits either all calls or none. A throttle admits `surplus` times as many calls as the server accepts, and the surplus
-lets it detect when the server recovers.
+A circuit breaker admits either all calls or none. A throttle instead admits `surplus` times as many calls as the server accepts. The extra
+calls let the throttle detect when the server recovers.
 """
 
 from random import Random
@@ -45,8 +45,10 @@ class Throttle(BlockPolicy):
         rng: Random | None = None,
     ) -> None:
         check_name(name)
-        if surplus < 1 or period <= 0:
-            raise BadRequest(f"surplus must be at least 1 and period greater than 0, got {surplus} and {period}")
+        if surplus < 1:
+            raise BadRequest(f"surplus must be at least 1, got {surplus}")
+        if period <= 0:
+            raise BadRequest(f"period must be greater than 0 seconds, got {period}")
         self.name = name
         self._surplus = surplus
         self._refusals = refusals

@@ -1,7 +1,7 @@
-"""The timeouts of Guard and ServiceClient, and how the policies inside them distinguish such a timeout from other cancellations.
+"""The timeouts of `Guard` and `ServiceClient`, and the helpers that distinguish such a timeout from other cancellations.
 
-Invariant: a call that one of these timeouts ends is a failure for every circuit breaker, throttle, load balancer and concurrency limiter
-inside the timeout, although they see only a CancelledError.
+Invariant: a call that is ended by one of these timeouts counts as a failure for every circuit breaker, throttle, load balancer and
+concurrency limiter inside the timeout, even though those policies see only a CancelledError.
 """
 
 import asyncio
@@ -17,15 +17,18 @@ from quorate.primitives.decorators import BlockPolicy, Function, name_of
 from quorate.primitives.errors import LOCAL_REJECTIONS
 
 _innermost: ContextVar["TimedBlock | None"] = ContextVar("quorate_innermost_timeout", default=None)
-"""The innermost open timeout. Child tasks need it because TaskGroup and wait_for cancel them without passing the message on."""
+"""The innermost active timeout.
+
+Child tasks need this variable to recognize a timeout, because `TaskGroup` and `wait_for` cancel them without the cancellation message.
+"""
 
 
 class TimeoutMessage(str):
-    """The message of a timeout. Its type marks the CancelledError and the TimeoutError that carry it."""
+    """The message of a timeout. A CancelledError or TimeoutError that carries a message of this type is recognized as a timeout."""
 
 
 def is_timeout(error: BaseException | None) -> bool:
-    """Returns whether a timeout of a Guard or a ServiceClient ended the call, after the call was made."""
+    """Returns True if the error is a `Guard` or `ServiceClient` timeout that occurred after the call was actually made."""
     if not isinstance(error, asyncio.CancelledError | TimeoutError) or was_never_sent(error):
         return False
     if error.args and isinstance(error.args[0], TimeoutMessage):
@@ -48,7 +51,10 @@ def was_never_sent(error: BaseException) -> bool:
 
 
 def has_failed(error: BaseException | None, failures: type[Exception] | tuple[type[Exception], ...]) -> bool | None:
-    """Returns whether a call that ended with `error` is a failure of the callee, or None if the error says nothing about the callee."""
+    """Classifies the outcome of a call that ended with `error`.
+
+    Returns True for a failure of the callee, False for a success, and None if the error says nothing about the callee.
+    """
     if error is None:
         return False
     if is_timeout(error):
@@ -79,7 +85,7 @@ class TimeoutPolicy(BlockPolicy):
 
 
 class TimedBlock:
-    """One block under a timeout."""
+    """An async context manager that applies a timeout to one block of code."""
 
     def __init__(self, timing: Timing, timeout_ms: int, message: TimeoutMessage) -> None:
         self._timing = timing
@@ -93,7 +99,7 @@ class TimedBlock:
         cancellation = self.cancellation = BlockCancellation()
         self._timer = self._timing.call_later(self._timeout_ms, lambda: cancellation.interrupt(self._message))
         self.enclosing = _innermost.get()
-        # A generator that ended in another task has left its block in this context.
+        # If a generator finished in another task, its closed timeout is still recorded in this context and must be skipped.
         while self.enclosing is not None and self.enclosing.cancellation is None:
             self.enclosing = self.enclosing.enclosing
         _innermost.set(self)

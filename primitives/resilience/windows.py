@@ -14,7 +14,7 @@ SLICES = 10
 
 
 class Counts(NamedTuple):
-    """The numbers of all, failed and slow calls in a window."""
+    """The total, failed and slow call counts of a sliding window."""
 
     calls: int
     failed: int
@@ -22,7 +22,10 @@ class Counts(NamedTuple):
 
 
 class CallWindow:
-    """A window of the last `size` calls. It stores only the numbers of failed and slow calls, so a success just increments `made`."""
+    """A sliding window of the last `size` calls.
+
+    The window stores only the sequence numbers of failed and slow calls, so recording a success only increments `made`.
+    """
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -50,7 +53,7 @@ class CallWindow:
 
 
 class TimeWindow:
-    """A window of the calls in the last `period_ns`, with a resolution of a tenth of the period."""
+    """A sliding window of the calls in the last `period_ns` nanoseconds. It advances in steps of one tenth of the period."""
 
     def __init__(self, period_ns: int, now: Callable[[], int]) -> None:
         self._period_ns = period_ns
@@ -94,7 +97,7 @@ class TimeWindow:
                 self._forget()
 
     def _forget(self) -> None:
-        """Drops the slices that ended more than nine slices ago. The rest, including the current slice, make up the period."""
+        """Drops the time slices that have left the window. The current slice and the nine slices before it are kept."""
         oldest_ns = self._now() - (SLICES - 1) * self._slice_ns
         while self._slices and self._slices[0][0] <= oldest_ns:
             self._slices.popleft()

@@ -23,11 +23,11 @@ class Endpoint(NamedTuple):
     host: str
     port: int
     needs_tls: bool = False
-    """True if the endpoint has a TLS scheme such as `https://`. The client must then not connect in plaintext."""
+    """True if the endpoint has a TLS scheme such as `https://`. The client must not connect to such an endpoint in plaintext."""
 
 
 def address(text: str, *, listening: bool = False) -> tuple[str, int]:
-    """Parses one "host:port" or "[IPv6]:port". The host may be omitted and the port may be 0 only if `listening` is true."""
+    """Parses one "host:port" or "[IPv6]:port" address. An empty host and port 0 are accepted only if `listening` is true."""
     bare = text.strip()
     shown = f"{bare!r:.100}"
     if re.search(r"[${}<>]|%\w+%", bare):
@@ -38,7 +38,7 @@ def address(text: str, *, listening: bool = False) -> tuple[str, int]:
         raise ValueError(f"{shown} is a URL; omit the scheme and {EXAMPLE}")
     host, colon, port = bare.rpartition(":")
     if not colon or bare.endswith("]") or not (host or listening):
-        raise ValueError(f"{shown} is missing a host or a port: {EXAMPLE}")
+        raise ValueError(f"{shown} is missing a host or a port; {EXAMPLE}")
     lowest = 0 if listening else 1
     if not re.fullmatch(r"[0-9]{1,5}", port) or not lowest <= int(port) <= PORT_MAX:
         raise ValueError(f"{shown}: the port must be a number from {lowest} to {PORT_MAX}, got {port!r:.20}")
@@ -62,14 +62,14 @@ def endpoints(given: str | Iterable[str]) -> list[Endpoint]:
 
 
 def endpoint(text: str) -> Endpoint:
-    """Parses one address. It may have a scheme, a trailing slash, and surrounding quotes left over from an environment file."""
+    """Parses one endpoint. A scheme, a trailing slash, and surrounding quotes left over from an environment file are all accepted."""
     scheme, _, rest = text.strip().strip("\"'").rpartition("://")
     if "@" in rest:  # The error message must not contain a password.
         raise ValueError("an endpoint must not contain a user name or a password; pass them as credentials")
     if scheme and scheme.lower() not in (*PLAIN_SCHEMES, *TLS_SCHEMES):
-        raise ValueError(f"endpoint {text!r:.100}: omit the scheme and {EXAMPLE}")
+        raise ValueError(f"endpoint {text!r:.100} has an unsupported scheme; omit the scheme and {EXAMPLE}")
     if "/" in rest.rstrip("/"):
-        raise ValueError(f"endpoint {text!r:.100}: omit the path and {EXAMPLE}")
+        raise ValueError(f"endpoint {text!r:.100} contains a path; omit the path and {EXAMPLE}")
     try:
         return Endpoint(*address(rest.rstrip("/")), needs_tls=scheme.lower() in TLS_SCHEMES)
     except ValueError as error:

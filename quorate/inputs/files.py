@@ -11,7 +11,7 @@ from typing import IO
 from quorate.units import format_size
 
 TEXT_BYTES_MAX = 4 << 20
-"""The maximum size of a configuration file. A file with 10,000 groups is about 1 MiB."""
+"""The maximum size of a configuration file. For comparison, a file that defines 10,000 replication groups takes about 1 MiB."""
 SECRET_BYTES_MAX = 64 << 10
 """The maximum size of a file that contains a token, a password or a database URL."""
 CHUNK_BYTES = 64 << 10
@@ -24,7 +24,7 @@ _BOM_ENCODINGS = {
     codecs.BOM_UTF16_BE: "utf-16",
 }
 _ZERO_PATTERNS = {"x000": "utf-32-le", "000x": "utf-32-be", "x0x0": "utf-16-le", "0x0x": "utf-16-be"}
-"""Without a byte order mark, the zero bytes of the first ASCII characters identify the encoding (RFC 4627, section 3)."""
+"""The patterns of zero bytes that identify the encoding of a file without a byte order mark (RFC 4627, section 3)."""
 _BOM = "\ufeff"
 _BOMS_AFTER_NEWLINE = re.compile(f"\n{_BOM}+")
 
@@ -34,10 +34,10 @@ class InputTooLarge(ValueError):
 
 
 def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
-    """Replaces a leading `~` or `~user` with the home directory. Raises ValueError if there is no such directory.
+    """Replaces a leading `~` or `~user` with the home directory. Raises ValueError if there is no such home directory.
 
-    If the path exists under a directory that is literally named `~`, it is returned unchanged, so that the files there stay in use. If
-    `marker` is given, this applies only to a directory that contains a file with that name.
+    If the path already exists under a directory that is literally named `~`, the path is returned unchanged, so that the existing files
+    stay in use. If `marker` is given, the path counts as existing only if it is a directory that contains a file named `marker`.
     """
     written = Path(path)
     if "\0" in str(written):
@@ -80,7 +80,7 @@ def decode_text(data: bytes) -> str:
 
 
 def read_lines(stream: IO[bytes], *, line_length_max: int, errors: str = "strict") -> Iterator[str]:
-    """Yields the lines of a stream of any length, decoded in the same way as by `decode_text`. `errors` is passed to the decoder."""
+    """Yields the lines of a stream of any length, decoded as `decode_text` would decode them. `errors` is passed to the decoder."""
     chunk = stream.read(CHUNK_BYTES)
     encoding = _encoding_of(chunk)
     decoder = codecs.getincrementaldecoder(encoding)(errors)

@@ -92,16 +92,21 @@ class DnsServer:
     ) -> None:
         try:
             self._host, self._port = split_address(listen)
+        except ValueError as error:
+            raise BadRequest(f"listen must be an IP address and a port: {error}") from None
+        try:
             self._origin = from_text(domain.lower())
         except (ValueError, DNSException) as error:
-            raise BadRequest(f"domain must be a DNS name and listen must be IP:PORT: {error}") from None
+            raise BadRequest(f"domain must be a DNS name, got {domain!r:.80}: {error}") from None
         if ip_of(self._host) is None:
             raise BadRequest(f"listen must be an IP address and a port, got {listen}")
-        if min([ttl, *(ttls or {}).values()]) < 0 or min(stale_max, stale_nodes_max) < STALE_S:
-            raise BadRequest(
-                f"ttl and ttls must be at least 0, and stale_max and stale_nodes_max must be at least {STALE_S:g} s; got ttl={ttl}, "
-                f"ttls={ttls!r:.80}, stale_max={stale_max}, stale_nodes_max={stale_nodes_max}"
-            )
+        if ttl < 0:
+            raise BadRequest(f"ttl must be at least 0, got {ttl}")
+        if min((ttls or {}).values(), default=0) < 0:
+            raise BadRequest(f"every value in ttls must be at least 0, got {ttls!r:.80}")
+        for argument, seconds in (("stale_max", stale_max), ("stale_nodes_max", stale_nodes_max)):
+            if seconds < STALE_S:
+                raise BadRequest(f"{argument} must be at least {STALE_S:g} s, got {seconds}")
         self._ttl, self._ttls = ttl, ttls or {}
         self._stale_max, self._stale_nodes_max = stale_max, stale_nodes_max
         self._on = on

@@ -154,7 +154,7 @@ async def test_explicit_calls_are_matched_by_task_and_leave_other_blocks_alone()
     await stream.aclose()
 
     assert [0, 2, 3, 1] == shared.ended
-    with pytest.raises(BadRequest, match="had not been entered"):
+    with pytest.raises(BadRequest, match="was never entered"):
         await leave()
 
 

@@ -62,5 +62,5 @@ async def test_a_key_with_a_damaged_description_counts_as_an_exclusive_holder(va
 
 @pytest.mark.parametrize("prefix", [b"", b"app/\0", b"_quorate/", PREFIX + b"a"])
 def test_only_the_prefix_of_one_queue_can_be_described(prefix):
-    with pytest.raises(BadRequest, match="prefix of a queue"):
+    with pytest.raises(BadRequest, match="prefix must start with"):
         TurnTracker(MemoryStore(ManualClock())._machine).describe(prefix, b"")

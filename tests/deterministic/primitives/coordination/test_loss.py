@@ -167,7 +167,7 @@ async def test_a_released_grant_does_not_enter_again(here: InMemoryBackend) -> N
     async with Lock("x", on=here) as grant:
         pass
 
-    with pytest.raises(LockLost, match="was released"):
+    with pytest.raises(LockLost, match="has already been released"):
         await Lock("x", on=here, owner=grant).acquire()
 
 

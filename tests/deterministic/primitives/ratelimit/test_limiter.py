@@ -34,7 +34,7 @@ def test_what_is_refused_says_when_to_come_back() -> None:
         limiter.require()
     assert 0.6 == refused.value.retry_after
     assert {"Retry-After": "1"} == refused.value.headers()
-    with pytest.raises(RateLimited, match="their-api allows 100/min for ada, so a cost of 101 can never be admitted"):
+    with pytest.raises(RateLimited, match="their-api allows 100/min for ada, so a request with a cost of 101 can never be admitted"):
         limiter.require("ada", cost=101)
 
 

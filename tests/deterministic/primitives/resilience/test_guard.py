@@ -270,7 +270,7 @@ async def test_only_the_selected_exceptions_are_retried(clock, on):
 
 @pytest.mark.parametrize("on", [(), [OSError], OSError(), "OSError", int, asyncio.CancelledError, (OSError, None), turns])
 def test_a_selection_that_cannot_work_is_refused(on):
-    with pytest.raises(BadRequest, match="on must be a subclass of Exception"):
+    with pytest.raises(BadRequest, match="`on` must be an Exception subclass"):
         retry(on=on)
 
 
