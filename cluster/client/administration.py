@@ -189,7 +189,7 @@ class Administration:
 
 def _free_number(group: GroupStatus) -> int:
     if group.free_number is None:
-        raise ChangeRefused(f"all {NUMBER_MAX} member numbers have been used, and a number cannot be reused")
+        raise ChangeRefused(f"cannot add a member: all {NUMBER_MAX} member numbers have been used, and numbers cannot be reused")
     return group.free_number
 
 

@@ -195,7 +195,7 @@ class Watch:
             last = error.details.get("revision")
             self._failure = Compacted(
                 f"the cluster was restored from an older state and no longer has revision {self.revision}, which this watch has "
-                "seen; read the current state and watch from there",
+                "seen; read the current state and start a new watch",
                 revision=last + 1 if isinstance(last, int) else 0,
             )
             return

@@ -127,7 +127,7 @@ class _Write:
             case Status.FULL:
                 return Overloaded("the cluster has reached its limit of stored results for this session")
             case Status.MALFORMED:
-                return BadRequest("the node cannot parse this client's session envelope")
+                return BadRequest("the node cannot parse the session header of this client's write")
             case _:
                 return Uncertain(f"unexpected response to a write: {reply!r:.100}")
 

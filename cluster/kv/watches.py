@@ -400,7 +400,7 @@ def _encoded(events: list[Event], revision: int, with_previous: bool) -> bytes:
 def _rolled_back(revision: int) -> Compacted:
     message = (
         f"this node rolled back to revision {revision}, so the later changes that this watch received were lost; read the "
-        "current state and watch from there"
+        "current state and start a new watch"
     )
     return Compacted(message, revision=revision + 1)
 
@@ -408,6 +408,6 @@ def _rolled_back(revision: int) -> Compacted:
 def _compacted(wanted: int, compacted: int) -> Compacted:
     message = (
         f"revision {wanted} has been compacted, and the oldest revision that can be watched is {compacted + 1}; read the "
-        "current state and watch from there"
+        "current state and start a new watch"
     )
     return Compacted(message, revision=compacted + 1)

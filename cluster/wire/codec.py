@@ -71,7 +71,7 @@ def unpack_value(kind: type[T], data: bytes) -> T:
     try:
         row = unpackb(data, use_list=False, raw=False)
     except ValueError as problem:
-        raise ValueError(f"{kind.__name__}: not msgpack: {problem or type(problem).__name__}") from None
+        raise ValueError(f"the encoded {kind.__name__} is not valid msgpack: {problem or type(problem).__name__}") from None
     return schema_of(kind).build(row)
 
 
@@ -233,7 +233,7 @@ class Schema(Generic[T]):
         if self.late is not None and type(row) is tuple and len(row) == len(self.names) - 1:
             row = (*row, self.late)
         if type(row) is not tuple or len(row) != len(self.names):
-            raise _Mismatch(f"{self.kind.__name__}: {len(self.names)} fields", row)
+            raise _Mismatch(f"{self.kind.__name__} with {len(self.names)} fields", row)
         if tuple(map(type, row)) in self.accepted:
             return self.kind(*row)
         values: list[object] = []

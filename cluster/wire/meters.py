@@ -1,4 +1,9 @@
-"""Counts the requests that a node serves, and measures the latency of a random-like sample of them."""
+"""Counts the requests that a node serves, and measures the latency of a subset of those requests.
+
+Every request is counted, but only every nth request is timed, where n adapts to the load. Each timed request is weighted by the number of
+requests since the previous timed request. The histogram therefore reflects the real load, while the cost of timing does not grow with the
+load.
+"""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable

@@ -148,8 +148,10 @@ class Accounts(StateMachine):
             rows += list(unpacker)
             yield
         (version, role_count, user_count), *rows = rows
-        if (version, len(rows)) != (SNAPSHOT_VERSION, role_count + user_count):
-            raise ValueError(f"the snapshot of users and roles is incomplete or is not of version {SNAPSHOT_VERSION}")
+        if version != SNAPSHOT_VERSION:
+            raise ValueError(f"the snapshot of users and roles has version {version}, expected {SNAPSHOT_VERSION}")
+        if len(rows) != role_count + user_count:
+            raise ValueError(f"the snapshot of users and roles is incomplete: it has {len(rows)} rows, expected {role_count + user_count}")
         self.roles = {name: tuple(map(grant_of, grants)) for name, grants in rows[:role_count]}
         self.users = {name: User(*fields) for name, fields in rows[role_count:]}
         self.users_by_token = {token: name for name, user in self.users.items() for token in user.tokens}

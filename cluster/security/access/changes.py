@@ -34,4 +34,4 @@ def grant_of(row: object) -> Grant:
             return Grant(Verb(str(verb)), group, start, end)
         case [Verb.OPERATE | Verb.ADMINISTER as verb, "", b"", b""]:
             return Grant(Verb(str(verb)))
-    raise ValueError(f"invalid grant: {row!r:.100}")
+    raise ValueError("a grant must have the form [verb, group, start, end], with a key range only for read and write")

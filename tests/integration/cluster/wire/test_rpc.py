@@ -61,7 +61,7 @@ async def test_an_error_carries_code_message_and_details(server: Server) -> None
 @pytest.mark.parametrize(
     ("frame", "complaint"),
     [
-        ((0, 1, "no-such", []), "unknown method 'no-such'; known: add, echo, flood, hold, refuse"),
+        ((0, 1, "no-such", []), "unknown method 'no-such'; the available methods are add, echo, flood, hold, refuse"),
         ((0, 1, 5, []), "unknown method 5"),
         ((0, 1, None, []), "unknown method None"),
         ((0, 1, b"echo", [b""]), "unknown method b'echo'"),
