@@ -268,7 +268,7 @@ async def test_if_too_few_are_left_all_get_calls_and_everybody_is_told():
 def test_without_panic_nobody_is_called_when_none_is_available():
     balancer = make(["a"], panic_below=0)
     balancer.mark("a", healthy=False)
-    with pytest.raises(Unavailable, match="0 of 1 instances available"):
+    with pytest.raises(Unavailable, match="0 of 1 instances are available"):
         balancer.pick().__enter__()
 
 

@@ -87,7 +87,7 @@ async def test_a_counter_adds_up_amounts_of_any_size_and_sign() -> None:
 
     assert [sum(amounts[: end + 1]) for end in range(len(amounts))] == sums
     assert sum(amounts) == await Counter("hits", on=here).get()
-    with pytest.raises(BadRequest, match="at most 63 bits"):
+    with pytest.raises(BadRequest, match="must fit in 63 bits"):
         await counter.add(2**63)
 
 

@@ -274,7 +274,7 @@ async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: InMemoryB
     await queue.put("1")
     await fail(job := await queue.get())
 
-    with pytest.raises(JobLost, match="has failed"):
+    with pytest.raises(JobLost, match="has already failed"):
         await job.__aenter__()
 
 

@@ -171,13 +171,13 @@ def test_its_repr_says_the_worst_period_and_where_it_holds() -> None:
 
 @pytest.mark.parametrize("rate", ["100", "0/s", "1/0s", "5/fortnight", "-1/s", "1../s", "", "100/ms", "1/301day", "1" * 5_000 + "/s", 100])
 def test_a_rate_that_is_none_is_refused(rate: str) -> None:
-    with pytest.raises(BadRequest, match=r"invalid rate |a rate must "):
+    with pytest.raises(BadRequest, match=r"invalid rate |a rate's (count|period) must "):
         RateLimiter("search", rate=rate)
 
 
 @pytest.mark.parametrize(("count", "period_s"), [(0, 60), (-5, 1), (5, 0), (5, 0.5), (1 << 64, 1)])
 def test_a_rate_in_numbers_is_checked_too(count: int, period_s: int) -> None:
-    with pytest.raises(BadRequest, match=r"invalid rate |a rate must "):
+    with pytest.raises(BadRequest, match=r"invalid rate |a rate's (count|period) must "):
         Rate(count, period_s)
 
 
