@@ -37,9 +37,9 @@ STABLE_TIMEOUTS = 5
 # A snapshot transfer may fail several times before it succeeds.
 CONVERGENCE_TIMEOUTS = 30
 
-PROGRESS = "a healed quorum commits within its bound"
-STABILITY = "a healed quorum keeps its leader while the others only shout, or only listen"
-CONVERGENCE = "healed members go on until they agree"
+PROGRESS = "a quorum commits within the time limit once its faults are healed"
+STABILITY = "a healthy quorum keeps its leader even if the other nodes can only send or only receive"
+CONVERGENCE = "all members converge once the faults are healed"
 
 EVENTS = 10_000
 

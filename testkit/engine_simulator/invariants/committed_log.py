@@ -19,8 +19,8 @@ class Violation(AssertionError):
         self.detail = detail
 
 
-COMMITTED_PREFIXES = "committed prefixes are comparable"
-APPLIED_ONCE = "each origin is applied once"
+COMMITTED_PREFIXES = "all nodes commit the same entry at each index"
+APPLIED_ONCE = "each proposal is applied at most once"
 REFUSED_IS_DEFINITE = "a refused proposal is never committed"
 
 

@@ -10,9 +10,9 @@ from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.invariants.envelopes import Envelope, read
 
 SAME_RESULT = "an entry has the same result on every node"
-EFFECT_ONCE = "each (session, sequence) takes effect once"
-SAME_ANSWER = "every answer to one (session, sequence) is the same"
-ENDS_BY_ENTRY = "a session ends only by an entry of the log"
+EFFECT_ONCE = "a retried command takes effect at most once"
+SAME_ANSWER = "every retry of a command returns the same result"
+ENDS_BY_ENTRY = "only a log entry can end a session"
 
 
 class ExactlyOnce:

@@ -15,14 +15,14 @@ from quorate.protocols.multipaxos.roles import Leader
 from quorate.testkit.engine_simulator.invariants.committed_log import CommittedLog, Violation
 from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
-ONE_VALUE = "one value per slot and classic round"
-VOTES_RISE = "an acceptor votes once per round and slot, and never below an earlier vote or promise of its own"
-VOTES_SAFE = "a vote is safe: in no lower round can another value be chosen"
-CHOSEN_STAYS = "what was chosen is the only value that anybody votes for in a later round"
-ONE_VOTE_PER_ORIGIN = "an acceptor votes for an origin in one slot per fast round"
-ANY_FIRST = "nobody votes in a fast round that its coordinator did not begin, or below its first slot"
-FAST_QUORUM = "what a fast round chose is on the disks of a fast quorum"
-WINDOW = "at most alpha slots are open, and no fast vote is given beyond the fast window"
+ONE_VALUE = "at most one value is proposed for a slot in each classic round"
+VOTES_RISE = "an acceptor votes once per round and slot, and never in a round below its last vote or promise"
+VOTES_SAFE = "an acceptor votes for a value only if no other value can be chosen in a lower round"
+CHOSEN_STAYS = "once a value is chosen, all votes in later rounds are for that value"
+ONE_VOTE_PER_ORIGIN = "an acceptor votes for a proposal in at most one slot per fast round"
+ANY_FIRST = "fast votes are cast only in rounds and slots that the coordinator has opened"
+FAST_QUORUM = "a value chosen in a fast round is durable on a fast quorum"
+WINDOW = "at most alpha slots are open, and no fast vote is cast too far ahead of the commit index"
 
 
 class FastPaxosInvariants:

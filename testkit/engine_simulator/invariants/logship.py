@@ -35,11 +35,11 @@ from quorate.testkit.engine_simulator.world.machine import Image, chain
 from quorate.testkit.engine_simulator.world.observed import ObservedNode
 from quorate.testkit.engine_simulator.world.policy import mix
 
-ONE_PRIMARY = "a generation has one primary, ever"
+ONE_PRIMARY = "each generation has at most one primary"
 PREFIX = "a replica's log is a prefix of its primary's"
-PRIMARY_HOLDS = "what is committed lies on its primary's disk"
-ACKNOWLEDGED = "semi-synchronous: what is committed was acknowledged by as many replicas as asked for"
-LOSSLESS_SWITCHOVER = "a switch-over in good order loses nothing"
+PRIMARY_HOLDS = "every committed entry is durable on the primary"
+ACKNOWLEDGED = "a semi-synchronous commit is acknowledged by the configured number of replicas"
+LOSSLESS_SWITCHOVER = "a planned switchover loses no writes"
 
 Position = tuple[int, int]
 """A position in the log: (index, generation)."""

@@ -12,11 +12,11 @@ from quorate.protocols.multipaxos.roles import Leader
 from quorate.testkit.engine_simulator.invariants.committed_log import CommittedLog, Violation
 from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
-ONE_VALUE = "one value per ballot and slot"
-VOTES_RISE = "an acceptor votes once per ballot and slot, and never below an earlier vote or promise of its own"
-VOTES_SAFE = "a vote is safe: in no lower ballot can another value be chosen"
-CHOSEN_STAYS = "what was chosen is the only value that anybody votes for in a later ballot"
-ONE_SLOT = "an origin is voted for in one slot only"
+ONE_VALUE = "at most one value is proposed for a slot in each ballot"
+VOTES_RISE = "an acceptor votes once per ballot and slot, and never in a ballot below its last vote or promise"
+VOTES_SAFE = "an acceptor votes for a value only if no other value can be chosen in a lower ballot"
+CHOSEN_STAYS = "once a value is chosen, all votes in later ballots are for that value"
+ONE_SLOT = "a proposal receives votes in only one slot"
 WINDOW = "at most alpha slots are open"
 
 

@@ -11,11 +11,11 @@ from quorate.protocols.zab.roles import BROADCAST, Leader
 from quorate.testkit.engine_simulator.invariants.committed_log import CommittedLog, Violation
 from quorate.testkit.engine_simulator.world.observed import ObservedNode
 
-EPOCH_ORDER = "the accepted epoch is never below the current one, and the current one never falls"
-ESTABLISHED = "a leader serves only after a quorum durably holds its history under its epoch"
-PRIMARY_INTEGRITY = "a leader proposes in its own epoch only, and nothing before that is established"
-HISTORY_FIRST = "whose current epoch is e holds the history that e began with"
-ZXID_ORDER = "what is delivered comes in the order of zxids"
+EPOCH_ORDER = "the current epoch never decreases and never exceeds the accepted epoch"
+ESTABLISHED = "a leader serves only after its epoch and history are durable on a quorum"
+PRIMARY_INTEGRITY = "a leader proposes only in its own epoch, and only after that epoch is established"
+HISTORY_FIRST = "a node stores an epoch's initial history before it enters that epoch"
+ZXID_ORDER = "entries are delivered in zxid order"
 
 
 class ZabInvariants:

@@ -34,7 +34,7 @@ HINT_NS_MAX = 5 * MILLISECOND
 # A node that is this many entries behind is catching up, rather than just waiting for the next message.
 BEHIND_ENTRIES = 20
 
-CORE_ASSERTION = "the core raises nothing, and its own assertions hold"
+CORE_ASSERTION = "the engine raises no exception and fails no assertion"
 
 
 def member(number: int, *, voter: bool = True, promote: bool = False) -> Member:

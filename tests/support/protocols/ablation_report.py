@@ -10,15 +10,15 @@ from quorate.testkit.engine_simulator.campaign import Result
 PREFACE = f"""# Ablation tests of the consensus engines
 
 An ablation removes one safeguard from an engine, the driver, the disk or the session layer, to show that the simulator detects the
-resulting bug. Each ablation is a test-only class that overrides one or two methods. It runs in the standard simulation for its seed,
-with no faults arranged for it, and the same seed passes when the safeguard is in place.
+resulting bug. Each ablation is a test-only class that overrides one or two methods. It runs in the standard randomized simulation,
+without any hand-picked faults. The same seed passes when the safeguard is in place.
 
 `quorate sim --ablations --engine raft` runs every ablation of an engine and prints the results.
 
 - **Source** is where the safeguard is specified. "thesis" is Ongaro's dissertation on Raft, and "DSN 2011" is the ZAB paper by Junqueira,
   Reed and Serafini. "interface" refers to a [rule of the engine interface](writing-an-engine.md#rules). A path such as
   `protocols/logship` refers to the docstrings of that package. `sync_binlog`, `sync_relay_log` and `AFTER_SYNC` are MySQL settings.
-- **Seed** is a seed that detects the ablation. The search starts at 0 and tries at most {SEEDS_MAX:,} seeds.
+- **Seed** is a seed with which the simulator finds the bug. The search starts at 0 and tries at most {SEEDS_MAX:,} seeds.
 - **Events** is the number of events until the invariant was violated. A liveness ablation first runs {STEPS:,} events with faults, and
   then has a time limit for making progress.
 """
@@ -40,7 +40,7 @@ def at_its_seed(row: Row) -> Result:
 
 def table(rows: Sequence[Row], run: Run = at_its_seed) -> list[str]:
     """The lines of one engine's table. ValueError if a row holds at its seed."""
-    lines = ["| ablation | removed safeguard | source | kind | seed | violated invariant | events |", "|---|---|---|---|--:|---|--:|"]
+    lines = ["| Ablation | Removed safeguard | Source | Kind | Seed | Violated invariant | Events |", "|---|---|---|---|--:|---|--:|"]
     for row in rows:
         if row.seed is not None:
             result = run(row)

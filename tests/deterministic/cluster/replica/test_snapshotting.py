@@ -37,7 +37,7 @@ async def test_a_snapshot_holds_exactly_what_was_applied_when_it_was_taken(world
 
 
 async def test_a_snapshot_waits_until_what_it_holds_is_durable_here(world: World) -> None:
-    """design.md: a snapshot is frozen only at an index that is durable here; others may have been quicker to commit."""
+    """A node takes a snapshot only at an index that is durable on its own disk, even if other nodes have committed further."""
     world.core.durable = 1
     await world.commit_words(b"a", b"b")
     taking = asyncio.create_task(world.work.take())
