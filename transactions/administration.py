@@ -37,8 +37,8 @@ class Administration(CoordinatorLog):
     async def begin_without_caller(self, *, lasts: float) -> str:
         """Begins a transaction that no process owns, and returns its gid.
 
-        The transaction is rolled back automatically only when its timeout of `lasts` seconds expires. The call is not idempotent: a retry
-        begins another transaction.
+        Such a transaction is not rolled back when a process dies, but it is rolled back when its timeout (`lasts`, in seconds) expires. The
+        call is not idempotent, so a retry begins another transaction.
         """
         if not self.id:
             await self.open()

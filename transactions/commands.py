@@ -55,7 +55,7 @@ class Report(NamedTuple):
 class Expiry(NamedTuple):
     """A request to roll back one transaction.
 
-    It takes effect if the transaction is unknown, is past its deadline, or was begun by the dead process `worker`.
+    It takes effect if the transaction is unknown, is past its deadline, or was begun by the dead process whose id is in `worker`.
     """
 
     gid: str
@@ -107,7 +107,9 @@ class Decision(Record, tag=ResultTag.OK):
 
 
 class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
-    """The result for a transaction that has ended, or that was decided before a command tried to extend it. Nothing was changed."""
+    """The result of a command that came too late. Either the transaction has ended, or it was decided before the command could add a branch
+    or lock. Nothing was changed.
+    """
 
 
 class LockConflict(Record, tag=ResultTag.TAKEN):
@@ -158,7 +160,7 @@ class ListLocksResult(Record, tag=ResultTag.OK):
 
 
 Ended = AlreadyDecided | Forgotten
-"""The results for a transaction that has ended."""
+"""The possible results of a command whose transaction has already ended."""
 
 
 # Commands. All of them are idempotent.
@@ -264,7 +266,7 @@ class Show(Request[ShowResult | Ended | Unknown], tag=Query.SHOW):
 
 
 class ListUnfinished(Request[ListResult], tag=Query.LIST):
-    """Lists the unfinished transactions whose gid sorts after `after`."""
+    """Lists unfinished transactions, starting with the first gid greater than the `after` field."""
 
     after: str
     limit: int
@@ -278,7 +280,7 @@ class FindLockConflict(Request[Done | LockConflict | Rejected], tag=Query.TAKEN)
 
 
 class ListLocks(Request[ListLocksResult | Rejected], tag=Query.LOCKS):
-    """Lists the row locks of the transactions whose gid sorts after `after`."""
+    """Lists the row locks of transactions, starting with the first gid greater than the `after` field."""
 
     after: str
     limit: int

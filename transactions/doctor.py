@@ -52,9 +52,9 @@ class Orphan(NamedTuple):
 
 
 async def examine(name: str, address: str, log: Administration, *, finish: bool, mode: Mode = "xa") -> list[Finding]:
-    """Checks that a database meets the requirements of `mode`, and returns the findings.
+    """Checks that a database meets the requirements of the given mode, and returns the findings.
 
-    With `finish`, it also commits the orphaned branches of committed transactions and rolls back the orphaned branches of aborted ones.
+    If `finish` is true, it also commits or rolls back each orphaned branch, according to the outcome of the branch's transaction.
     """
     try:
         # Opening a database in local mode would write its identity.
@@ -130,8 +130,8 @@ async def _orphans(database: SqlDatabase, log: Administration) -> list[Orphan]:
 async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list[Orphan]:
     """Performs one pass of the search for orphans.
 
-    A branch is always registered before it is prepared. A read of the log after the prepared branches are listed therefore finds every
-    unfinished transaction.
+    The pass lists the prepared branches first and reads the log afterwards. Because a branch is always registered before it is prepared,
+    the log then contains every unfinished transaction that has a listed branch.
     """
     found = []
     for branch in await database.prepared():

@@ -30,8 +30,8 @@ class Refusal(Exception):
 
 
 class Unchecked:
-    """A marker type for a decoded value that has not been validated. It makes mypy require a type check in the handler, and has no
-    instances.
+    """A marker type for a decoded value that has not been validated. The type has no instances. It exists so that mypy requires the handler
+    to check the value's type.
     """
 
 
@@ -144,9 +144,10 @@ def read_query(kinds: Mapping[int, type[R]], row: object) -> R | None:
 
 
 def row_reader(kind: type[N], field_count: int | None = None) -> Callable[[object], N]:
-    """Returns a function that converts a row of a command into a named tuple, and raises Refusal if a field has the wrong type.
+    """Returns a function that converts an array nested in a command into a named tuple. That function raises Refusal if a field has the
+    wrong type.
 
-    With `field_count`, the row contains only that many leading fields, and the others get their defaults.
+    If `field_count` is given, the array contains only that many leading fields, and the remaining fields get their defaults.
     """
     types = tuple(kind.__annotations__.values())[:field_count]
     defaults = [kind._field_defaults[name] for name in kind._fields[len(types) :]]

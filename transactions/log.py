@@ -138,7 +138,9 @@ class CoordinatorLog(TaskOwner):
         return int(asyncio.get_running_loop().time() * 1000) + self._ahead_ms
 
     async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None:
-        """Begins a transaction, which is rolled back if it is still undecided after `lasts` seconds."""
+        """Begins a transaction with a timeout in seconds (`lasts`). The transaction is rolled back if it is still undecided when the
+        timeout expires.
+        """
         await self.group_commit.wait()
         await self._register(Begin(gid, self.worker, _duration_ms(lasts), phases, list(map(registration, branches))), lasts)
 
@@ -189,7 +191,7 @@ class CoordinatorLog(TaskOwner):
         return _decision(await self._write(Commit(gid, self.worker, list(map(registration, branches))), timeout))
 
     async def outcome(self, gid: str, *, timeout: float) -> tuple[Outcome, bool]:
-        """Returns a pair: the outcome, and True if the log has a record of the transaction.
+        """Returns a pair: the transaction's outcome, and whether the log has a record of the transaction.
 
         A transaction without a record was never committed, so it is reported as rolled back.
         """
@@ -296,9 +298,10 @@ def _duration_ms(seconds: float) -> int:
 
 
 async def run_to_completion(work: Coroutine[object, object, None]) -> None:
-    """Runs `work` to completion even if the caller is cancelled, and then propagates the cancellation.
+    """Runs the awaitable (`work`) to completion even if the caller is cancelled, and then propagates the cancellation.
 
-    The cancellation takes precedence over an error from `work`. Otherwise a caller that catches the error and retries would never stop.
+    If the awaitable also fails, the cancellation takes precedence over its error. Otherwise a caller that catches the error and retries
+    would never stop.
     """
     task = asyncio.create_task(work)
     try:

@@ -106,9 +106,10 @@ class Branch(NamedTuple):
 
     @property
     def undo_group(self) -> str | None:
-        """The name of the set of branches that must be undone in reverse order, or None if this branch can be undone independently.
+        """The name of this branch's undo group, or None if the branch can be undone independently. The branches of a group are undone in
+        reverse order.
 
-        Among the open branches with the same name, only the latest can be undone, because it might depend on the earlier ones.
+        Only the latest open branch of a group can be undone, because it might depend on the earlier ones.
         """
         if self.mode == Mode.AT:
             return self.resource
@@ -149,7 +150,9 @@ class TransactionRecord(NamedTuple):
 
     @property
     def has_ended(self) -> bool:
-        """True if the transaction is decided and every branch has followed the decision, had no effect, or been resolved by an operator."""
+        """True if the transaction is decided and no branch needs further work. Each branch has then followed the decision, had no effect,
+        or been resolved by an operator.
+        """
         return self.state != ACTIVE and _ENDED[self.state].issuperset(map(_state_of, self.branches))
 
     @property
@@ -191,7 +194,7 @@ class TransactionRecord(NamedTuple):
 
 
 def began_ms(gid: str) -> int:
-    """Returns the start time of a transaction, according to its caller's estimate of the coordinator's clock."""
+    """Returns the start time that is encoded in a gid. It is the caller's estimate of the time on the coordinator's clock."""
     return int(gid[:12], 16)
 
 

@@ -66,7 +66,9 @@ class Work(ABC):
 
     @property
     def session(self) -> object:
-        """The object that the application uses: an AsyncSession for a database, and otherwise this object."""
+        """The object that the application uses. For a database, it is an AsyncSession. For any other resource, it is the `Work` object
+        itself.
+        """
         return self
 
     @property
@@ -92,7 +94,9 @@ class Work(ABC):
 
     @abstractmethod
     async def abandon(self) -> None:
-        """Rolls back the branch unless it is prepared. It never raises, because a database rolls back when the connection is lost."""
+        """Rolls back the branch unless it is prepared. This method never raises. If the rollback fails, it closes the connection, which
+        makes the database roll back.
+        """
 
 
 class ResourceManager(ABC):
@@ -169,10 +173,11 @@ class LocalResource(ABC):
 
     @abstractmethod
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
-        """Runs `work` with a session at most once. A barrier row, written in the same database transaction, records that the operation ran.
+        """Calls the function (`work`) with a session, at most once. A barrier row, written in the same database transaction, records that
+        the operation ran.
 
-        Returns None without running `work` if the operation has already run, or if it is a CANCEL whose TRY never ran. A TRY that arrives
-        after its CANCEL raises Refused. An error in `work` rolls the whole database transaction back.
+        Returns None without calling the function if the operation has already run, or if it is a CANCEL whose TRY never ran. A TRY that
+        arrives after its CANCEL raises Refused. An error in the function rolls the whole database transaction back.
         """
 
 

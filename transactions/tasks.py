@@ -41,7 +41,7 @@ async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
 
 
 async def gather_all(works: Sequence[Awaitable[object]]) -> None:
-    """Awaits all of `works` concurrently, and raises the first error once all of them have ended.
+    """Awaits all the given awaitables concurrently. If any of them fails, raises the first error after all of them have ended.
 
     An error does not cancel the remaining awaitables, because cancelling a vote would leave its branch in doubt.
     """

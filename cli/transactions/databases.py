@@ -262,11 +262,11 @@ def _addresses(invocation: Invocation, databases: list[str]) -> dict[str, str]:
         kind, _, where = place.partition(":")
         if not (name and where and kind in ("env", "file")):
             raise UsageError(
-                "--database must be NAME=env:VARIABLE or NAME=file:PATH, as in bank=env:BANK, because a URL may contain a "
-                "password and other users can read the command line"
+                "--database must be NAME=env:VARIABLE or NAME=file:PATH, for example bank=env:BANK. Do not pass the URL "
+                "itself, because it may contain a password and other users can read the command line"
             )
         if name in found:
-            raise UsageError(f"--database names {name} twice")
+            raise UsageError(f"--database was given twice with the name {name}")
         found[name] = _address(invocation, kind, where, name)
     return found
 

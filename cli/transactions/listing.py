@@ -81,7 +81,9 @@ class Lock(NamedTuple):
 
 
 def locks_of(found: StatusReport, rows: Mapping[tuple[str, str], str]) -> list[Lock]:
-    """Returns the branches that hold locks, sorted by database and then oldest first. `rows` comes from `Administration.locks`."""
+    """Returns the branches that hold locks, sorted by database and then by age, oldest first. The `rows` argument is the result of
+    `Administration.locks`.
+    """
     locks = [
         Lock(
             branch.resource,

@@ -151,7 +151,7 @@ def replay(
     - `quorate transactions messages replay orders billing --since 2h`
     """
     if (start is None) == (since is None):
-        raise UsageError("specify either --from NUMBER or --since TIME, but not both")
+        raise UsageError("specify exactly one of --from NUMBER and --since TIME")
     since_ms = None if since is None else unix_ms() - _parsed_ms("--since", since)
     first = _with_topics(invocation, lambda topics: topics.replay(topic, group, sequence=start or 0, since_ms=since_ms))
     invocation.report({"topic": topic, "group": group, "next": first}, f"the group continues at message {first}")

@@ -40,7 +40,7 @@ BACKOFF_S = Backoff(0.2, 2.0)
 HANDLER_TIMEOUT_S = 30.0
 """The timeout of a confirm or cancel handler. A handler that times out is retried later.
 
-The timeout is needed because the process that decides the transaction, and possibly other branches, wait for the handler.
+Without a timeout, a handler that hangs would block the process that decides the transaction, and possibly other branches.
 """
 
 _branch: ContextVar[BranchId | None] = ContextVar("quorate_branch", default=None)
@@ -152,7 +152,8 @@ class CompensableAction(Action[P, T], BranchFinisher):
     ) -> BranchId:
         """Registers the call as a branch.
 
-        If registration fails, the transaction is marked as failed, because the application might catch the error and continue.
+        If registration fails, this method marks the transaction as failed. The transaction then rolls back even if the application catches
+        the error.
         """
         # This check is outside the `try` so that it does not fail the transaction. Once a step without a compensation has run, committing
         # is better than rolling back.

@@ -22,15 +22,17 @@ T = TypeVar("T")
 THREAD_COUNT_MAX = 32
 """The maximum number of concurrent calls of one synchronous function.
 
-Each function has its own thread pool. A slow function therefore cannot delay other functions, or the host name lookups in the event loop's
-default executor.
+Each function has its own thread pool, so a slow function cannot delay other functions. Nor can it delay host name lookups, which run in the
+event loop's default executor.
 """
 NO_LOOP_MESSAGES = ("no running event loop", "There is no current event loop")
 """The prefixes of the RuntimeError messages that asyncio raises when a task or a future is created in a worker thread."""
 LOOP_NAMES = frozenset({"create_task", "ensure_future", "gather", "get_event_loop", "get_running_loop", "shield", "wrap_future"})
 """The asyncio functions that work only in the event loop's thread."""
 BLOCKING_NAMES = frozenset({"run", "run_coroutine_threadsafe", "run_until_complete"})
-"""The asyncio functions that indicate that the function calling them is designed to run outside the event loop's thread."""
+"""The names of asyncio functions that are meant for use outside the event loop's thread. A function that calls one of them is run in a
+worker thread.
+"""
 PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "BINARY_OP", "UNARY_", "BUILD_", "FORMAT_")
 """Prefixes of the bytecode operations whose result is not awaitable."""
 
@@ -78,8 +80,8 @@ class Function(Generic[T]):
     async def call(self, args: "tuple[object, ...] | list[object]", kwargs: dict[str, object], *, timeout_s: float | None = None) -> T:
         """Calls the function, and raises TimeoutError if the asynchronous part takes longer than `timeout_s`.
 
-        The timeout does not apply to time spent in a worker thread. A thread cannot be interrupted, and discarding its result would only
-        cause the function to be called again.
+        The timeout does not apply to time spent in a worker thread. A thread cannot be interrupted, so a timeout would only discard the
+        result and cause the function to be called again.
         """
         if self._refusal:
             raise BadRequest(self._refusal)
@@ -143,7 +145,7 @@ def name_of(function: Callable[..., object]) -> str:
 
 
 def _target(function: Callable[..., object]) -> Callable[..., Any]:
-    """Returns the function whose code runs first when a partial or a callable object is called."""
+    """Returns the underlying function of a `functools.partial` or a callable object."""
     while isinstance(function, partial):
         function = function.func
     method = type(function).__call__
@@ -170,6 +172,6 @@ def _returns_only_plain_values(function: Callable[..., object]) -> bool:
 
 
 def _call_and_wait(call: Callable[[], object]) -> object:
-    """Calls the function. If the result is a `concurrent.futures.Future`, as with some broker clients, it also waits for that future."""
+    """Calls the function. If the function returns a `concurrent.futures.Future`, as some broker clients do, also waits for that future."""
     result = call()
     return result.result() if isinstance(result, Future) else result

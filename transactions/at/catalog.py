@@ -110,7 +110,7 @@ class Table:
     It prevents a driver from reusing a statement that was prepared for an older definition of the table.
     """
     dry_run_forms: set[Hashable] = field(default_factory=set)
-    """The kinds of change to this table for which a dry run of the undo has already succeeded."""
+    """The kinds of change to this table whose undo has already passed a dry run."""
 
     @cached_property
     def stored(self) -> tuple[str, ...]:
@@ -129,11 +129,12 @@ class Table:
     def named(self, names: Iterable[str]) -> tuple[str, ...]:
         """Returns the column names as they are spelled in the table definition.
 
-        Raises BadRequest for an unknown name, because it could be an alias of the key, such as SQLite's `rowid`.
+        Raises BadRequest for an unknown name. Such a name cannot be ignored, because it could be an alias of the key, such as SQLite's
+        `rowid`.
         """
         found = {name: self.find(name) for name in names}
         if unknown := [name for name, own in found.items() if own is None]:
-            raise cannot_undo(self.name, f"the table has no column {', '.join(unknown)}")
+            raise cannot_undo(self.name, f"the table has no column {' or '.join(unknown)}")
         return tuple(own for own in found.values() if own is not None)
 
 
@@ -150,7 +151,7 @@ class SchemaVersion(NamedTuple):
     """The result of locking a table."""
 
     definition: Hashable
-    """A value that differs between any two tables, and changes whenever the table's definition changes."""
+    """A value that is unique to the table and changes whenever the table's definition changes."""
     settings: Settings = {}
     """The current values of the session settings that affect row images."""
 
@@ -178,7 +179,7 @@ class SchemaReader(ABC):
         """
 
     def settings(self, sql: SqlExecutor, table: Table, custom: Iterable[str]) -> Settings:
-        """Returns the settings that an undo in this table needs in addition to those in its `SchemaVersion`.
+        """Returns the additional session settings that are needed to undo a change to this table, beyond those in its `SchemaVersion`.
 
         `custom` holds the names of the custom settings that the session has set.
         """
@@ -207,8 +208,8 @@ class Catalog:
         if is_written and qualified_name[1].lower().startswith("quorate_"):
             raise cannot_undo(
                 qualified_name[1],
-                "it is one of Quorate's own tables, and an outbox would publish its messages before the transaction is decided; "
-                "send to a topic instead",
+                "it is one of Quorate's own tables. To send a message in AT mode, send to a topic instead of an outbox, which "
+                "would publish the message before the transaction is decided",
             )
         version, definitions = self._reader.lock_table(self._sql, qualified_name, is_written=is_written), self._reader.definitions
         if (table := definitions.get(version.definition)) is None:
@@ -229,7 +230,7 @@ class Catalog:
         return self._references[table]
 
     def settings(self, table: Table) -> Settings:
-        """Returns the settings that must be in effect to undo a change that is made now."""
+        """Returns the session settings that would be needed later to undo a change made at this moment."""
         return {**self._reader.settings(self._sql, table, sorted(self.custom_settings)), **self._versions[table].settings}
 
     def reset(self) -> None:

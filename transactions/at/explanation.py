@@ -28,7 +28,7 @@ class Explanation(NamedTuple):
     kind: str
     table: str = ""
     locks: tuple[str, ...] = ()
-    """The key columns by which rows are locked until the global transaction is decided."""
+    """The key columns that identify the locked rows. The rows stay locked until the global transaction is decided."""
     keeps: tuple[str, ...] = ()
     """The columns whose values are saved in the undo log. The undo checks them for changes by other writers before it restores a row."""
     undo: str = ""

@@ -62,8 +62,8 @@ class ATDatabase(SqlDatabase, UndoingResource):
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, only_finishes: bool = False) -> None:
         """Creates the resource manager.
 
-        With `only_finishes`, this process only finishes the branches of other processes, so it neither creates nor cleans up the undo
-        table.
+        If `only_finishes` is true, this process does nothing but finish the branches of other processes. It then neither creates nor cleans
+        up the undo table.
         """
         super().__init__(name, database, mode="at")
         self._only_finishes = self.settles = only_finishes

@@ -24,7 +24,7 @@ _COMPARABLE = re.compile(r"(^|\.)((small|medium|big)?int(\d|eger)?|uuid|text|var
 Row = dict[str, Any]
 """The image of a row, which maps each column name to the image of its value."""
 Identity = tuple[tuple[str, Any], ...]
-"""The columns that identify a row, with their images."""
+"""The names and values of the columns that identify a row."""
 
 
 def is_anonymous(key: Sequence[str], row: Row) -> bool:
@@ -71,7 +71,7 @@ class RowAccess:
         return "NULL" if image is None else self.images.value(self.sql, table.columns[name], image)
 
     def matching(self, table: Table, identities: Iterable[Identity], qualifier: str = "") -> str:
-        """Returns a condition that selects the rows with these identities."""
+        """Returns an SQL condition that selects the given rows, each specified by its identifying column values."""
         distinct = list(dict.fromkeys(identities))
         if len(table.key) == 1 and distinct and all(len(each) == 1 and each[0][1] is not None for each in distinct):
             values = ", ".join(self.value(table, *each[0]) for each in distinct)
@@ -109,7 +109,7 @@ class RowAccess:
         ]
 
     def read(self, table: Table, identities: Iterable[Identity], locks: str) -> list[Row]:
-        """Returns the complete images of the rows with these identities."""
+        """Returns the complete images of the given rows, each specified by its identifying column values."""
         distinct = list(dict.fromkeys(identities))
         width = 2 * max(map(len, distinct), default=0) + 1
         return [row for batch in batches(distinct, width) for row in self.select(table, self.matching(table, batch), locks, by_key=True)]
@@ -129,7 +129,7 @@ class RowAccess:
         return self.sql.execute(f"UPDATE {table.sql} SET {assignments} WHERE {self.matching(table, [identity])}").rowcount
 
     def delete(self, table: Table, identities: Sequence[Identity]) -> list[int]:
-        """Deletes all rows with these identities, and returns the number of rows that each statement affected.
+        """Deletes the given rows, each specified by its identifying column values. Returns the number of rows that each statement affected.
 
         If the database checks foreign keys after each row, the rows are deleted one at a time in the given order.
         """
@@ -145,5 +145,7 @@ class RowAccess:
 
 
 def labelled(expressions: Iterable[str]) -> str:
-    """Joins result columns, giving them aliases that an ORDER BY clause cannot confuse with the application's columns."""
+    """Joins result columns into a select list. Each column gets a unique alias, so that the application's ORDER BY clause cannot refer to
+    it by accident.
+    """
     return ", ".join(f"{expression} AS quorate_{index}" for index, expression in enumerate(expressions))

@@ -17,7 +17,7 @@ from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
 from quorate.transactions.sql.tables import Tables, remove_old_rows
 
 PARKED = -1
-"""The special `position` of a branch that is parked, which means left for an operator to resolve. Other branches do not wait for it."""
+"""The special `position` value of a branch that has been left for an operator to resolve. Other branches do not wait for such a branch."""
 
 
 class UndoLogRow(NamedTuple):
@@ -87,7 +87,9 @@ class UndoTable:
         return UndoLogRow(row[0], row[1], bytes(row[2])) if row is not None else None
 
     async def branches(self, connection: AsyncConnection, gid: str, *, after: int, locked: bool = False) -> list[tuple[str, int]]:
-        """Returns (branch, position) pairs for the transaction's branches whose position is greater than `after`, in descending order."""
+        """Returns a (branch, position) pair for each branch of the transaction whose position is greater than the `after` argument. The
+        highest position comes first.
+        """
         select = f"SELECT branch, place FROM {self.name} WHERE gid = :gid AND place > :after ORDER BY place DESC{self._locks * locked}"
         return [(branch, position) for branch, position in await connection.execute(text(select), {"gid": gid, "after": after})]
 

@@ -37,7 +37,9 @@ class Status(IntEnum):
     LAST_STEP_DONE = auto()
     """A saga step without a compensation has run, so no further work is accepted."""
     CLOSED = auto()
-    """The block has ended, and the branches are being prepared or abandoned. This status is final for a joined service that never votes."""
+    """The block has ended, and the branches are being prepared or abandoned. If a service joins the transaction but never votes, this is
+    its final status.
+    """
     VOTED = auto()
     """This service joined the transaction and has voted. The coordinator will arrange for its branches to be committed or rolled back."""
     DECIDING = auto()
@@ -64,13 +66,13 @@ OPEN = (Status.ACTIVE, Status.LAST_STEP_DONE)
 
 
 class OpenBranchStatus(IntEnum):
-    """The status of an open branch. A branch starts as `WORKING` and moves to either `DECIDING` or `PREPARING`."""
+    """The status of a branch whose local transaction is open. It starts as `WORKING` and changes to either `DECIDING` or `PREPARING`."""
 
     WORKING = auto()
     DECIDING = auto()
-    """The branch's local commit decides the global transaction, so the branch can be abandoned until it commits."""
+    """The branch's local commit will decide the global transaction. Until that commit, the branch can still be rolled back safely."""
     PREPARING = auto()
-    """PREPARE may have been sent. From then on only the decision can end the branch."""
+    """PREPARE may have been sent. From then on, only the coordinator's decision can end the branch."""
 
 
 LOCK_RETRY_DELAY_S = 0.005
@@ -82,7 +84,7 @@ HOLDER_STATES = {
 }
 
 current: ContextVar["TransactionContext | None"] = ContextVar("quorate_transaction", default=None)
-"""The transaction whose block the current code runs in."""
+"""The transaction of the enclosing `async with` block."""
 
 
 def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
@@ -132,7 +134,7 @@ class OpenBranch:
         """Prepares the branch once no other task is using it.
 
         `ended_by` is the task that ends the transaction block. This method does not wait for that task, even if the task still holds the
-        session, for example in an abandoned generator or across an HTTP response.
+        session. That can happen in an abandoned generator, or while an HTTP response is being sent.
         """
         is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.acquire(asyncio.current_task())
         try:
@@ -190,7 +192,9 @@ class TransactionContext(RenamedMembers, ABC):
         self._registering_early: asyncio.Task[None] | None = None
         self.ended_by: asyncio.Task[object] | None = None
         self._interruptible: dict[asyncio.Timeout, asyncio.Event] = {}
-        """Maps the timeout that interrupts each running `interruptible` block to the event that is set when that block ends."""
+        """One entry for each running `interruptible` block. The key is the `asyncio.Timeout` that can interrupt the block, and the value is
+        an event that is set when the block ends.
+        """
         self.working_tasks: list[asyncio.Task[object] | None] = []
         """The tasks that are inside an `interruptible` block."""
         self._last_step = ""
@@ -223,9 +227,10 @@ class TransactionContext(RenamedMembers, ABC):
         return max(0.001, self.until - asyncio.get_running_loop().time())
 
     def inner_response(self) -> PendingResponse | None:
-        """Returns the pending HTTP response that must end any session which the calling task holds open across that response.
+        """Returns the `PendingResponse` with which the calling task must register its sessions, so that they end together with this
+        transaction block.
 
-        Returns None if this transaction block is not responsible for ending such a session.
+        Returns None if this transaction block is not responsible for ending the task's sessions.
         """
         return None
 
@@ -239,8 +244,8 @@ class TransactionContext(RenamedMembers, ABC):
                 f"{self._last_step} has no compensation, so it must be the last step; do this work before it, or declare a `cancel` handler"
             )
         raise BadRequest(
-            "this object is not an active transaction, so its work would never be committed; use the `tx` from `async with "
-            "coordinator.begin() as tx`"
+            "this Transaction object is not active, so its work would never be committed; use the object that `async with "
+            "coordinator.begin() as tx` binds to `tx`"
         )
 
     def fail(self, error: BaseException) -> None:
@@ -387,8 +392,8 @@ class TransactionContext(RenamedMembers, ABC):
     async def _wait_for(self, taken: LockConflict, until: float) -> None:
         """Waits until the transaction that holds the lock is decided.
 
-        Raises Refused without waiting if the holder is rolling back. Its undo needs the row that this transaction has locked in the
-        database, so waiting would deadlock.
+        Raises Refused without waiting if the holder is rolling back. Waiting would deadlock, because the holder must restore a row that
+        this transaction has locked in the database.
         """
         left = min(until, self.until) - asyncio.get_running_loop().time()
         if taken.state != State.ACTIVE or left <= 0:

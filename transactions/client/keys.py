@@ -116,7 +116,7 @@ class GroupKeys(ResourceManager):
 
 
 class ReadRange:
-    """All keys in [start, end) as of one revision."""
+    """A range of keys, [start, end), as read at one revision."""
 
     def __init__(self, start: bytes, end: bytes, revision: int, items: tuple[KeyValue, ...]) -> None:
         self.start = start
@@ -156,7 +156,9 @@ class KeysWork(Work):
         """Does nothing, because the writes have not left this process."""
 
     async def read(self, key: bytes) -> KeyValue | None:
-        """Returns the key as this transaction sees it. A key that this transaction has written has revision 0."""
+        """Returns the key and its value, taking this transaction's buffered writes into account. A key that this transaction has written
+        has revision 0.
+        """
         if key in self.writes:
             value, lease = self.writes[key]
             return None if value is None else KeyValue(key, value, 0, 0, 0, lease)
@@ -168,7 +170,9 @@ class KeysWork(Work):
         return self.reads[key]
 
     async def read_range(self, start: bytes, end: bytes, *, limit: int, descending: bool) -> RangeResult:
-        """Returns the range as this transaction sees it. If the limit was reached, `total` counts only the keys that were read."""
+        """Returns the keys in the range, taking this transaction's buffered writes into account. If the limit was reached, `total` counts
+        only the keys that were read.
+        """
         seen = next((seen for seen in self.ranges if seen.covers(start, end)), None)
         if seen is None:
             # One extra key shows whether there are more. Further extra keys make up for those that this transaction deletes.
@@ -188,7 +192,9 @@ class KeysWork(Work):
         return RangeResult(seen.revision, len(ordered), len(wanted) < len(ordered), tuple(wanted))
 
     async def _fetch(self, start: bytes, end: bytes, needed: int, *, descending: bool) -> ReadRange:
-        """Reads at least `needed` keys from the range if it has that many, or the whole range if `needed` is 0."""
+        """Reads keys from the range until it has the number given by `needed`, or until the range is exhausted. If `needed` is 0, reads the
+        whole range.
+        """
         found: list[KeyValue] = []
         low, high, revision = start, end, 0
         while True:

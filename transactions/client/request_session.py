@@ -1,4 +1,4 @@
-"""A `session()` block that an HTTP response can end while a dependency still holds the session.
+"""A `session()` block that is ended when the HTTP response starts, even if a dependency still holds the session.
 
 Invariant: once the response starts, no further application statement reaches the session's transaction. Under `@app.middleware("http")`,
 the body of a streaming response runs concurrently with the commit and could otherwise add statements to the transaction.

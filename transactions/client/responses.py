@@ -20,7 +20,9 @@ from quorate.transactions.errors import RolledBack
 from quorate.transactions.log import run_to_completion
 
 End = Callable[[BaseException | None], Awaitable[None]]
-"""A function that ends one block as if the block had raised the given exception. If the argument is None, the block ends normally."""
+"""A function that ends a transaction or session block as if the block had raised the given exception. If the argument is None, the block
+ends normally.
+"""
 
 ASGI_ARGUMENTS = ("scope", "receive", "send")
 LATE_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_astack")
@@ -32,8 +34,8 @@ managers.
 
 _pending: ContextVar["PendingResponse | None"] = ContextVar("quorate_response", default=None)
 is_ending: ContextVar[bool] = ContextVar("quorate_is_ending", default=False)
-"""True while Quorate flushes, prepares and commits before a response. Unlike application code, this code is still allowed to use the
-sessions.
+"""True while Quorate flushes, prepares and commits before a response. During that time, Quorate may still use the sessions, but the
+application may not.
 """
 
 
@@ -69,7 +71,9 @@ class PendingResponse:
             await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
 
     async def end_blocks(self, reason: BaseException | None) -> None:
-        """Ends the open blocks as if `reason` had been raised in them. Any resulting error other than `reason` is raised."""
+        """Ends the open blocks as if the exception `reason` had been raised in them. If that causes a different error, the new error
+        propagates.
+        """
         self.has_started = True
         error = reason
         with ending():
@@ -93,7 +97,7 @@ def ending() -> Iterator[None]:
 
 
 def pending_response() -> PendingResponse | None:
-    """Returns the response to the request that `TransactionMiddleware` is serving, or None if that response has started."""
+    """Returns the `PendingResponse` of the current request under `TransactionMiddleware`, or None if the response has already started."""
     response = _pending.get()
     return None if response is None or response.has_started else response
 

@@ -1,4 +1,5 @@
-"""A transaction in the process that began it: the block, the votes, the decision and phase two. See `Status` in context.py.
+"""Runs a transaction in the process that began it. This module executes the `async with` block, collects the branches' votes, requests the
+decision and runs phase two. See `Status` in context.py.
 
 Invariant: only this process can request a commit. Until it has done so, it can safely roll back without waiting for the coordinator. A
 branch that cannot be finished here is finished later by any process that has declared the branch's database or action.
@@ -171,7 +172,7 @@ class Transaction(TransactionContext):
         return self._inner_response
 
     async def _end_before_response(self, error: BaseException | None) -> None:
-        """Exits the block on behalf of the task that holds it."""
+        """Exits the transaction block before the HTTP response starts, on behalf of the task that entered the block."""
         if self._status is not Status.NESTED:
             current.set(self)  # Deferred three-phase actions look up the current transaction. The caller's context is a copy.
         await self._leave(None if error is None else type(error), error, None)
@@ -253,7 +254,7 @@ class Transaction(TransactionContext):
     def _deciding_branch(self) -> OpenBranch | None:
         """Returns the branch whose local commit decides the transaction, or None.
 
-        If the transaction has messages, this method also records on them which database decides their outcome.
+        If the transaction has messages, this method also tags them with the database that decides their outcome.
         """
         messages = self.open_branches.get(TOPICS)
         deciding = self.open_branches.get(self.local.name) if self.local is not None else None
@@ -400,7 +401,9 @@ class Transaction(TransactionContext):
             application_logger().error("transaction ended with a mixed outcome", gid=self.gid, difference="; ".join(self.differences))
 
     async def _verdict(self, decision: Outcome) -> Verdict:
-        """Derives the outcome from the branches of this process and, after a rollback, from those of the services that joined."""
+        """Derives the transaction's outcome from this process's branches. After a rollback, the branches of the services that joined are
+        also considered.
+        """
         own = verdict_of(decision, (self.branches | self._results).values(), self.participants)
         if decision is Outcome.COMMITTED or not self._is_announced or own.outcome is Outcome.MIXED:
             return own

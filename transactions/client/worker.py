@@ -22,8 +22,8 @@ RESUBSCRIBE_DELAY_S = 0.2
 ORDERS_MAX = 32
 """The maximum number of branches of one database or action that are finished concurrently.
 
-The limit protects a recovering database from being flooded. It applies to each participant separately, because one participant that hangs
-would exhaust a shared limit.
+The limit protects a recovering database from being flooded. Each participant has its own limit, because a single hanging participant could
+use up a shared limit.
 """
 
 

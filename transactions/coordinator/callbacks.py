@@ -35,7 +35,7 @@ BRANCH_HEADER = "Quorate-Branch"
 ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
 """The pattern of an action name. It is a single path segment, so it cannot escape the service's base URL."""
 LEADER = "leader"
-"""The worker id of service branches, which stands for whichever node is the leader."""
+"""The worker id that is recorded for branches at HTTP services. It stands for whichever node is currently the leader."""
 CALL_TIMEOUT_S = 10.0
 """The timeout of one call. A service that needs longer responds with 425 and is called again."""
 CALLS_MAX = 64
@@ -115,7 +115,7 @@ class Callbacks:
         await self._session.close()
 
     async def call(self, gid: str, branch: Branch, step: str) -> ServiceResponse:
-        """Calls the service once. `step` is "" for the try phase, "/confirm" or "/cancel"."""
+        """Calls the service once. The `step` argument is "/confirm", "/cancel", or an empty string for the try phase."""
         address = self._addresses.get(branch.resource)
         if address is None:
             return ServiceResponse(ResponseKind.UNKNOWN, f"service {branch.resource} is not in this node's configuration")
@@ -148,7 +148,7 @@ class Callbacks:
         return ServiceResponse({409: ResponseKind.REFUSED, 425: ResponseKind.WORKING}.get(status, ResponseKind.UNKNOWN), reason)
 
     async def ask(self, transaction: TransactionRecord, *, left: float) -> Votes:
-        """Runs the try phase concurrently for all branches that need it, for at most `left` seconds."""
+        """Runs the try phase concurrently for all branches that need it. The `left` argument is the time limit in seconds."""
         votes = Votes()
         tried = []
         for branch in transaction.open_branches:

@@ -143,7 +143,7 @@ class Decisions:
         return Decision(state, decided.reason)
 
     def commit(self, now_ms: int, command: Commit) -> Decision | Ended:
-        """Commits a transaction that is not in the log yet because none of its branches had to be registered."""
+        """Commits a transaction that has no log entry yet. Such a transaction has no branch that needed to be registered."""
         _check_gid(command.gid)
         if (known := self.unfinished.get(command.gid)) is not None:
             return Decision(known.state, known.reason)  # The command is a retry.
@@ -349,7 +349,7 @@ def _checked_keys(keys: Sequence[Item[bytes]]) -> Sequence[bytes]:
 
 
 def _merged(branches: tuple[Branch, ...], added: Iterable[Branch]) -> tuple[Branch, ...]:
-    """Returns `branches` with the new branches from `added` appended.
+    """Returns the existing branches (`branches`) followed by the new ones (`added`).
 
     A branch that already exists is skipped, because an earlier attempt of the same command registered it.
     """

@@ -86,7 +86,7 @@ class DriverWork:
 
 
 class Driver:
-    """Schedules expiry and phase two for as long as this node is the leader."""
+    """Schedules the rollback of expired transactions and phase two of decided transactions, for as long as this node is the leader."""
 
     def __init__(self, machine: CoordinatorMachine, now_ms: int) -> None:
         self.workers: dict[str, ConnectedWorker] = {}
@@ -190,9 +190,9 @@ class Driver:
         return now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and unix_ms - transaction.began_ms >= HEARTBEAT_TIMEOUT_MS
 
     def _carry_out(self, transaction: TransactionRecord, now_ms: int, due: DriverWork, *, spared: str) -> None:
-        """Adds a `BranchOrder` to `due` for each branch that is due.
+        """Appends a `BranchOrder` to the pending work (`due`) for each branch whose next attempt is due.
 
-        Branches that belong to the process whose id is `spared` are skipped, because that process is still finishing them.
+        The `spared` argument is the id of a process that is still finishing its own branches. Those branches are skipped.
         """
         for branch in transaction.due_branches:
             if spared and branch.worker == spared:

@@ -129,7 +129,9 @@ def _messages_state(machine: TopicsMachine, id: str, *, commit: bool) -> BranchS
 
 
 class GroupWorker:
-    """The worker through which the coordinator's leader records the outcomes of branches in the cluster's own groups."""
+    """The worker that the coordinator's leader uses for branches in the cluster's own groups. It records the outcomes of those branches in
+    the log.
+    """
 
     def __init__(self, node: HostingNode, log: "Replica", machine: CoordinatorMachine, driver: Driver) -> None:
         self._node = node

@@ -181,7 +181,7 @@ class HttpApi:
             )
         if body.is_tried and not body.is_cancelled:
             raise BadRequest(
-                "a branch with `try` must also have `cancel`, or its effect could not be compensated when another branch votes no"
+                "a branch with `try` must also have `cancel`, so that its effect can be compensated if another branch votes no"
             )
         id = body.branch or f"{body.service}.{token_hex(4)}"
         options = CallbackOptions(body.is_tried, body.is_confirmed, body.is_cancelled)
@@ -250,6 +250,7 @@ async def _body(request: web.Request, kind: type[B]) -> B:
 def _outcome(gid: str, outcome: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
     """Returns the HTTP response for a decision.
 
-    The status is 409 if the outcome differs from `wanted`, so that scripts need to check only the status.
+    The status is 409 if the outcome differs from the requested one (`wanted`). Scripts can therefore check the status without parsing the
+    body.
     """
     return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=200 if outcome is wanted else 409)

@@ -38,9 +38,9 @@ KEYS_SHOWN = 3
 ROW_LOCK_BYTES = 200
 """The estimated memory that one row lock takes."""
 SMALL_COMMAND_BYTES = 1_024
-"""The maximum size of a command that can add branches or row locks to a running transaction even when storage is full.
+"""The size limit for commands that add branches or row locks to a running transaction while storage is full.
 
-Larger commands count as new data, because a few hundred sagas with large arguments would otherwise exhaust a node's memory.
+Larger commands are refused like any other new data. Otherwise a few hundred sagas with large arguments could exhaust a node's memory.
 """
 
 _COMMANDS: Mapping[int, type[AnyCommand]] = by_tag(AnyCommand)
@@ -106,9 +106,9 @@ class CoordinatorMachine(Decisions, StateMachine):
                 return command.reply(self.identify(now_ms, command))
 
     def adds_data(self, command: bytes) -> bool:
-        """Returns True if the command begins a transaction or adds a lot of data to one.
+        """Returns True if the command begins a transaction or adds a lot of data to one. Such commands are refused while storage is full.
 
-        Running transactions hold locks in databases, so they must be able to end even when storage is full.
+        Other commands are always accepted, because running transactions hold locks in databases and must be able to end.
         """
         if extends_transaction(command):
             return len(command) > SMALL_COMMAND_BYTES

@@ -15,7 +15,7 @@ from quorate.transactions.records import COMMITTED, ROLLED_BACK, State, began_ms
 RETENTION_MS = 3_600_000
 """How long an outcome is retained. Retries arrive within seconds, and a client that is in doubt queries within minutes."""
 RETAINED_MAX = 200_000
-"""The maximum number of retained outcomes. This many outcomes take about 40 MB."""
+"""The maximum number of retained outcomes. At this limit, the outcomes take about 40 MB."""
 OLDEST_COUNT = 1_000
 """The number of eviction candidates that are looked up at once."""
 

@@ -31,7 +31,7 @@ class Row(NamedTuple):
 
 
 def render(report: StatusReport, *, node: str, stale: str = "") -> str:
-    """Returns the page as HTML. A nonempty `stale` is the reason why the report comes from this node instead of the leader."""
+    """Returns the page as HTML. If the report comes from this node instead of the leader, the `stale` argument gives the reason."""
     style = templating.source("style.css") + templating.source("transactions.css", PACKAGE)
     return (
         templating.environment(PACKAGE)

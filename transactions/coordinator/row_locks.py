@@ -8,7 +8,7 @@ The row is free once all of them have released it.
 from collections.abc import Iterable, Iterator, Sequence
 
 HELD_MAX = 500_000
-"""The maximum total number of locked rows. This many locks take about 100 MB on each node."""
+"""The maximum total number of locked rows. At this limit, the locks take about 100 MB on each node."""
 
 
 class RowLocks:

@@ -124,8 +124,8 @@ class TransactionsService(Service):
     def _write(self, connection: ServerConnection, id: int, command: bytes) -> None:
         """Replicates one command.
 
-        The response consists of the status byte that precedes the result of any command sent without a client session, followed by the
-        state machine's result.
+        The response consists of a status byte followed by the state machine's result. Every command that is sent without a client session
+        gets a response in this format.
         """
         self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
 

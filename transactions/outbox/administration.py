@@ -85,7 +85,9 @@ class OutboxAdministration:
             )
 
     async def retry(self, ids: Collection[str]) -> int:
-        """Moves the given dead letters, or all dead letters if `ids` is empty, to the end of the outbox. Returns the number moved."""
+        """Moves dead letters back to the end of the outbox, and returns how many were moved. If `ids` is empty, all dead
+        letters are moved.
+        """
         copied = [name for name in (column.name for column in DEAD_LETTERS.c) if name not in ("seq", "attempts", "died_at")]
         return await self._remove(ids, [*copied, "attempts", "due_at"], [*(DEAD_LETTERS.c[name] for name in copied), literal(0), self._now])
 

@@ -3,7 +3,8 @@
 A client library can raise the same exception in both cases, so the relay checks whether other messages can be published. A message is
 *singled out* when it fails and a later message of the same batch is published.
 
-Invariant: as long as no message is published successfully, a relay blames at most one message that has not been singled out.
+Invariant: while nothing can be published, a relay attributes failures only to messages that have been singled out, and to at most one other
+message.
 """
 
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from itertools import count
 from socket import gaierror
 
 SUSPECT_COUNT_MAX = 20_000
-"""The maximum number of failing messages that a relay tracks. It equals the number of messages that one claim query examines.
+"""The maximum number of failing messages that a relay tracks. It equals the number of rows that the relay examines when it claims messages.
 
 If a message is dropped from tracking, it merely takes longer to become a dead letter.
 """
@@ -65,7 +66,9 @@ class Batch:
 
 
 class FailureClassifier:
-    """Tracks the recent successes and failures of one relay. A message becomes a dead letter after `attempts` attempts."""
+    """Tracks the recent successes and failures of one relay. The `attempts` argument is the number of attempts after which a message
+    becomes a dead letter.
+    """
 
     def __init__(self, attempts: int) -> None:
         self._attempts = attempts
@@ -115,11 +118,11 @@ class FailureClassifier:
         return Cause.MESSAGE if suspect.is_singled_out else Cause.ONLY_FAILURE
 
     def take_lookahead(self, id: str) -> int:
-        """Returns the number of messages queued behind this failing message that can be tried now. The result is usually 0.
+        """Returns how many of the messages queued behind this failing message may be tried now. The result is usually 0.
 
         Consecutive bad messages with the same key look like an outage until a message behind them is published. Trying those later messages
-        is called a lookahead. It is risky, because good messages become dead letters if a real outage ends during a lookahead. Each
-        lookahead therefore waits twice as long as the previous one and covers twice as many messages.
+        is called a lookahead. It is risky, because good messages become dead letters if a real outage ends during a lookahead. The delay
+        between lookaheads therefore doubles each time, and so does the number of messages tried.
         """
         depth, suspect = self._lookahead_depth, self._failing.get(id)
         if suspect is None or suspect.failure_count < depth * self._attempts:

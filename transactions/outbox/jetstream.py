@@ -108,6 +108,6 @@ def _check(subject: str, headers: Mapping[str, object], body_size: int, size_max
 
 
 async def _ignore(error: Exception) -> None:
-    """Ignores an error that the client reports through its callback. The client also raises the error, and the relay logs it at
-    that point.
+    """Ignores an error that the NATS client reports through its callback. Nothing is lost, because the client also raises the error and the
+    relay then logs it.
     """

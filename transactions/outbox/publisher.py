@@ -24,7 +24,7 @@ DISCONNECT_TIMEOUT_S = 2.0
 A broker that has stopped reading from its socket never confirms the close. RabbitMQ does this during a resource alarm, for example.
 """
 LATE_CALL_COUNT_MAX = 1_000
-"""The maximum number of synchronous `publish` calls whose results are kept after they have timed out.
+"""The maximum number of timed-out synchronous `publish` calls that are tracked so that a later attempt can use their results.
 
 The limit is needed because a result is never read if another relay takes over the message.
 """

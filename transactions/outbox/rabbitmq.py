@@ -84,7 +84,7 @@ class RabbitMQ(Broker[Link]):
         except DeliveryError as error:
             if self._is_rejection(error):
                 raise
-            raise Unavailable(f"RabbitMQ responded to {topic!r} with basic.nack: a queue is full or unavailable") from None
+            raise Unavailable(f"RabbitMQ refused a message for topic {topic!r} with basic.nack: a queue is full or unavailable") from None
         except ChannelNotFoundEntity as error:
             raise Unavailable(f"RabbitMQ has no exchange {self._exchange!r}: {error}") from None
         except (AMQPError, ChannelInvalidStateError, OSError) as error:

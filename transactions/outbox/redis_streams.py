@@ -20,7 +20,7 @@ Every other error indicates a problem with the server, for example OOM, MISCONF,
 CLUSTERDOWN, NOAUTH or NOPERM.
 """
 ALWAYS_ACCEPTED_BYTES = 1_000_000
-"""A size that every server accepts, because proto-max-bulk-len and client-query-buffer-limit cannot be set below 1 MiB."""
+"""A message size that every Redis server accepts, because proto-max-bulk-len and client-query-buffer-limit cannot be set below 1 MiB."""
 
 
 class RedisStreams(Broker["Redis"]):

@@ -23,7 +23,7 @@ from quorate.transactions.outbox.store import ClaimedMessage, ClaimOrder, Outbox
 from quorate.transactions.tasks import wait_until_set
 
 IN_FLIGHT_MAX = 512
-"""The maximum number of claimed messages in memory. This many messages take 512 MiB if each has the largest possible body."""
+"""The maximum number of claimed messages in memory. At this limit, the messages take 512 MiB if each has the largest possible body."""
 BATCH_MAX = 256
 """The maximum number of messages that the relay claims from the table at once."""
 PROBE_COUNT = 8
@@ -50,7 +50,8 @@ class RelaySettings:
     def counts(self, attempts: int) -> bool:
         """Returns True if a failed attempt during an outage counts towards the message's limit of attempts.
 
-        Early attempts are counted so that the backoff grows. The second half of the limit is reserved for after the outage.
+        Early attempts are counted so that the backoff grows. An outage can use up only half of the allowed attempts, so that the rest
+        remain available afterwards.
         """
         return attempts <= max(1, self.attempts // 2)
 
@@ -186,8 +187,8 @@ class Relay:
             self._return(*passed, *(ReturnedMessage(each, is_tried=False) for each in waiting))
 
     def _lookahead_count(self, failure: _Failure) -> int:
-        """Returns the number of messages queued behind a failed message that should be tried, to find out whether the failure
-        is an outage.
+        """Returns how many of the messages queued behind a failed message should be tried. Trying them reveals whether the failure is
+        caused by an outage.
         """
         if failure.cause is Cause.OUTAGE:
             return self._classifier.take_lookahead(failure.returned.claimed.message.id)
@@ -292,7 +293,7 @@ class Relay:
 
 
 def _chains(claimed: Collection[ClaimedMessage]) -> Collection[list[ClaimedMessage]]:
-    """Groups messages into chains that must be published in order."""
+    """Groups messages by topic and key. The messages in each group must be published in order."""
     chains: dict[tuple[str, str | int], list[ClaimedMessage]] = {}
     for each in claimed:
         chains.setdefault((each.message.topic, each.seq if each.message.key is None else each.message.key), []).append(each)

@@ -44,9 +44,9 @@ TRANSACTION_TIMEOUT_S = 5.0
 transaction so that other relays can continue.
 """
 EXAMINED_MAX = 20_000
-"""The maximum number of due messages that one claim query examines in search of messages that are not blocked.
+"""The maximum number of due messages that the relay examines in one query while looking for unblocked messages to claim.
 
-Examining this many messages takes at most 0.1 s.
+At this limit, the query takes at most 0.1 s.
 """
 ERROR_LENGTH_MAX = 500
 HOST_LENGTH_MAX = 64

@@ -7,6 +7,6 @@ try:
     import sqlalchemy  # noqa: F401
 except ModuleNotFoundError:
     raise ModuleNotFoundError(
-        'databases in transactions require SQLAlchemy and a driver; install Quorate with the "transactions" extra: run pip '
+        'using a database in a transaction requires SQLAlchemy and a driver; install Quorate with the "transactions" extra: run pip '
         "install '.[transactions]' in its source directory"
     ) from None

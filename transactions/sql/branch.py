@@ -212,7 +212,9 @@ class LocalWork(_BranchWork):
         try:
             return await self._database.settle(self._branch)
         except QuorateError as unknown:
-            raise Uncertain(f"the response to COMMIT was lost, and its outcome cannot be checked: {unknown}") from None
+            raise Uncertain(
+                f"the response to COMMIT was lost, and checking whether the transaction committed also failed: {unknown}"
+            ) from None
 
     async def abandon(self) -> None:
         await asyncio.shield(self._database.spawn(self._transaction.rollback()))

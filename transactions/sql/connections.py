@@ -29,7 +29,7 @@ CONTROL_TIMEOUT_S = 30.0
 Without the timeout, a paused database would block the connection forever.
 """
 OWNER = "quorate_owner"
-"""The key in a connection's `info` for the process id and the event loop that opened it."""
+"""The key under which a connection's `info` stores the process id and the event loop that opened the connection."""
 
 _inherited: list[object] = []
 """The connections inherited from the parent process (at most one pool's worth per engine).
@@ -89,9 +89,7 @@ class Connections:
         raise AssertionError("unreachable")
 
     async def isolation(self) -> str | None:
-        """Returns the engine's default isolation level if the dialect has to specify it when beginning a transaction, and None
-        otherwise.
-        """
+        """Returns the engine's default isolation level, or None if the dialect does not need to specify it when beginning a transaction."""
         connection = await self.connect(timeout=CONNECT_TIMEOUT_S)
         try:
             return await self.dialect.isolation(connection)

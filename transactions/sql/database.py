@@ -37,14 +37,15 @@ Several attempts can be needed, because another connection can prepare or finish
 ACTION_TIMEOUT_S = 30.0
 """The lock timeout and the idle timeout of a TCC action's transaction."""
 ABANDONED_MAX = 10_000
-"""The maximum number of abandoned branches that are remembered. This many entries take about 3 MB.
+"""The maximum number of abandoned branches that are remembered. At this limit, the entries take about 3 MB.
 
 An entry is normally removed almost immediately, when the transaction is decided.
 """
 CLEANUP_INTERVAL_S = 600.0
 """The interval between cleanups of old rows."""
 MARGIN_MS = 24 * 3_600_000
-"""A safety margin at the end of a row's retention period. A row that is within this margin of being deleted is not trusted.
+"""A safety margin at the end of a row's retention period. Within this margin, the row might already have been deleted, so its absence
+proves nothing.
 
 The margin allows for clock skew, including skew between the nodes of a database cluster.
 """
@@ -111,9 +112,10 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 raise self.connections.bad(str(error)) from None
         if known != coordinator:
             raise self.connections.bad(
-                f"it is used by coordinator {known}, but this is coordinator {coordinator}, and the two would not see each "
-                "other's transactions. Use the first coordinator's cluster or data directory. If its data is permanently lost, "
-                f"run: DELETE FROM {tables.coordinator};"
+                f"it is used by coordinator {known}, but this process is connected to coordinator {coordinator}. Two "
+                "coordinators cannot share a database, because neither sees the other's transactions. Use the cluster or data "
+                f"directory of coordinator {known}. If that coordinator's data is permanently lost, run: DELETE FROM "
+                f"{tables.coordinator};"
             )
         self._isolation = await self.connections.isolation()
         self._tables = tables
@@ -161,9 +163,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         return await self.connections.begin(branch, isolation=self._isolation, timeout=timeout, for_application=True)
 
     def in_own_role(self, statement: str = "") -> str:
-        """Returns `statement`, preceded by SQL that undoes any SET ROLE that the application has run. It is used at the end of a
-        transaction.
-        """
+        """Returns the statement, prefixed with SQL that reverts any SET ROLE by the application. It is used at the end of a transaction."""
         return "; ".join(filter(None, (self._role_reset, statement)))
 
     async def prepare(self, transaction: OpenTransaction, branch: BranchId) -> None:
@@ -257,7 +257,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         return result
 
     async def commit(self, transaction: OpenTransaction, has_committed: Callable[[], Awaitable[bool]], last: str = "") -> None:
-        """Commits a local transaction, after first running the SQL statement in `last` if one is given.
+        """Commits a local transaction. If an SQL statement is passed as `last`, it is run just before the commit.
 
         If the response to COMMIT is lost, `has_committed` is called to determine the outcome.
         """
@@ -313,8 +313,8 @@ async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, 
     Raises Refused for a try phase that arrives after its cancel phase. Raises BadRequest for a sequence of operations that no coordinator
     would send.
 
-    The function always inserts before it reads. Of two concurrent calls, one therefore waits for the other, and neither takes a gap lock
-    that the other needs.
+    This function always inserts before it reads. If two calls run concurrently, one therefore waits for the other, and they cannot deadlock
+    on gap locks.
     """
     own, tried = row(branch, Mark(operation.value)), row(branch, Mark.TRY)
     if not await tables.insert(connection, own):

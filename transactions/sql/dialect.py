@@ -59,7 +59,9 @@ class Dialect(ABC):
     """The execution options of a control connection, whose statements are outside any application transaction."""
     has_xa = True
     is_prepared_bound = False
-    """True if a prepared branch can be finished only on the connection that prepared it, for as long as that connection is open."""
+    """True if the connection that prepared a branch keeps exclusive control of it. No other connection can finish the branch until that
+    connection closes.
+    """
     is_rollback_durable = True
     """True if the rollback of a prepared branch is on disk when the server responds. If False, the rollback is flushed by the server's next
     commit.
@@ -145,7 +147,7 @@ class Dialect(ABC):
 
     @abstractmethod
     async def commit(self, send: Send, last: str = "") -> None:
-        """Commits a local transaction, after first running the SQL statement in `last` if one is given.
+        """Commits a local transaction. If an SQL statement is passed as `last`, it is run just before the commit.
 
         The statement and the commit share one round trip if the driver allows it.
         """
@@ -156,7 +158,9 @@ class Dialect(ABC):
         return ""
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
-        """Runs the statement `marker` and prepares the branch. Raises Refused if the database rolled back instead."""
+        """Runs the SQL statement that inserts the commit marker (`marker`), and prepares the branch. Raises Refused if the database rolled
+        back instead.
+        """
         raise NotImplementedError(self.label)
 
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
@@ -168,16 +172,17 @@ class Dialect(ABC):
         raise NotImplementedError(self.label)
 
     async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:  # noqa: B027
-        """Detaches a prepared branch from the connection that still holds it, so that `connection` can finish the branch."""
+        """Detaches a prepared branch from the connection that prepared it, so that the given connection can finish the branch."""
 
     async def prepared(self, connection: AsyncConnection) -> list[str]:
         """Returns the names of all prepared transactions, including those that Quorate did not create."""
         return []
 
     async def ensure_table(self, connection: AsyncConnection, name: str, create: str) -> None:
-        """Runs the statement `create` if the table is missing. It is safe for several processes to do this concurrently.
+        """Runs the given CREATE TABLE statement if the table is missing. It is safe for several processes to do this concurrently.
 
-        The connection must use `control_options`, because PostgreSQL rejects every statement after an error inside a transaction.
+        The connection must use `control_options` and so be outside a transaction. Inside a transaction, PostgreSQL rejects every statement
+        that follows an error.
         """
         look = f"SELECT 1 FROM {name} WHERE 1 = 0"
         try:

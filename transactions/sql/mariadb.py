@@ -199,7 +199,9 @@ class MariaDB(Dialect):
             raise BadRequest(f"the server does not support XA transactions: {error.orig}") from None
 
     async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
-        """Checks the privileges by preparing the statement, because CREATE TABLE cannot be rolled back."""
+        """Checks the user's privileges by preparing the statement without executing it. Executing it is not an option, because CREATE TABLE
+        cannot be rolled back.
+        """
         await connection.execute(text("SET @quorate_statement = :statement"), {"statement": statement})
         await connection.exec_driver_sql("PREPARE quorate_statement FROM @quorate_statement")
 

@@ -121,7 +121,9 @@ class OpenTransaction:
         return self
 
     async def rollback(self) -> None:
-        """Rolls the transaction back. It never raises, because a database rolls back when the connection is lost."""
+        """Rolls the transaction back. This method never raises. If the rollback fails, it closes the connection, which makes the database
+        roll back.
+        """
         if self.stage in (Stage.ENDED, Stage.PREPARED):
             return
         was_open, self.stage = self.stage is Stage.OPEN, Stage.ENDED
@@ -173,7 +175,7 @@ class OpenTransaction:
             await discard(self.connection)
 
     def check(self) -> None:
-        """Raises Refused if the transaction has ended, so that the application can no longer use it."""
+        """Raises Refused if the transaction has ended. This check prevents the application from using an ended transaction."""
         if self.stage is Stage.OPEN and self._has_begun and not self._end_reason and self._dialect.has_left_transaction(*self._driver):
             self._end_reason = ENDED_UNSEEN
         if self._end_reason:
@@ -264,7 +266,9 @@ def _flush(session: Session, closes: bool) -> None:
 
 
 async def _notice_loss(connection: AsyncConnection) -> None:
-    """Makes SQLAlchemy notice the lost connection, so that it also invalidates the pool's other connections of the same age."""
+    """Makes SQLAlchemy notice the lost connection, so that it also invalidates the other pooled connections that were opened before the
+    loss.
+    """
     with suppress(Exception):
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             await connection.exec_driver_sql("SELECT 1")

@@ -185,12 +185,16 @@ class PostgreSQL(Dialect):
 
     async def commit(self, send: Send, last: str = "") -> None:
         if (tag := await send(f"{last}; COMMIT" if last else "COMMIT")) != "COMMIT":
-            raise Refused(f"the transaction was rolled back because an earlier statement failed ({tag})")
+            raise Refused(
+                f"the transaction was rolled back because an earlier statement failed (the server responded to COMMIT with {tag})"
+            )
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
         # After a failed statement, the server responds with the tag ROLLBACK instead of an error.
         if (tag := await send(f"{marker}; PREPARE TRANSACTION '{branch}'")) != "PREPARE TRANSACTION":
-            raise Refused(f"the branch was rolled back because an earlier statement failed ({tag})")
+            raise Refused(
+                f"the branch was rolled back because an earlier statement failed (the server responded to PREPARE TRANSACTION with {tag})"
+            )
 
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
         await send(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{branch}'")
@@ -209,9 +213,10 @@ def _is_asyncpg_old() -> bool:
 
 
 def _old_asyncpg_sender(connection: _Asyncpg) -> Send:
-    """Returns a sender that keeps asyncpg informed of the open transaction.
+    """Returns a `Send` function that also tells asyncpg whether a transaction is open.
 
-    Before 0.32, asyncpg opens a cursor only in a transaction that it knows about, and `session.stream()` needs a cursor.
+    `session.stream()` needs a cursor, and versions of asyncpg before 0.32 refuse to open a cursor unless they know that a transaction is
+    open.
     """
 
     async def send(statements: str) -> str:

@@ -24,7 +24,8 @@ def engine_of(maker: Any) -> object:
     """Returns the engine to which a sessionmaker is bound."""
     if (engine := maker.kw.get("bind")) is None:
         raise BadRequest(
-            "the sessionmaker is not bound to an engine; pass a URL or an AsyncEngine as url, and the sessionmaker as sessionmaker="
+            "the sessionmaker is not bound to an engine; pass a URL or an AsyncEngine as the `url` argument, and pass the "
+            "sessionmaker as the `sessionmaker` argument"
         )
     return engine
 
@@ -55,6 +56,7 @@ class Sessions:
 def _refuse_other_connections(session: Session, transaction: object, connection: Connection) -> None:
     if connection is not session.bind:
         raise BadRequest(
-            "the session's binds or get_bind() chose a connection outside the transaction, whose writes would not commit with it. "
-            "Declare each engine as a database, with a sessionmaker that uses only that engine"
+            "the session's `binds` option or get_bind() method chose a connection outside the transaction. Writes on that "
+            "connection would not commit with the transaction. Declare each engine as a database, with a sessionmaker that "
+            "uses only that engine"
         )

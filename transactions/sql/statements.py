@@ -72,7 +72,9 @@ def mysql_ending(sql: str, definition_of: Callable[[Routine], str]) -> str | Non
 
 
 def _mysql_code(sql: str) -> str:
-    """Returns `sql` without comments and string literals. A literal that is executed as dynamic SQL becomes a statement."""
+    """Returns the SQL text without comments and string literals. The contents of a literal that is executed as dynamic SQL are kept as a
+    separate statement.
+    """
 
     def replacement(found: re.Match[str]) -> str:
         return f"; {found['literal'][1:-1]} " if found["dynamic"] else (found["name"] or " ").replace(";", " ")

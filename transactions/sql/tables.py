@@ -67,9 +67,9 @@ def row(branch: BranchId, operation: Mark) -> Row:
 
 
 def is_tombstone(error: Exception, branch: BranchId) -> bool:
-    """Returns True if the statement from `Tables.marker` failed because its row already exists.
+    """Returns True if the error means that the INSERT from `Tables.marker` hit an existing row with the same key.
 
-    SQLite's error names the key's columns, and other databases name its values.
+    SQLite's error message contains the names of the key's columns, whereas the messages of other databases contain the key's values.
     """
     message = str(root(error))
     return branch.gid in message or "quorate_branches.gid" in message
@@ -129,9 +129,9 @@ class Tables:
         await self.dry_run_statements(connection, uses, self.create())
 
     async def dry_run_statements(self, connection: AsyncConnection, uses: Sequence[str], creates: Sequence[str]) -> None:
-        """Checks that the database user has the privileges to run the statements in `uses`.
+        """Checks that the database user has the privileges to run the given statements (`uses`).
 
-        If any of those statements refers to a missing table, the statements in `creates` are also checked.
+        If any of them refers to a missing table, the statements that create the tables (`creates`) are also checked.
         """
         if any([await self._lacks_table(connection, statement) for statement in uses]):
             for statement in creates:
@@ -154,7 +154,7 @@ class Tables:
     def missing_privileges(self, *further: str) -> BadRequest:
         """Returns an error that lists the SQL statements that an administrator must run to set up these tables.
 
-        The statements in `further` are appended to the list.
+        Any statements passed as arguments are appended to the list.
         """
         grants = [f"GRANT SELECT, INSERT, DELETE ON {table} TO {self.grantee}" for table in (self.coordinator, self.branches)]
         statements = [*self.create(), *self._dialect.schema_grants(self.schema, self.grantee), *grants, *further]

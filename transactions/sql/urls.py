@@ -124,7 +124,7 @@ LIBPQ_TUNING = (
 )
 """The libpq parameters that asyncpg does not support and that are safe to ignore."""
 LIBPQ_OPTIONAL = ("channel_binding", "gssencmode", "load_balance_hosts")
-"""The libpq parameters that asyncpg can satisfy only with the values `disable` and `prefer`."""
+"""The libpq parameters that can be used with asyncpg only if their value is `disable` or `prefer`."""
 LIBPQ_ONLY = ("hostaddr", "require_auth", "requirepeer", "sslcertmode", "sslcrldir", "sslnegotiation")
 
 WITHOUT_PREPARED_STATEMENTS: Mapping[str, Mapping[str, object]] = {
@@ -164,11 +164,15 @@ def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
 def _asyncpg_arguments(url: URL) -> tuple[URL, dict[str, Any]]:
     if unsupported := _libpq_only(url):
         name = unsupported[0]
-        raise BadRequest(f"asyncpg does not support {name}={url.query[name]}; start the URL with postgresql+psycopg://")
+        raise BadRequest(
+            f"asyncpg does not support {name}={url.query[name]}; use psycopg instead by starting the URL with postgresql+psycopg://"
+        )
     url, dsn = _take(url.difference_update_query([*LIBPQ_TUNING, *LIBPQ_OPTIONAL]), *ASYNCPG_DSN)
     url, numbers = _take(url, *ASYNCPG_NUMBERS)
     if unknown := sorted(url.query.keys() - {*ASYNCPG_ARGUMENTS, *ASYNCPG_IF_KNOWN}):
-        raise BadRequest(f"the URL has an unknown parameter {unknown[0]!r}; pass a server setting as options=-c%20name%3Dvalue")
+        raise BadRequest(
+            f"the URL has an unknown parameter {unknown[0]!r}; if it is a server setting, pass it in the form options=-c%20name%3Dvalue"
+        )
     arguments: dict[str, Any] = {name: ASYNCPG_NUMBERS[name](value) for name, value in numbers.items()}
     if (timeout := arguments.pop("connect_timeout", 0)) > 0:
         arguments["timeout"] = timeout

@@ -30,7 +30,7 @@ class Operation(IntEnum):
 
 
 ADDING = frozenset({Operation.SEND, Operation.HOLD, Operation.PUBLISH})
-"""The operations that a cluster refuses while it is low on disk or over its storage quota."""
+"""The operations that a cluster refuses while it is low on disk space or over its storage quota."""
 
 
 class Query(IntEnum):
@@ -67,7 +67,7 @@ class Position(Record, tag=ResultTag.OK):
 
 
 class Changed(Record, tag=ResultTag.OK):
-    """The number of dead letters that were revived or dropped."""
+    """The number of dead letters that were scheduled for redelivery or deleted."""
 
     letter_count: int
 
@@ -219,7 +219,7 @@ class GetOverview(Request[Overview], tag=Query.SURVEY):
 
 
 class ListDead(Request[DeadLetters], tag=Query.DEAD):
-    """Reads the dead letters of a group after a sequence number."""
+    """Reads a group's dead letters, starting after the given sequence number."""
 
     topic: str
     group: str

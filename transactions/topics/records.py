@@ -71,7 +71,7 @@ class HeldMessages(NamedTuple):
     """The messages of an undecided transaction, which are held back from consumers until it commits."""
 
     id: str
-    """The gid of the transaction, followed by a process-specific suffix if the sender joined the transaction instead of beginning it."""
+    """The gid of the transaction. If the sender joined the transaction instead of beginning it, a process-specific suffix is appended."""
     worker: str
     """The id of the process that sent the messages. That process reports the decision unless it dies."""
     decider: str

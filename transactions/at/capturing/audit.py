@@ -19,7 +19,7 @@ class WriteAudit:
         self._images = images
         self._sql = sql
         self._expected: Counter[Hashable] | None = None
-        """The highest counter values that the recorded statements account for, or None while the audit is stopped."""
+        """The highest counter values that the recorded statements can explain, or None while the audit is stopped."""
         self._reinserting: set[Hashable] = set()
         self.has_unchecked = False
         """True if a write may have happened since the last check."""
@@ -40,9 +40,9 @@ class WriteAudit:
         self._expected, self.has_unchecked = None, False
 
     def expect(self, table: Table, row_count: int, *, deleted_count: int = 0, statement_count: int = 1) -> None:
-        """Records that `row_count` row writes are expected, of which `deleted_count` are deletions.
+        """Adds `row_count` to the number of expected row writes. `deleted_count` is the number of those writes that are deletions.
 
-        Pass `statement_count=0` for rows that a foreign key action changes.
+        For rows that are changed by a foreign key action, pass `statement_count=0`.
         """
         if self._expected is not None:
             self._expected[table.counter] += statement_count if self._images.counts_statements else row_count
@@ -57,7 +57,9 @@ class WriteAudit:
             self.expect(table, row_count, statement_count=0)
 
     def allow_reinsertions(self, table: Table) -> None:
-        """Tolerates matching numbers of extra insertions and deletions. PostgreSQL counts one of each when an upsert loses a race."""
+        """Tolerates extra insertions and deletions if their numbers are equal. PostgreSQL counts one insertion and one deletion when an
+        upsert loses a race.
+        """
         self._reinserting.add(table.counter)
 
     def check(self) -> str:

@@ -53,7 +53,7 @@ class CaptureContext:
     def check_no_cascade(self, table: Table, changes: Sequence[Change], followed: Collection[str]) -> None:
         """Raises BadRequest if an update cascaded to dependent rows that were not captured before the statement ran.
 
-        `followed` names the columns whose dependent rows were captured.
+        The `followed` argument lists the columns whose dependent rows were captured.
         """
         others = table.referenced.difference(followed)
         changed = {name for before, after in changes if before and after for name in others if before[name] != after[name]}
@@ -80,7 +80,9 @@ class CaptureContext:
 
 
 def differences(table: Table, before: Sequence[Row], after: Sequence[Row]) -> list[Change]:
-    """Pairs before and after images by row identity. An unpaired row was deleted or inserted."""
+    """Matches each row's before image with its after image. A row with only a before image was deleted, and a row with only an after image
+    was inserted.
+    """
     unpaired = by_identity(table, after)
     changes = []
     for each, rows in by_identity(table, before).items():

@@ -30,7 +30,9 @@ class Dependents:
 
 
 def children(catalog: Catalog, rows: RowAccess, parent: AffectedRows) -> Iterator[AffectedRows]:
-    """Yields the rows that directly reference the parent rows and would be changed with them. The parent rows must be locked."""
+    """Yields the rows that reference the parent rows directly and that a foreign key action would change. The parent rows must
+    be locked.
+    """
     if not parent.rows or (parent.written is not None and not parent.written & parent.table.referenced):
         return
     for reference in catalog.references(parent.table):
@@ -83,7 +85,9 @@ def dependents(catalog: Catalog, rows: RowAccess, parents: Sequence[AffectedRows
 
 
 def by_identity(table: Table, rows: Sequence[Row]) -> dict[Identity, list[Row]]:
-    """Groups rows by identity. Only rows without a usable key can share an identity."""
+    """Groups rows by the values that identify them (see `Identity`). A group can hold more than one row only if its rows have no usable
+    key.
+    """
     grouped: dict[Identity, list[Row]] = {}
     for row in rows:
         grouped.setdefault(identity(table, row), []).append(row)

@@ -1,8 +1,8 @@
 """Captures the row images of INSERT, upserts and REPLACE.
 
-The after images come from RETURNING. The existing row that an upsert updates is known only while the statement runs, so the upsert's update
-clause is rewritten to copy the before image into a session variable. This technique takes no additional locks, and works with any kind of
-unique index.
+The after images come from RETURNING. The before images are harder to get, because it is not known in advance which rows an upsert will
+update. The upsert's update clause is therefore rewritten to copy each before image into a session variable. This technique takes no
+additional locks, and works with any kind of unique index.
 """
 
 import json
@@ -98,8 +98,8 @@ def _upsert_in_postgresql(capture: CaptureContext, statement: Insert, table: Tab
 def _rows_that_sqlite_updates(capture: CaptureContext, statement: Insert, table: Table) -> list[Row]:
     """Finds the rows that an upsert will update, by running the upsert and rolling it back.
 
-    SQLite has no session variables to copy the rows into. However, a dry run leaves no trace in SQLite and does not even consume generated
-    keys.
+    SQLite has no session variables that could hold the before images. A dry run is safe instead, because it leaves no trace in SQLite and
+    does not even consume generated keys.
     """
     sql, rows = capture.sql, capture.rows
     # `id = excluded.id` changes nothing if the key is the only thing that can conflict.
@@ -110,7 +110,7 @@ def _rows_that_sqlite_updates(capture: CaptureContext, statement: Insert, table:
         if any(key != table.key for key in table.unique) or re.sub(r'["\s]', "", assignment.value).lower() != f"excluded.{name.lower()}"
     }
     if not table.key or any(name in changing or table.columns[name].is_computed for name in table.key):
-        raise cannot_undo(table.name, "on SQLite, an upsert requires a table with a key, and must not be able to change that key")
+        raise cannot_undo(table.name, "on SQLite, an upsert is supported only if the table has a key and the upsert cannot change that key")
     capture.audit.stop()
     sql.execute("SAVEPOINT quorate_trial")
     try:
@@ -155,9 +155,9 @@ def _insert_in_mariadb(capture: CaptureContext, statement: Insert, table: Table)
 
 
 def _paired_with_copies(table: Table, returned: Sequence[Row], copies: Sequence[Row], assigned: Sequence[str]) -> Iterator[Change]:
-    """Pairs the returned rows with their before images.
+    """Pairs the rows from RETURNING with their before images.
 
-    A row is returned each time it is written and copied each time it is updated, and both sequences are in the same order.
+    RETURNING yields a row for every write, and a before image is copied for every update. Both sequences are in the order of the writes.
     """
     waiting = list(reversed(copies))
     compared = [name for name in table.stored if name in assigned or not table.columns[name].has_update_timestamp]
@@ -192,7 +192,8 @@ def _copied_rows(capture: CaptureContext, table: Table) -> list[Row]:
     rows = [row.split(",") for row in (copied or b"").decode().split(";")[:-1]]
     if copied is None or any(len(row) != len(table.imaged) for row in rows):
         raise cannot_undo(
-            table.name, "the hexadecimal images of the rows that an upsert updated exceed max_allowed_packet; write fewer rows at a time"
+            table.name,
+            "the upsert updated so many rows that their old values, in hexadecimal, exceed max_allowed_packet; write fewer rows at a time",
         )
     return [capture.rows.decoded(table, table.imaged, [None if text == "-" else bytes.fromhex(text) for text in row]) for row in rows]
 

@@ -182,7 +182,9 @@ def _find(capture: CaptureContext, statement: Modification, target: Target) -> S
         [(count,)] = capture.sql.rows(f"{statement.with_clause} SELECT count(DISTINCT {source.qualifier}::text) {statement.search}")
         if count > len(found):
             raise cannot_undo(
-                table.name, "row-level security allows deleting rows that AT mode is not allowed to lock; add a policy for UPDATE"
+                table.name,
+                "row-level security lets this user delete rows but not lock them, and AT mode must lock them first; add a "
+                "policy for UPDATE",
             )
     if statement.is_joined and any(is_anonymous(table.key, row) for row in found):
         # If several rows are identical, a join selects either all of them or none of them.
@@ -248,7 +250,8 @@ def _changed_columns(found: SelectedRows) -> frozenset[str] | None:
 def _updates(table: Table, before: list[Row], after: list[Row], new_keys: dict[Identity, Identity]) -> list[Change]:
     """Pairs the before and after images of updated rows.
 
-    At most one row is paired by elimination, which is necessary if the database converted the row's new key to a different value.
+    The database may convert a row's new key to a different value, so that the row cannot be matched by key. If exactly one before image and
+    one after image are left over, they are paired with each other.
     """
     unpaired = {identity(table, row): row for row in after}
     changes = [Change(row, unpaired.pop(new_keys.get(key := identity(table, row), key), None)) for row in before]

@@ -16,7 +16,7 @@ from quorate.transactions.at.sql import MARKER, Result
 from quorate.transactions.at.syntax.statement import Insert
 
 CANDIDATES_MAX = 100_000
-"""The maximum number of existing rows that are read to distinguish them from the new rows."""
+"""The maximum number of existing rows that are read before an INSERT, so that the new rows can be identified afterwards."""
 
 _VALUE = rf"{MARKER.pattern}|[-+]?\d[\w.]*|\w*\s*'(?:[^'\\]|''|\\.)*'|NULL|TRUE|FALSE"
 _CONSTANT = re.compile(rf"(?:{_VALUE})|(?:UUID_TO_BIN|UNHEX)\s*\(\s*(?:{_VALUE})\s*(?:,\s*\w+\s*)?\)", re.IGNORECASE)

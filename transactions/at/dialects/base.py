@@ -31,7 +31,8 @@ class ImageDialect(SchemaReader):
     wait_s = 1.0
     """How long a session waits for a global row lock.
 
-    While it waits, the session holds the database's lock on the row, which prevents the other transaction from undoing its change.
+    While it waits, the session holds the database's own lock on the row. The transaction that holds the global lock cannot undo its change
+    during that time.
     """
     has_hidden_writes = True
     """True if any statement can write through a function, or through a trigger or foreign key that the user cannot see."""
@@ -58,19 +59,19 @@ class ImageDialect(SchemaReader):
     # Values
 
     def read(self, column: Column, expression: str) -> str:
-        """Returns the SQL that reads an expression of the column's type in the form that `decoded` expects."""
+        """Wraps an SQL expression of the column's type so that its result can be passed to `decoded`."""
         return expression
 
     def decoded(self, column: Column, value: Any) -> Any:
-        """Converts the result of `read` to an image."""
+        """Converts a value that was selected with the SQL from `read` to a row image value."""
         return value
 
     def evaluated(self, column: Column, expression: str) -> str:
-        """Returns the SQL that reads an arbitrary expression in the form that `value` expects."""
+        """Wraps an arbitrary SQL expression so that its result can be passed to the `value` method."""
         return expression
 
     def value(self, sql: SqlExecutor, column: Column, image: Any) -> str:
-        """Returns an SQL expression that evaluates to the value of an image."""
+        """Returns an SQL expression that evaluates to the column value stored in `image`."""
         return sql.bind(image)
 
     @abstractmethod
@@ -93,7 +94,7 @@ class ImageDialect(SchemaReader):
         return {}
 
     def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
-        """Converts an image in an undo record of format 1."""
+        """Converts a column value from a format 1 undo record to the current representation."""
         return image
 
     # Side effects and errors

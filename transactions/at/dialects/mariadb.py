@@ -260,8 +260,8 @@ class MariaDBImageDialect(ImageDialect):
     def using(self, sql: SqlExecutor, settings: Settings) -> Iterator[None]:
         """Applies the settings for the duration of the block.
 
-        The previous settings are restored even after an error, because settings outlast the transaction and the connection returns to a
-        pool.
+        The previous settings are restored even after an error. Otherwise the new settings would outlast the transaction and affect the next
+        user of the pooled connection.
         """
         timeout = "max_statement_time" if getattr(sql.connection.dialect, "is_mariadb", False) else "max_execution_time"
         zone = {"time_zone": settings["time_zone"]} if settings else {}
@@ -284,7 +284,9 @@ class MariaDBImageDialect(ImageDialect):
         return {"time_zone": "+00:00"}
 
     def image_of_format_1(self, sql: SqlExecutor, column: Column, image: Any, recorded: str) -> Any:
-        """Converts a TIMESTAMP, which format 1 stores as local time in the recorded time zone."""
+        """Converts a value from a format 1 undo record. That format stores a TIMESTAMP as local time, together with the session's time
+        zone.
+        """
         if column.type != "timestamp" or not isinstance(image, datetime):
             return image
         [(in_utc,)] = sql.rows("SELECT CAST(CONVERT_TZ({0}, {1}, '+00:00') AS CHAR)", image, recorded)
@@ -299,7 +301,7 @@ class MariaDBImageDialect(ImageDialect):
 
 
 def _opens_unknown_tables(sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> bool:
-    """Returns True if a DELETE on the table would reach tables that the database user cannot see, such as those in another database.
+    """Returns True if a DELETE on the table would open tables that the database user cannot see, such as those in another database.
 
     When MariaDB prepares a DELETE, it opens every table that is reachable through foreign keys and triggers. This function counts those
     tables.

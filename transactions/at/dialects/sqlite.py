@@ -106,7 +106,7 @@ class SQLiteImageDialect(ImageDialect):
         return f"+{expression}"
 
     def decoded(self, column: Column, value: Any) -> Any:
-        """Converts a value to an image.
+        """Converts a value from the driver to the form that the undo record stores.
 
         A column without type affinity distinguishes 1.0 from 1, but the two values are equal in Python. In such a column, a float is
         therefore wrapped in a one-element tuple.

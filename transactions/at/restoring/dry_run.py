@@ -34,7 +34,7 @@ def needs_dry_run(written: WrittenRows) -> bool:
 
 
 def _is_plain_log(table: Table) -> bool:
-    """Returns True if the table has no key, and no trigger or row-level security that makes the undo depend on the row."""
+    """Returns True if the table has no key, no triggers and no row-level security. The undo then behaves the same for every row."""
     return not (table.key or table.triggered or table.has_row_security)
 
 
@@ -56,8 +56,8 @@ def _try_undo(capture: CaptureContext, steps: Sequence[Step], keeping: Collectio
 
     Returns a description of the first row that could not be restored, or an empty string if all rows were restored.
 
-    The new rows of the tables in `keeping` are not deleted, because finding them would scan and lock other rows. For these tables, the
-    function only checks that a DELETE is allowed.
+    For the tables listed in `keeping`, the function only checks that a DELETE is allowed. It does not delete their new rows, because
+    finding those rows would scan and lock other rows.
     """
     try:
         for table in keeping:

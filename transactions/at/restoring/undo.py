@@ -19,7 +19,7 @@ from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 FAILED_ATTEMPTS_MAX = 5_000
 """The maximum number of failed attempts to restore groups of rows in one pass.
 
-It bounds both the search for a row order that satisfies the constraints and the search for the rows that the database rejects.
+The limit applies to two searches: one for a row order that satisfies the constraints, and one for the rows that the database rejects.
 """
 
 Failure = tuple[Restoration, str]
@@ -71,7 +71,7 @@ class UndoPass:
         self.has_fired_triggers = False
         self._capture = capture
         self._blocked_rows = {key for step in later for table in step.tables for key in _keys(table)}
-        """The rows for which some change could not be undone. Earlier changes to these rows must not be undone either."""
+        """The rows that have a change that could not be undone. Earlier changes to these rows must not be undone either."""
         self._overridden: dict[tuple[QualifiedName, Identity], dict[str, TriggerOverride]] = {}
         self._failed_count = 0
 
@@ -260,14 +260,16 @@ def _current_table(capture: CaptureContext, recorded: TableChanges) -> Table:
     needed = {name for change in recorded.changes for name in change.before or () if added}.union(recorded.key)
     needed.update(name for _, after in recorded.changes if after and is_anonymous(recorded.key, after) for name in after)
     if missing := dropped & needed:
-        raise NotRestored(f"the column {', '.join(sorted(missing))} was dropped or renamed")
+        raise NotRestored(f"the table no longer has a column named {' or '.join(sorted(missing))}; it was dropped or renamed")
     required = sorted(name for name in added if table.columns[name].is_required)
     if required and any(change.after is None for change in recorded.changes):
-        raise NotRestored(f"the new column {', '.join(required)} has no default")
+        raise NotRestored(
+            f"a deleted row cannot be reinserted, because the table has new NOT NULL columns without a default: {', '.join(required)}"
+        )
     columns = {name: column for name, column in table.columns.items() if name not in added or name in table.referenced}
     return replace(table, key=recorded.key, columns=columns, foreign=table.foreign - added)
 
 
 def _stored_changes(table: Table, recorded: TableChanges) -> list[Change]:
-    """Returns the changes without the columns that the table no longer stores."""
+    """Returns the changes, omitting any column that has been dropped or has become a generated column."""
     return [Change(*(row and {name: row[name] for name in row if name in table.stored} for row in change)) for change in recorded.changes]

@@ -23,7 +23,7 @@ from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 from quorate.transactions.sql.dialect import first_line
 
 NOW_TOLERANCE_S = 24 * 3600
-"""The maximum distance from the current time at which a timestamp still counts as "now".
+"""The maximum difference between a timestamp and the current time for the timestamp to count as "now".
 
 The tolerance is large, because a timestamp without a time zone can be the local time of any zone.
 """
@@ -173,10 +173,10 @@ def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration])
 
 
 def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:
-    """Returns True if it is acceptable that a trigger stored `actual` instead of the restored value.
+    """Returns True if a trigger is allowed to replace the restored value with the value that it stored (`actual`).
 
-    In that case, the undo still counts as complete. `previous` is the value before the undo. docs/guides/transactions/at.md lists the
-    accepted cases.
+    The undo then still counts as complete. `previous` is the value before the undo. docs/guides/transactions/at.md lists the accepted
+    cases.
     """
     if not table.has_triggers:
         return False
@@ -202,7 +202,9 @@ def _is_current_time(image: object) -> bool:
 
 
 def _number(image: object) -> Decimal | None:
-    """Parses an image as a number, or returns None. On PostgreSQL, every image is text, and a money value has a currency symbol."""
+    """Parses a column value as a number, or returns None if it is not one. PostgreSQL values arrive as text, and may include a currency
+    symbol.
+    """
     with suppress(InvalidOperation):
         if (number := Decimal(re.sub(r"[$€£,]", "", str(image)))).is_finite():
             return number

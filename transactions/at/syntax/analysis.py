@@ -48,7 +48,7 @@ _FOLDED = str.maketrans(ascii_uppercase, ascii_lowercase)
 class Analysis(NamedTuple):
     statement: Statement
     keys: tuple[ParameterKey, ...]
-    """The index or name of the application's parameter that each parameter marker represents."""
+    """For each parameter marker, the index or name of the corresponding parameter that the application passed."""
 
 
 def analyze(text: str, dialect: str, style: str = "", *, backslash_escapes: bool = True) -> Analysis:
@@ -140,7 +140,7 @@ class Analyzer:
         tables, lock = tokens.part(from_index + 1, where_index), tokens.part(tokens.find(*_LOCKS))
         subqueries = [each.inner for each in (*tokens[:start], *tables) if each.inner is not None and each.inner.has(*_LOCKS)]
         if len(subqueries) < sum(group.has(*_LOCKS) for group in tokens.groups()):
-            raise Unsupported("FOR UPDATE and FOR SHARE in a subquery are supported only in FROM and WITH")
+            raise Unsupported("a subquery with FOR UPDATE or FOR SHARE is supported only in a FROM or WITH clause")
         named = {self._name(token) for token in lock.part(lock.find("OF") + 1)}
         sources = self._sources(tables, tokens.part(0, start)) if lock else []
         read = LockingRead(
@@ -269,7 +269,7 @@ class Analyzer:
         )
 
     def _with_shared_locks(self, tables: Tokens, written: set[str], with_clause: Tokens) -> Tokens:
-        """Rewrites each joined table that the statement only reads as a derived table.
+        """Rewrites the joined tables that are read but not written, turning each into a derived table.
 
         A derived table takes shared locks even within SELECT ... FOR UPDATE.
         """
@@ -285,7 +285,7 @@ class Analyzer:
         return Tokens(found)
 
     def _with_locking_subqueries(self, tokens: Tokens) -> str:
-        """Returns the text of the tokens, rewritten so that its subqueries read the latest rows when it is used in a SELECT.
+        """Returns the SQL text with a locking clause added to its subqueries, so that they read the latest rows even inside a SELECT.
 
         In InnoDB, a subquery of a write reads the latest rows with shared locks, whereas a subquery of a SELECT reads the transaction's
         snapshot unless it has a locking clause.
@@ -324,7 +324,7 @@ class Analyzer:
         if self._dialect == "sqlite" and tokens.word(verb_index) == "REPLACE":
             raise Unsupported("REPLACE deletes rows that SQLite does not report; use ON CONFLICT DO UPDATE")
         if tokens.word(index) == "OR" and tokens.word(index + 1) not in _MODIFIERS:
-            raise Unsupported(f"OR {tokens.word(index + 1)} is not supported; use ON CONFLICT")
+            raise Unsupported(f"the OR {tokens.word(index + 1)} clause is not supported; use ON CONFLICT")
         while tokens.word(index) in _MODIFIERS and (self._dialect != "postgres" or tokens.word(index) == "INTO"):
             index += 1
         index += tokens.word(verb_index) == "DELETE" and tokens.word(index) == "QUICK"

@@ -44,7 +44,9 @@ class Assignment(NamedTuple):
     """The table that qualifies the column, or an empty string if the column is unqualified."""
     column: str
     value: str
-    """The assigned expression. It is empty if the assignment sets only part of the column, or several columns from one subquery."""
+    """The assigned expression. It is empty if the assignment sets only part of a column, or if it sets several columns from one
+    subquery.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +82,7 @@ class LockingRead(Statement):
     waits: bool
     skips_locked: bool
     probes: tuple["LockingRead", ...]
-    """Additional queries that lock rows which the statement reads through subqueries or aggregates.
+    """Additional queries that lock the rows behind the statement's subqueries and aggregates.
 
     They are needed because the statement itself cannot return the keys of those rows.
     """
@@ -130,7 +132,7 @@ class Modification(Write):
     head: str
     """The text before WHERE."""
     first_assignment_index: int
-    """The position in `head` after SET."""
+    """The index in the `head` string at which the assignments begin, just after SET."""
     where: str
     tail: str
     """The text after the condition."""

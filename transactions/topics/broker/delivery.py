@@ -1,4 +1,4 @@
-"""The work of the topics' leader: delivers messages to consumers, and starts status checks for messages of undecided transactions.
+"""The work of the broker's leader: delivers messages to consumers, and starts status checks for messages of undecided transactions.
 
 Invariants:
 
@@ -57,16 +57,14 @@ class Consumer:
     pairs.
     """
     takes_more: Callable[[], bool] = lambda: True
-    """A function that returns False while the consumer has not read the data already sent to it. Delivery is then retried in a
-    later scan.
-    """
+    """A function that returns False while the consumer still has unread data. In that case, delivery is retried in a later scan."""
     has: dict[int, None] = field(default_factory=dict)
     """The sequence numbers of the unacknowledged messages, in delivery order."""
 
 
 @dataclass(slots=True, eq=False)
 class Process:
-    """A connected process that consumes messages or responds to status checks for its databases."""
+    """A connected process that consumes messages, or that responds to status checks for the databases that it has declared."""
 
     id: str
     heartbeat_ms: int
@@ -399,9 +397,10 @@ class Delivery:
             consumer.send(GONE, [])  # A process that only missed its heartbeats will resubscribe.
 
     def _ask(self, now_ms: int, unix_ms: int) -> list[HeldMessages]:
-        """Sends each status check that is due to a process that has declared the deciding database.
+        """Sends the status checks that are due. Each check goes to a process that has declared the database that decides the transaction.
 
-        Returns the held messages whose transactions are decided by the coordinator instead. The caller queries the coordinator for those.
+        Returns the held messages whose transactions are decided by the coordinator instead. The caller queries the coordinator for their
+        outcome.
         """
         held_by_id = self.machine.held
         self._status_checks = {id: asked for id, asked in self._status_checks.items() if id in held_by_id}

@@ -64,7 +64,7 @@ TOPICS_MAX, GROUPS_MAX = 1_000, 100
 """The maximum number of topics, and of consumer groups per topic."""
 NAME_LENGTH_MAX = 100
 ID_RETENTION_MS, IDS_MAX = 3_600_000, 200_000
-"""How long message ids are retained for deduplication, and the maximum number of retained ids. That many ids take about 40 MB."""
+"""How long message ids are retained for deduplication, and the maximum number of retained ids. At that limit, the ids take about 40 MB."""
 TRIMMED_MAX = 4
 """The maximum number of old messages that are evicted when one new message is published. This shrinks a topic gradually, without a long
 pause.
@@ -137,7 +137,7 @@ class TopicsMachine(StateMachine):
         return MemoryUse(self.bytes - consumed, consumed)
 
     def trimming(self, keep_bytes: int) -> list[Keep]:
-        """Returns operations that reduce the consumed messages to about `keep_bytes` in total.
+        """Returns operations that delete consumed messages until the remaining consumed messages take about `keep_bytes` in total.
 
         Every topic loses the same fraction of its consumed messages, oldest first. The topics' retention settings are left unchanged.
         """

@@ -95,8 +95,8 @@ class TopicsService(Service):
     def _write(self, connection: ServerConnection, id: int, command: bytes) -> None:
         """Replicates a batch of operations.
 
-        The response consists of the status byte that precedes the result of any command sent without a client session, followed by the
-        operations' results.
+        The response consists of a status byte followed by the operations' results. Every command that is sent without a client session gets
+        a response in this format.
         """
         self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
 
@@ -161,7 +161,7 @@ class TopicsService(Service):
         connection.reply(id, self._leading().on_heartbeat(worker, self.node.clock.now_ms()))
 
     def _databases(self, connection: ServerConnection, id: int) -> None:
-        """Responds with the databases for which a connected process can handle status checks, for display to operators."""
+        """Responds with the list of databases whose status checks a connected process can answer. The list is shown to operators."""
         connected = [process for process in self._leading().processes.values() if process.lost_ms is None]
         connection.reply(id, sorted({identity for process in connected for identity in process.databases}))
 
@@ -169,7 +169,7 @@ class TopicsService(Service):
         if self._delivery is None:
             replica = self.node.replica(GROUP)
             if replica.is_leader:
-                raise Unavailable(f"{self.node.name} has only just become the leader of the topics; retry the request")
+                raise Unavailable(f"{self.node.name} has only just become the leader of the topics service; retry the request")
             raise replica.not_leader()
         return self._delivery
 

@@ -60,7 +60,9 @@ class Group:
         return sum(cost(letter.message) for letters in (self.failed, self.dead) for letter in letters.values())
 
     def backlog(self, next: int) -> int:
-        """Returns the number of messages before `next` that the group has not acknowledged, excluding dead letters."""
+        """Returns the number of messages that the group has not acknowledged, excluding dead letters. The `next` argument is the topic's
+        next sequence number.
+        """
         return next - self.position - len(self.settled) + len(self.failed)
 
     def has_settled(self, sequence: int) -> bool:

@@ -21,7 +21,7 @@ class TopicsStatus(NamedTuple):
     """The oldest transactions whose messages are held."""
     size: int
     databases: list[str]
-    """The identities of the databases for which a connected process can handle status checks."""
+    """The identities of the databases whose status checks a connected process can answer."""
 
     def waits_for(self, waiting: HeldSummary) -> str:
         """Describes what the held messages are waiting for."""
@@ -43,7 +43,7 @@ class TopicsAdministration(Topics):
         return TopicsStatus(found.topics, found.held_count, found.held, found.size, databases)
 
     async def dead_letters(self, topic: str, group: str, *, after: int = 0, limit: int = DEAD_MAX) -> list[FailedMessage]:
-        """Returns the first dead letters after the sequence number `after`."""
+        """Returns a page of dead letters, starting with the first sequence number greater than the `after` argument."""
         return (await self._ask(operations.ListDead(topic, group, after, limit))).letters
 
     async def resolve(self, id: str, *, publish: bool) -> bool:

@@ -43,7 +43,7 @@ class TopicsResource(ResourceManager):
         return FINISHED[result.state] if isinstance(result, Decision) else BranchResult.HEURISTIC
 
     async def prepared(self) -> list[BranchId]:
-        """Returns an empty list, because the leader of the topics recovers held messages itself."""
+        """Returns an empty list, because the broker's leader recovers held messages itself."""
         return []
 
     async def close(self) -> None: ...
@@ -83,9 +83,12 @@ class MessagesWork(Work):
         try:
             decision = await self._topics.write(Publish(held_id(self._branch), self.rows))
         except Unavailable as error:
-            raise Uncertain(f"its messages may have been published: {error}") from None
+            raise Uncertain(f"the transaction's messages may have been published: {error}") from None
         if decision.state != COMMITTED:
-            raise Refused("the transaction was rolled back before its messages were published, because its outcome was queried first")
+            raise Refused(
+                "the transaction was rolled back before its messages were published, because another caller queried its outcome "
+                "while it was undecided"
+            )
 
     async def abandon(self) -> None:
         """Does nothing, because the messages have not left this process."""

@@ -172,7 +172,8 @@ class ConsumerLoop:
     async def leave(self) -> None:
         """Reports all unacknowledged messages as failed.
 
-        Otherwise, a message that causes an exception in the loop body would be redelivered forever.
+        If no failure were recorded, a message that causes an exception in the loop body would be redelivered forever and never become a
+        dead letter.
         """
         for message, _ in list(self.unsettled.values()):
             await message.nack(reason="the consumer left the loop without acknowledging the message")
@@ -300,9 +301,9 @@ class Topics(TaskOwner):
         return NewMessage(topic, id or self._make_id(12), key, packed)
 
     async def outcome(self, gid: str) -> State:
-        """Returns the outcome of a transaction of which the coordinator has no record.
+        """Returns the outcome of a transaction that the coordinator does not know.
 
-        If the broker has no record of it either, this method records a rollback in the broker.
+        If the broker does not know the transaction either, this method records a rollback in the broker.
         """
         result = await self._ask(GetOutcome(gid))
         if isinstance(result, Forgotten):
@@ -432,7 +433,7 @@ class Topics(TaskOwner):
 
 
 def _report(topic: str, group: str, generation: int, answers: list[int | Failure]) -> Acknowledge | Fail:
-    """Returns the operation for a list that contains either only acknowledgements or only failures."""
+    """Builds one operation from a list of reports. The list must contain only acknowledgements or only failures."""
     if isinstance(answers[0], Failure):
         return Fail(topic, group, generation, cast("list[Failure]", answers))
     return Acknowledge(topic, group, generation, cast("list[int]", answers))

@@ -22,7 +22,7 @@ def test_is_distinct_from_is_no_clause() -> None:
         ("mysql", "SET STATEMENT max_statement_time = 1 FOR DELETE FROM item", "can commit the transaction or write data"),
         ("mysql", "LOCK TABLES item WRITE", "LOCK TABLES is not supported"),
         ("mysql", "SELECT * FROM a UNION SELECT * FROM b FOR UPDATE", "single SELECT"),
-        ("postgres", "SELECT * FROM a WHERE id IN (SELECT id FROM b FOR UPDATE)", "only in FROM and WITH"),
+        ("postgres", "SELECT * FROM a WHERE id IN (SELECT id FROM b FOR UPDATE)", "only in a FROM or WITH clause"),
         ("postgres", "EXPLAIN ANALYZE DELETE FROM item", "EXPLAIN is not supported"),
         ("postgres", "SELECT * INTO copy FROM item", "SELECT INTO"),
         ("postgres", "SELECT 1; DELETE FROM item", "2 statements"),

@@ -40,7 +40,7 @@ async def test_an_undo_after_a_migration_ends_and_reports_what_it_cannot_restore
 
     assert [Outcome.ROLLED_BACK] * 2 + [Outcome.MIXED] * 3 == [deal.outcome for deal in (dropped, added, renamed, keyless, gone)]
     assert [(1, 10, 7), (3, 30, 7)] == rows
-    assert "the column n was dropped or renamed" in str(renamed.differences)
+    assert "no longer has a column named n; it was dropped or renamed" in str(renamed.differences)
 
 
 @pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
