@@ -153,8 +153,8 @@ class EmbeddedClient(Client):
             await self._stop_node()
 
     async def _run(self, node: Node) -> None:
-        """Runs the node. Whenever the node exits, even because the event loop shuts down, the client is closed first so that it does not
-        try to reconnect.
+        """Runs the node. When the node exits for any reason, including a shutdown of the event loop, the client is closed first so that it
+        does not try to reconnect.
         """
         running = asyncio.create_task(node.run())
         try:

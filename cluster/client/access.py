@@ -52,7 +52,7 @@ class NodeResponses(NamedTuple):
 
 
 async def call_all_nodes(client: Client, method: str, nodes: Sequence[str] = ()) -> NodeResponses:
-    """Calls a method concurrently on the given nodes, or on all members if `nodes` is empty."""
+    """Calls an RPC method concurrently on the given nodes. If no nodes are given, it calls the method on all members."""
     results: dict[str, object] = {}
     errors: dict[str, QuorateError] = {}
 

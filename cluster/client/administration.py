@@ -1,7 +1,8 @@
 """Administrative requests: membership changes, status and leadership transfer.
 
-A request that changes the cluster is sent to the leader only once. A forced promotion is sent to the node being promoted instead. If no
-response arrives, the request raises Uncertain, and the caller should check the member list before retrying.
+A request that changes the cluster is sent to the leader and is not retried. The exception is a forced promotion, which is sent to the node
+being promoted and not to the leader. If no response arrives, the request raises Uncertain, and the caller should check the member list
+before retrying.
 """
 
 from dataclasses import replace
@@ -80,8 +81,8 @@ class Administration:
         await self._to_leader_once("reconfigure", (self._requests.group, _encode_change(change)), deadline_ms)
 
     async def _force_primary(self, change: ForcePrimary, deadline_ms: int) -> None:
-        """Sends a forced promotion to the node being promoted. Other membership changes go to the primary, but a promotion is forced only
-        when the primary has failed.
+        """Sends a forced promotion directly to the node being promoted. The request cannot go to the primary like other membership changes,
+        because a forced promotion is used only when the primary has failed.
         """
         connection = await self._connection_to(change.name, deadline_ms)
         engine = decode_status(await self._call_once(connection, "status", (), deadline_ms)).engine
@@ -182,7 +183,7 @@ class Administration:
         return found
 
     def _halfway_ms(self, deadline_ms: int) -> int:
-        """Returns the time halfway to the deadline, which leaves time to query another node if there is no leader."""
+        """Returns the time halfway to the deadline. Waiting for a leader only until then leaves time to query another node."""
         now_ms = self._requests.timing.now_ms()
         return now_ms + max(1, (deadline_ms - now_ms) // 2)
 

@@ -63,7 +63,9 @@ SESSION_TTL_S = 60.0
 CLOSE_MS_MAX = 1_000
 """The maximum time that `close` waits for the cluster to confirm that the session has ended."""
 COMPATIBLE_ATTRIBUTES = "timing", "rng", "background", "kept", "at_close"
-"""The fields of `Internals` that are also exposed as undocumented attributes of each client, because existing programs may use them."""
+"""The names of the `Internals` fields that are also available as undocumented attributes of each client. They are kept for compatibility
+with existing programs.
+"""
 
 LINEARIZABLE = Consistency.LINEARIZABLE
 
@@ -94,8 +96,8 @@ class Internals:
     background: BackgroundTasks
     """Tasks that are cancelled when the client closes."""
     last_overload: Callable[[], Overloaded | None]
-    """Returns the latest Overloaded error after which the client retried a request. A caller that times out uses this error to distinguish
-    a busy cluster from an outage.
+    """Returns the most recent Overloaded error that made the client retry a request. After a timeout, a caller uses this error to
+    distinguish a busy cluster from an outage.
     """
     kept: dict[object, object] = field(default_factory=dict)
     """State that other packages attach to the client. Each package uses its own key."""
@@ -224,7 +226,7 @@ class Client(AwaitableClient):
                 setattr(self._internals, name, value)
 
     def _use_network(self, shared: SharedState) -> None:
-        """Creates the per-connection state, which is discarded when the client closes."""
+        """Creates the state that depends on the client's connections. This state is discarded when the client closes."""
         group = self.group_name
         self._shared = shared
         self._network = network = shared.network
@@ -316,7 +318,9 @@ class Client(AwaitableClient):
             client._leader.close()
 
     def _on_forked(self) -> None:
-        """Detaches the client in a forked child process. The detached client has no leader or session, so it rejects every request."""
+        """Detaches the client from its connections in a forked child process. The client then has no leader or session, and rejects every
+        request.
+        """
         loop = self._network.loop
         self._network.rng.seed()
         if loop is None:  # The client has not connected yet, so the child can use it.

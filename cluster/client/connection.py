@@ -1,4 +1,5 @@
-"""A connection to one node. Many requests can be in flight, and the decoder resolves their futures directly.
+"""A connection to one node. Many requests can be in flight at once, and each request's future is resolved as soon as its response is
+decoded.
 
 A request is just a future and a deadline in a dict. It has no task, timer or lock of its own. Instead, `sweep` runs every few tens of
 milliseconds, fails the requests that have timed out, and checks whether a silent node is still alive.
@@ -16,20 +17,20 @@ from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MA
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
-"""The maximum number of requests in flight on one connection. It is lower than both of the node's limits: requests per connection, and
-stored results per session.
+"""The maximum number of requests in flight on one connection. It is lower than the node's limit on requests per connection, and lower than
+its limit on stored results per session.
 """
 QUEUE_MAX = 100_000
 """The maximum number of callers that can wait to send a request. Each waiting caller is a coroutine that uses about two kilobytes."""
 SILENCE_MS_MAX = 250
-"""How long a node with outstanding requests can stay silent before the client pings it."""
+"""How long the client waits for data from a node before it pings the node. This applies only while requests are in flight."""
 PING_MS_MAX = 750
 """How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one
 second, which is well within an operation's timeout.
 """
 IGNORED_ID = 0
-"""The request ID for requests whose response is ignored. For example, a ping uses this ID, because any received byte proves that the node
-is alive. Other request IDs start at 1.
+"""The request ID for requests whose response is ignored. For example, a ping uses this ID, because any data from the node proves that it is
+alive. Other request IDs start at 1.
 """
 
 T = TypeVar("T")
@@ -187,7 +188,9 @@ class Connection(Stream):
             self.abort(f"no response for {now_ms - self._quiet_since_ms} ms, even to a ping")
 
     def reset_silence_timer(self, now_ms: int) -> None:
-        """Restarts the measurement of how long the node has been silent. It is called after a period in which `sweep` did not run."""
+        """Restarts the timer that measures how long the node has been silent. It is called when the periodic timeout check (`sweep`) has
+        not run for a while.
+        """
         self._quiet_since_ms, self._pinged_ms = now_ms, 0
 
     def close(self, because: str) -> None:
@@ -212,8 +215,8 @@ class Connection(Stream):
 
 
 def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> bytes:
-    """Encodes a request. Raises BadRequest or TooLarge for a request that would make the node close the connection. A closed connection
-    would leave the outcome of all other requests in flight unknown.
+    """Encodes a request. Raises BadRequest or TooLarge if the request is invalid or too large to send. The node would close the connection
+    on receiving such a request, and the outcome of all other requests in flight would then be unknown.
     """
     try:
         frame = pack((REQUEST, request_id, method, params))

@@ -26,7 +26,7 @@ FORBIDDEN_AFTER_ROUNDS = 5
 over from an earlier search, or come from a node that has not learned about a new user yet.
 """
 TERM_POLL_MS = 1000
-"""The interval at which the nodes are polled for their term while a caller iterates over `terms`."""
+"""The interval for polling the nodes for their current term. Polling runs only while a caller is iterating over `Leader.terms`."""
 
 
 class Leader:
@@ -35,13 +35,13 @@ class Leader:
     def __init__(self, network: Network, group: str) -> None:
         self.connection: Connection | None = None
         self.term = 0
-        """The highest term known to have had a leader. Any leader of a lower term has been replaced. A term that has only a candidate is
-        ignored, because that term might not be durable on any node and could be used again.
+        """The highest term that is known to have had a leader. Any leader of a lower term has been replaced. A term in which no leader has
+        been elected yet is ignored, because that term might not be durable on any node and could be used again.
         """
         self._leading_term = 0
         """The term in which the current leader was found, or a lower bound for that term."""
         self.cluster = ""
-        """The cluster name that the first node reported. Nodes of other clusters are rejected."""
+        """The cluster name, as reported by the first node that responded. Nodes of other clusters are rejected."""
         self._cluster_id = ""
         """The ID of the cluster that `term` and `_leading_term` belong to."""
         self._network = network
@@ -177,8 +177,8 @@ class Leader:
             self.search()
 
     def _on_silent(self, connection: Connection) -> None:
-        """Queries the status of all nodes when the leader stops responding. It does not wait for the leader's connection to time out,
-        because another node might already have been elected.
+        """Queries the status of all nodes as soon as the leader stops responding. Another node might already have been elected, so the
+        client does not wait for its connection to the old leader to time out.
         """
         if connection is self.connection:
             for endpoint in list(self._network.endpoints):

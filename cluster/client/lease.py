@@ -1,7 +1,7 @@
 """Client-side leases. A lease is kept alive in the background until it is revoked or lost, or until its `async with` block exits.
 
-The client measures the TTL from the moment it *sent* the request that the leader confirmed. When `Lease.lost` is set, the lease might
-therefore still exist on the servers. While `Lease.lost` is not set, the lease is guaranteed to exist, provided that the client's and the
+The client measures the TTL from the moment it *sent* the last successful grant or keep-alive request. The lease might therefore still exist
+on the servers after `Lease.lost` is set. Until `Lease.lost` is set, the lease is guaranteed to exist, provided that the client's and the
 leader's clocks run at the same rate.
 """
 

@@ -1,6 +1,6 @@
 """The nodes that a client knows, with at most one connection to each node. Connections are opened on demand and reopened with backoff.
 
-A request never opens a connection, and always uses one that is already open. New connections are opened by the leader search.
+Requests use connections that are already open. New connections are opened while the client searches for the leader.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ early would only add to its load.
 """
 OTHER_CLUSTER = "belongs to another cluster with the same name: its ID is {}, expected {}"
 AVOID_MS = 1000
-"""How long reads that any node can serve are kept away from a node that appears to be partitioned."""
+"""How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
 REOPEN_SWEEPS = 40
 """While requests are pending, lost connections are reopened after this many timeout checks (about two seconds), because the client might
 soon need another node.
@@ -65,7 +65,7 @@ class Endpoint:
     """The number of consecutive failed connection attempts."""
     retry_at_ms: int = 0
     avoided_until_ms: int = 0
-    """Until this time, the node is avoided for requests that any node can serve."""
+    """The time until which the client prefers other nodes for requests that any node can serve."""
     problem: str = "no response yet"
     """A human-readable explanation of why the node is not connected or not responding."""
     refusal: QuorateError | None = None
@@ -105,7 +105,9 @@ class Network:
         self._has_known_leader = False
         """True if a node of the cluster with `cluster_id` has reported a leader."""
         self.is_shared = False
-        """True if several groups share these connections. An endpoint that is not a member of one group may be a member of another."""
+        """True if several groups share these connections. In that case, a node that is not a member of one group may still be needed for
+        another group.
+        """
         self.watch_ids = count(1)
         """The source of watch IDs for all groups, because a node identifies events only by connection and watch ID."""
 
@@ -171,7 +173,9 @@ class Network:
         return avoided
 
     def avoid(self, connection: Connection) -> None:
-        """Temporarily prefers other nodes, because this node failed a request that any node should be able to serve."""
+        """Makes the client prefer other nodes for a while. It is called when this node has failed a request that any node should be able to
+        serve.
+        """
         for endpoint in self.endpoints:
             if endpoint.connection is connection:
                 endpoint.avoided_until_ms = self.timing.now_ms() + AVOID_MS
@@ -227,9 +231,10 @@ class Network:
     def admits(self, endpoint: Endpoint, cluster_id: str, *, knows_leader: bool) -> bool:
         """Returns True if the client is allowed to use the node at `endpoint`.
 
-        A restored cluster can have the same name as the original, and the client uses only one of the two clusters. The client switches
-        clusters when no node of its current cluster responds. It also switches when the first leader that it learns of is in the other
-        cluster, because the first response might have come from a leftover node.
+        A cluster that was restored from a backup can have the same name as the original, and the client uses only one of the two clusters.
+        The client switches clusters when no node of its current cluster responds. It also switches if it has not found a leader yet and
+        then finds one in the other cluster. In that case, the first node that responded might be left over from a cluster that is no longer
+        in use.
         """
         if cluster_id and self.cluster_id not in ("", cluster_id):
             others = [each for each in self.endpoints if each.is_responsive and each is not endpoint]
@@ -430,8 +435,8 @@ def _describe(error: OSError) -> str:
 
 
 def parse(endpoints: str | Iterable[str], credentials: Credentials | None = None) -> list[tuple[str, int]]:
-    """Returns the host and port of each endpoint. Raises BadRequest if an endpoint is invalid, or if an endpoint requires TLS but
-    `credentials` allow plaintext.
+    """Returns the host and port of each endpoint. Raises BadRequest if an endpoint is invalid, or if an endpoint requires TLS but the
+    credentials allow plaintext connections.
     """
     try:
         given = read_endpoints(endpoints)
@@ -439,10 +444,14 @@ def parse(endpoints: str | Iterable[str], credentials: Credentials | None = None
         raise BadRequest(str(error)) from None
     secure = next((each for each in given if each.needs_tls), None)
     if secure and (credentials is None or not credentials.authority or credentials.accepts_plain):
-        remedy = "do not set accepts_plain" if credentials and credentials.authority else "specify the cluster's CA certificate"
+        remedy = (
+            "do not set accepts_plain"
+            if credentials and credentials.authority
+            else "specify the cluster's CA certificate (--authority FILE, QUORATE_AUTHORITY or Credentials)"
+        )
         raise BadRequest(
-            f"endpoint https://{join_address(secure.host, secure.port)} requires TLS: {remedy} (--authority FILE, "
-            "QUORATE_AUTHORITY or Credentials), or omit the scheme to allow plaintext"
+            f'endpoint https://{join_address(secure.host, secure.port)} requires TLS: {remedy}, or remove "https://" from the '
+            "endpoint to allow plaintext"
         )
     found = list(dict.fromkeys((each.host, each.port) for each in given))
     if not found:

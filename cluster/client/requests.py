@@ -1,7 +1,6 @@
 """The retry policy for requests to the leader or to any node.
 
-A request is retried only after an error that another attempt could resolve, and never after its deadline. Retries back off if the node
-could be overloaded.
+A request is retried only if another attempt could succeed, and never after its deadline. Retries back off if the node could be overloaded.
 """
 
 from quorate.clock import sleep
@@ -15,11 +14,11 @@ from quorate.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, Quor
 IMMEDIATE_RETRIES = 2
 """The number of retries without backoff. A redirect or a lost connection should not add a delay."""
 LEADER_WAIT_MS = 300
-"""How long a read waits for the leader before it is sent to another node, if any node can serve the read. This is about the duration of a
-failover.
+"""How long a read that any node can serve waits for the leader before it is sent to another node. This is about the duration of
+a failover.
 """
 ATTEMPT_MS_MAX = 2_000
-"""The timeout of one attempt at a request that any node can serve. The next attempt goes to another node."""
+"""The timeout of each attempt when a request can be served by any node. After a timeout, the next attempt goes to another node."""
 
 RETRYABLE = (Unavailable, Uncertain, NotLeader, Superseded, Overloaded)
 """The errors after which a retry might succeed, either on another node or on the same node at a later time."""

@@ -6,9 +6,10 @@ to open the session. That request carries a nonce, so it is safe to retry.
 A sequence number permanently identifies one write. A write is complete once its caller has any outcome, including `Uncertain` or a
 cancellation. The low-water mark is the sequence number up to which all writes are complete, and every write carries the current mark.
 
-A write with an unknown outcome can still take effect, but only until the nodes apply another write whose low-water mark covers it. A copy
-that arrives later is rejected as stale. The low-water mark cannot advance past a write that is still in flight. While an earlier write
-holds the mark back, an uncertain write can therefore take effect even after a later write was acknowledged.
+A write with an unknown outcome can still take effect, but only until the nodes apply a later write whose low-water mark has reached the
+uncertain write's sequence number. After that, the nodes reject the uncertain write as stale. The low-water mark cannot advance past a write
+that is still in flight. As long as an earlier write is in flight, an uncertain write can therefore take effect even after a later write was
+acknowledged.
 """
 
 import secrets
@@ -22,17 +23,19 @@ from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.protocols.shared.sessions import NONCE_BYTES, RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
 
 OPEN_MS_MAX = 5_000
-"""The minimum timeout for opening a session. Callers with a later deadline start another attempt."""
+"""The minimum timeout of an attempt to open a session. If the attempt times out, a caller whose own deadline has not passed starts another
+attempt.
+"""
 REFRESHES_PER_TTL = 3
 """The number of times that an idle session is refreshed per TTL. Refreshing several times lets the session survive a failed refresh."""
 WINDOW = RESULTS_MAX - 256
-"""The maximum distance from the session's low-water mark to its newest sequence number. The nodes store a result for each sequence number
-in that range.
+"""The maximum difference between a session's newest sequence number and its low-water mark, the sequence number up to which all writes are
+complete. The nodes store a result for each sequence number in that range.
 """
 
 
 class Session:
-    """An open session. For each write, call `begin` once, `envelope` for every attempt, and `end` once."""
+    """An open session. For each write, call `begin` once, then `envelope` for every attempt to send the write, and finally `end` once."""
 
     is_exactly_once = True
 
@@ -127,7 +130,7 @@ class SessionKeeper:
         return self.current
 
     def expired(self, session: Session | NoSession) -> None:
-        """Discards a session that the nodes no longer know. The next write opens a new one."""
+        """Discards a session that has expired on the cluster. The next write opens a new session."""
         if session is self.current:
             self.current = None
 

@@ -69,7 +69,7 @@ class GroupStatus:
     members: tuple[MemberStatus, ...] = ()
     """The members of the group."""
     free_number: int | None = None
-    """A numeric member ID that has never been used, or `None` if all IDs have been used."""
+    """The next available numeric member ID, or `None` if all IDs have been used. IDs are never reused."""
     refuses_writes: bool = False
     """True if the group rejects writes because a majority of its voters are low on disk space."""
     caught_up: bool | None = None
@@ -203,8 +203,8 @@ def decode_status(body: object) -> NodeStatus:
 
 
 def decode(kind: type[T], body: object) -> T:
-    """Decodes a response to `kind`, which is one of this module's dataclasses. A nil value is treated as a missing field. A value of the
-    wrong type raises ProtocolError.
+    """Converts a response to an instance of the given dataclass (`kind`). A nil value is treated as a missing field. A value of the wrong
+    type raises ProtocolError.
     """
     given = _map(body)
     known: dict[str, Any] = {}
@@ -234,5 +234,5 @@ def _fields(kind: type) -> list[tuple[str, object, tuple[Any, ...]]]:
 
 def _map(body: object) -> Mapping[object, object]:
     if not isinstance(body, dict):
-        raise ProtocolError(f"a status must be a map, got {body!r:.100}")
+        raise ProtocolError(f"a status response must be a map, got {body!r:.100}")
     return body

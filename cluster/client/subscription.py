@@ -79,8 +79,8 @@ class Subscription:
         return self._buffer.popleft()
 
     async def _begin(self, deadline_ms: int) -> None:
-        """Starts the subscription, with retries. A failed attempt might have started a subscription on the node, so it is cancelled before
-        the next attempt.
+        """Starts the subscription, with retries. A failed attempt might still have created a subscription on the node, so that subscription
+        is cancelled before the next attempt.
         """
         attempt = 0
         while True:

@@ -26,8 +26,8 @@ from quorate.cluster.kv_api.results import FutureRevision, WatchEvent
 from quorate.errors import BadRequest, Compacted, ProtocolError, QuorateError, Unavailable, Uncertain, from_wire
 
 BUFFER_EVENTS_MAX = 10_000
-"""The maximum number of events that are buffered for a slow caller. Above this limit, the watch is cancelled on the node and resumes once
-the buffer has been read.
+"""The maximum number of events that are buffered for a slow caller. Above this limit, the client cancels the watch on the node, and resumes
+it once the caller has read the buffered events.
 """
 BUFFER_BYTES_MAX = 16 << 20
 """The maximum size of the events that are buffered for a slow caller."""
@@ -72,7 +72,7 @@ class Watch:
         self._seen = 0
         """The number of events received for revision `_partial`."""
         self._skip = 0
-        """The number of already received events of revision `_partial` that the node will send again after a resubscription."""
+        """The number of duplicate events to skip after the watch resumes. The node resends revision `_partial` from its first event."""
         self._events: deque[WatchEvent] = deque()
         self._batches: deque[list[int]] = deque()
         """One entry for each batch in the buffer, holding the batch's number of unread events and its size in bytes."""
@@ -181,7 +181,7 @@ class Watch:
             self._waiter = None
 
     async def _subscribe(self) -> None:
-        """Subscribes on a node. The first subscription has a timeout, whereas resuming is retried indefinitely."""
+        """Starts or resumes the watch on a node. Starting has a timeout, whereas resuming is retried indefinitely."""
         deadline_ms = None if self._has_started else self._watches.timing.now_ms() + self._timeout_ms
         self._skip = self._seen
         request = commands.encode(commands.watch(self._start, self._end, from_revision=self.revision + 1, previous=self._previous))
@@ -215,8 +215,8 @@ class Watches:
         # The references are weak, so that a watch ends when its caller drops it without closing it.
         self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
         self.awaited: set[Watch] = set()
-        """Strong references to the watches that tasks are waiting for. Without these references, the garbage collector could destroy a
-        waiting task.
+        """Strong references to the watches on which a task is waiting for an event. Without these references, the garbage collector could
+        destroy the waiting task.
         """
         self._is_polling = False
         self._unready: dict[Connection, int] = {}
@@ -248,7 +248,7 @@ class Watches:
             connection.notify("unwatch", (self._requests.group, watch.id))
 
     def abandon(self, connection: Connection, id: int) -> None:
-        """Cancels a watch that its reader dropped without closing it. This method is thread-safe."""
+        """Cancels a watch that was garbage collected without being closed. This method is thread-safe."""
         connection.notify_threadsafe("unwatch", (self._requests.group, id))
 
     def leave_to_parent(self) -> None:

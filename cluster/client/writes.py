@@ -17,8 +17,8 @@ from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired,
 from quorate.protocols.shared.sessions import Status
 
 WINDOW_POLL_MS = 5
-"""The interval for checking whether a full session can accept writes again. A session is full only when one write is stuck and thousands of
-later writes have completed.
+"""The interval for checking whether a session that has reached its limit of outstanding writes can accept writes again. The limit is
+reached only when one write is stuck and thousands of later writes have completed.
 """
 LOCKED_BACKOFF_MS = Backoff(2, 50)
 """The upper bounds of the retry delays for a locked key. Each delay is random, so that writers of the same key do not retry together."""
@@ -65,7 +65,7 @@ class Writes:
         return await write.resume(write.refusal(reply), connection)
 
     async def retry_while_locked(self, command: bytes, result: bytes, deadline_ms: int) -> bytes:
-        """Retries a key-value command while its `result` reports that a distributed transaction has locked the key.
+        """Retries a key-value command for as long as it is rejected because a distributed transaction has locked the key.
 
         Such a lock usually lasts milliseconds. If the key is still locked at the deadline, the last result is returned.
         """
@@ -90,7 +90,7 @@ class Writes:
 
 
 class _Write:
-    """A write on the slow path. It tracks its attempts and whether any of them had an unknown outcome."""
+    """A write that could not be completed on the fast path. It tracks its attempts and whether any of them had an unknown outcome."""
 
     __slots__ = ("attempt", "command", "deadline_ms", "is_uncertain", "requests", "sequence", "session", "writes")
 
@@ -119,7 +119,7 @@ class _Write:
             self._end()
 
     def refusal(self, reply: object) -> QuorateError:
-        """Returns the error that corresponds to a response without a result."""
+        """Returns the error to raise when the response to a write carries a rejection instead of a result."""
         status = reply[0] if type(reply) is bytes and reply else -1
         match status:
             case Status.EXPIRED:

@@ -32,7 +32,7 @@ _DELETED: list[PartialResult] = [(5, pack(count) + pack(False) + pack(())) for c
 
 
 class Draft:
-    """The uncommitted changes of one write, and the revision that they will have."""
+    """The uncommitted changes of one write, and the revision at which they will be committed."""
 
     def __init__(self, store: Store, queues: Queues | None = None) -> None:
         self._queues = queues
@@ -141,7 +141,9 @@ class Draft:
             raise Refusal(LIMIT_REACHED, StoredMessage.LEASE_FULL.format(id=id, limit=LEASE_KEYS_MAX), LEASE_KEYS_MAX)
 
     def _count_result(self, partial: PartialResult) -> PartialResult:
-        """Checks that the results of a transaction still fit in one response. The first result is always accepted."""
+        """Checks that the results of a transaction still fit in one response after another result is added. The first result is accepted
+        regardless of its size.
+        """
         size = len(partial[1])
         if self._result_bytes and self._result_bytes + size > RANGE_BYTES_MAX:
             raise Refusal(TOO_LARGE, StoredMessage.RESULTS_TOO_LARGE.format(limit=RANGE_BYTES_MAX), RANGE_BYTES_MAX)
@@ -166,8 +168,8 @@ def _invalid_operation() -> Refusal:
 
 
 def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
-    """Executes a transaction and returns the encoded TxnResult. `queues` is None as long as the log could still be replayed by an older
-    release.
+    """Executes a transaction and returns the encoded TxnResult. The wait queue cache (`queues`) is None as long as a node that runs an
+    older release might replay the log.
     """
     if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
         raise bad_request(StoredMessage.INVALID_TRANSACTION.format())

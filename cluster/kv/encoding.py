@@ -45,8 +45,8 @@ def get_result(key: bytes, record: bytes | None) -> PartialResult:
 
 
 def range_result(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Overlay) -> PartialResult:
-    """Returns the `PartialResult` of a range read. `overlay` holds either historical records or the pending writes of a transaction, and
-    its entries take precedence over the store's records.
+    """Returns the `PartialResult` of a range read. Records in the overlay take precedence over the store's records. The overlay holds
+    either historical records or the pending writes of a transaction.
     """
     total = store.count(start, end, overlay)
     if not total:

@@ -30,7 +30,7 @@ Segment = list[Event]
 
 
 def event_size(event: Event) -> int:
-    """Returns the number of bytes that an event counts towards the size limit."""
+    """Returns the size of an event in bytes, as counted against the history's size limit."""
     _, key, record, previous = event
     return EVENT_OVERHEAD + len(key) + len(record or b"") + len(previous or b"")
 
@@ -64,7 +64,7 @@ class History:
         return self._full_bytes
 
     def revision_to_keep(self, size: int) -> int:
-        """Returns the revision to compact to, so that at most `size` bytes of full segments remain."""
+        """Returns the revision up to which the history must be compacted so that its full segments take at most `size` bytes."""
         revision, left = self.compacted, self._full_bytes
         for segment, segment_bytes in zip(self._segments, self._sizes):
             if left <= size:
@@ -135,7 +135,7 @@ class History:
             yield
 
     def load(self, segment: Segment, *, last: bool) -> None:
-        """Appends a segment that was read from a snapshot. If `last` is true, the segment stays open for new changes."""
+        """Appends a segment that was read from a snapshot. The final segment (`last=True`) stays open for new changes."""
         self.tail[:] = segment
         self.tail_bytes = sum(map(event_size, segment))
         if not last:

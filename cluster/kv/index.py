@@ -22,7 +22,7 @@ class KeyIndex:
         self._lasts: list[bytes] = []
         """The last key of each chunk, for binary search."""
         self._shared = bytearray()
-        """One flag per chunk, which is 1 if the chunk is shared with a view returned by `freeze`."""
+        """One flag per chunk. The flag is 1 if the chunk is shared with a view returned by `freeze`."""
         self._count = 0
 
     def __len__(self) -> int:
@@ -119,7 +119,9 @@ class KeyIndex:
         return at, bisect_left(self._chunks[at], key)
 
     def _owned(self, at: int) -> list[bytes]:
-        """Returns the chunk at index `at` for modification, after copying it if a frozen view shares it."""
+        """Returns the chunk at the given index so that the caller can modify it. If a frozen view shares the chunk, the chunk is copied
+        first.
+        """
         if self._shared[at]:
             self._chunks[at] = self._chunks[at].copy()
             self._shared[at] = 0

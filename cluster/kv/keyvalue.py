@@ -144,15 +144,15 @@ class KeyValueMachine:
         return replaced.free()
 
     def begin_anew(self, index: int) -> None:
-        """Sets the current revision to `index` and compacts all earlier revisions after a restore. This prevents a watch from the original
-        cluster from resuming on the restored cluster.
+        """Sets the current revision to `index` and discards the history. It is called after a backup is restored, so that a watch from the
+        original cluster cannot resume on the restored cluster.
         """
         assert index >= self.store.revision, (index, self.store.revision)
         self.store.revision, self.store.history = index, History(index)
 
     def renumbering(self, index: int) -> "KeyValueMachine":
-        """Returns a state machine whose only purpose is to rewrite a snapshot to the state that `begin_anew(index)` would produce.
-        Rewriting the snapshot is much faster than restoring it.
+        """Returns a special state machine that only rewrites a snapshot, setting its revision to `index` and dropping its history. The
+        result is the same as restoring the snapshot and calling `begin_anew(index)`, but rewriting is much faster.
         """
         return _EncodedKeys(index)
 
@@ -304,9 +304,9 @@ def _adds_data(operation: object) -> bool:
 def is_coordination(command: bytes) -> bool:
     """Returns True if the command grants a lease, or if it is a transaction that deletes a single key or puts a key with a lease.
 
-    These are the only writes that locks, elections, service registrations and queue workers make, so they are allowed to use the reserved
-    part of the storage quota. Range deletions are excluded. Queue producers issue a range deletion for each job that has an ID, and would
-    use up the reserve that the workers need.
+    Locks, elections, service registrations and queue workers make no other writes. These commands are therefore allowed to use the reserved
+    part of the storage quota. Range deletions are excluded, because a queue producer issues one for each job that has an ID. Producers
+    would otherwise use up the reserve that the workers need.
     """
     try:
         operation = unpackb(command)

@@ -34,7 +34,9 @@ if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
-"""The maximum number of keep-alives that wait for the outcome of an expiry. A lease usually has only one or two clients."""
+"""The maximum number of keep-alive requests that can wait for a proposed lease expiry to be applied or to fail. A lease usually has only
+one or two clients.
+"""
 BLOCKED_POLL_S = 0.02
 """The interval for checking whether the clients of blocked watches have read their pending data."""
 PROGRESS_S = 1.0
@@ -172,7 +174,9 @@ class KeepAlives:
         match self._machine.deadlines.renew(lease, self._clock.now_ms(), replica.applier.term):
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
-                    raise Overloaded(f"{PENDING_MAX} keep-alives are already waiting for the outcome of a lease expiry")
+                    raise Overloaded(
+                        f"too many keep-alive requests are waiting for a pending lease expiry to be applied (the limit is {PENDING_MAX})"
+                    )
                 self._pending.append((connection, id, lease))
             case Renewal.NOT_LEADING:
                 raise replica.not_leader()
@@ -186,7 +190,9 @@ class KeepAlives:
         return found.ttl_ms
 
     def _retry(self) -> None:
-        """Retries the pending keep-alives, because the expiries that they are waiting for may have been applied."""
+        """Retries the waiting keep-alive requests. Each request is waiting for a proposed lease expiry, which may have been
+        applied by now.
+        """
         pending, self._pending = self._pending, []
         for connection, id, lease in pending:
             try:
@@ -344,7 +350,7 @@ class _ConnectionWatches(NamedTuple):
 
 
 class _PendingWatch:
-    """The Responder that receives the outcome of a watch's read barrier."""
+    """The Responder that is notified when the read barrier for a new watch succeeds or fails."""
 
     def __init__(self, connection: ServerConnection, client: _ConnectionWatches, watch_id: int) -> None:
         self._connection = connection

@@ -4,10 +4,10 @@ The state has two parts. `Leases` is replicated and changes only through log ent
 `Deadlines` is local to the leader and holds the time at which each lease expires. The deadlines are reset in every term, so a leader change
 can only extend a lease. A TTL is therefore a lower bound on the lifetime of a lease.
 
-The leader handles a keep-alive by calling `renew`, passing a read barrier, and then responding. The barrier proves that no other leader had
-expired the lease at the time of the renewal. Without the barrier, a leader that had been paused could confirm a lease that its successor
-has expired. A proposed expiry cannot be withdrawn in the same term. `renew` returns PENDING until the expiry is applied, and NOT_FOUND
-afterwards.
+The leader handles a keep-alive by calling `renew`, waiting for a read barrier, and then responding. The barrier proves that no other leader
+had expired the lease at the time of the renewal. Without the barrier, a leader that had been paused could confirm a lease that a newer
+leader has already expired. A proposed expiry cannot be withdrawn in the same term. `renew` returns PENDING until the expiry is applied, and
+NOT_FOUND afterwards.
 """
 
 from collections import Counter
@@ -23,7 +23,9 @@ expiries are proposed 100 ms later.
 """
 
 EXPIRED_KEYS_PER_CALL = 10_000
-"""The key count at which a batch of lease expiries is full. It is limited because other requests wait while the keys are deleted."""
+"""The number of attached keys at which no more leases are added to a batch of expiries. The limit exists because other requests wait while
+the keys are deleted.
+"""
 
 RETRY_MS = 2_000
 """How long the leader waits for a proposed expiry to be applied. After this time, the expiry is assumed to be rejected or lost, and is
@@ -103,7 +105,7 @@ class Renewal(Enum):
     NOT_FOUND = "not found"
     """The lease has expired, was revoked, or was never granted."""
     NOT_LEADING = "not leading"
-    """A later term has started on this node, so the node can no longer renew leases as the leader of the earlier term."""
+    """The keep-alive belongs to an earlier term. This node has since moved to a later term, so it cannot renew the lease."""
 
 
 class Deadlines:
@@ -164,7 +166,9 @@ class Deadlines:
         return found
 
     def _observe(self, now_ms: int, term: int) -> None:
-        """Resets all deadlines in a new term, and starts tracking newly granted leases, which are at the end of `Leases`."""
+        """Resets all deadlines if a new term has started, and starts tracking newly granted leases. New leases are always the last entries
+        in `Leases`.
+        """
         if term != self._term:
             self._term = term
             self._proposed = set()

@@ -3,8 +3,8 @@
 This module maintains three invariants. Each corresponds to a method of `Rules`, and a test shows what fails when that method is disabled:
 
 - A branch is prepared only if everything that it has read is unchanged (`validates_reads`).
-- Until a branch is finished, no other request can write the keys that the branch has read or will write, and no other branch that uses the
-  keys it will write can be prepared (`locks`).
+- Until a branch is finished, no other request can write the keys that the branch has read or will write. In addition, another branch cannot
+  be prepared if it uses a key that the first branch will write (`locks`).
 - A branch that has been rolled back can never be prepared, no matter how late the PREPARE command arrives (`remembers_rollbacks`).
 
 A command never waits for a lock. A command that conflicts with a lock is rejected. Plain reads ignore locks and see the state before the
@@ -22,18 +22,19 @@ from quorate.cluster.kv_api.limits import Refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
 
 ENDED_MAX = 20_000
-"""The maximum number of remembered outcomes of prepared branches (about 4 MB). The outcomes are used to respond to retried FINISH commands.
-PREPARE does not need them, because it is sent in a client session and is therefore applied only once.
+"""The maximum number of finished branches whose outcome is remembered (about 4 MB). Only branches that had been prepared are counted. The
+outcomes are used to respond to retried FINISH commands. A retried PREPARE command does not need them, because its client session already
+ensures that it is applied only once.
 """
 ROLLBACKS_MAX = 100_000
 """The maximum number of remembered rollbacks of branches that were never prepared in this store (about 20 MB).
 
 Such rollbacks are rare. They occur when a caller crashes or gives up during a request. Above the limit, the oldest rollbacks are evicted.
-From then on, the store refuses to prepare any transaction that started at or before the start time of an evicted one. A PREPARE that
-arrives after its rollback is therefore always rejected.
+From then on, the store prepares a transaction only if it started later than every evicted transaction. A PREPARE that arrives after its
+rollback is therefore always rejected.
 """
 OLDEST_COUNT = 1_000
-"""The number of oldest outcomes that are looked up at once as candidates for eviction."""
+"""The number of eviction candidates that are fetched at once from the remembered branch outcomes, oldest first."""
 
 ITEM_BYTES = 400
 """The approximate memory overhead of one locked key or range."""
@@ -191,8 +192,8 @@ class Outcomes:
         self.forgotten_rolled_back = 0
         """The latest start time among the branches that were evicted from `rolled_back`."""
         self._oldest: deque[str] = deque()
-        """The oldest keys of `ended`. They are fetched in batches, because a dict has to scan all of its deleted slots to find its first
-        key.
+        """The IDs of the oldest branches in `ended`, which are evicted next. They are fetched in batches, because a dict has to scan all of
+        its deleted slots to find its first key.
         """
 
     def add(self, id: str, began: int, revision: int) -> None:

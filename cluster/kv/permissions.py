@@ -26,8 +26,8 @@ if TYPE_CHECKING:  # See quorate.cluster.node.services.
 
 READ, WRITE = Verb.READ, Verb.WRITE
 TRANSACTION_PARTICIPANT = Permission(WRITE, "_transactions")
-"""The permission to participate in distributed transactions. It is write access to the coordinator's log, because a user with that access
-already controls every branch.
+"""The permission to participate in distributed transactions. It is defined as write access to the coordinator's log, because a user who can
+write that log already controls every branch.
 """
 LEASES_PER_USER_MAX = LEASES_MAX // 2
 """The maximum number of leases per user, so that one user cannot exhaust the group's limit."""
@@ -58,8 +58,8 @@ def written_key(command: bytes) -> bytes | None:
 
 
 def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
-    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command, and while a rolling upgrade is
-    unfinished, because the previous release does not support owners.
+    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command. It also returns None until a rolling
+    upgrade is finished, because the previous release does not support lease owners.
     """
     if not isinstance(machine := replica.machine, KeyValueMachine):
         return None
@@ -75,8 +75,8 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
 def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
     """Wraps a lease query so that its result omits the keys that the caller is not allowed to read.
 
-    The caller's permissions were checked when the request arrived, but more keys can be attached to the lease before the request is served.
-    An administrator can also attach any key to the caller's own lease.
+    Checking the caller's permissions when the request arrives is not enough, because more keys can be attached to the lease before the
+    request is served. In addition, an administrator can attach any key to the caller's own lease.
     """
     if query[:2] in _KEY_READ_PREFIXES:
         return query
@@ -98,8 +98,8 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
 def redacted(group: str, result: bytes, caller: Caller) -> bytes:
     """Removes the name of a locked key from an error if the caller is not allowed to read that key.
 
-    Such an error can occur when deleting a range or revoking a lease. The state machine cannot omit the name, because sessions store its
-    results, which must be identical on replicas of every release.
+    Such an error can occur when deleting a range or revoking a lease. The state machine cannot omit the name itself. Its results are stored
+    in client sessions, so they must be identical on all replicas, whichever release they run.
     """
     if not result.startswith(_LOCKED):
         return result
@@ -213,8 +213,8 @@ def _lease(replica: "Replica", id: int) -> Lease | None:
     """Returns the lease with this ID, or None if it has expired or was revoked.
 
     If the lease no longer exists, the state machine either rejects the request or, for a retry, returns the result of the first attempt. A
-    lease that does not exist yet could be granted before the request is applied. Its permissions cannot be checked, so this function
-    rejects such a request.
+    lease that does not exist yet could be granted before the request is applied. The permissions for such a lease cannot be checked in
+    advance, so this function rejects the request.
     """
     if not isinstance(replica.machine, KeyValueMachine):
         return None

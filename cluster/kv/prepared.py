@@ -72,7 +72,9 @@ def finish(store: Store, id: object, began: object, commit: object) -> bytes:
 
 
 def outcome(store: Store, id: str, began: int, *, commit: bool) -> FinishResult:
-    """Returns the outcome of a branch that is not currently prepared. `commit` is the coordinator's decision."""
+    """Returns the outcome of a branch that is not currently prepared. The `commit` argument is True if the coordinator decided
+    to commit.
+    """
     outcomes = store.locks.outcomes
     revision = outcomes.revision(id)
     if revision is not None:

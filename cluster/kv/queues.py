@@ -11,18 +11,18 @@ from quorate.cluster.kv.store import Store, fields, pack
 VERSION = 2
 """The first command version that supports the QUEUE_ENDS flag."""
 KEYS_MIN, KEYS_MAX = 3, 2_000
-"""The smallest and largest key counts for which the QUEUE_ENDS flag is honoured. A smaller range is cheaper to list in full, and a larger
-range must be subject to the limits on response size.
+"""The minimum and maximum number of keys that a range must have for the QUEUE_ENDS flag to take effect. A smaller range is cheaper to list
+in full. A larger range is read normally, so that the limits on response size apply.
 """
 CACHED_MAX = 64
-"""The number of most recently read queues whose order is cached."""
+"""The maximum number of wait queues whose key order is cached. The most recently read queues are kept."""
 
 Order = dict[bytes, int]
 """Maps each key to its create revision. Entries are ordered by revision and then by key."""
 
 
 class Queues:
-    """The cached queue orders of one store."""
+    """A cache of the key order of the wait queues in one store."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -53,8 +53,8 @@ class Queues:
         return {key: created for created, key in found if created}
 
     def _update(self, order: Order, start: bytes, end: bytes, revision: int, changes_max: int) -> bool:
-        """Updates `order` from the history. Returns False if the queue must be reread, either because there are more than `changes_max`
-        changes or because a key was inserted before the end of the queue.
+        """Updates the cached key order of a queue from the history. Returns False if the queue must be reread instead. That happens if
+        there are more than `changes_max` changes, or if a new key does not belong at the end of the queue.
         """
         for count, (_, key, record, _) in enumerate(self._store.history.since(revision)):
             if count >= changes_max:

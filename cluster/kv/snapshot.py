@@ -48,8 +48,8 @@ SLICE_ITEMS = 1_000
 ITEM_WEIGHT = SLICE_BYTES // SLICE_ITEMS
 
 SLICE_BYTES_MAX = SLICE_BYTES + 4 * (KEY_BYTES_MAX + VALUE_BYTES_MAX)
-"""The size of the largest array that a reader accepts. It exceeds SLICE_BYTES, because an array is written only after its last item has
-crossed that size.
+"""The size of the largest array that a snapshot reader accepts. It is larger than SLICE_BYTES, because the last item that is added to an
+array can take the array over that target size.
 """
 
 
@@ -145,10 +145,10 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
                 store.locks.outcomes.extend(*outcomes)
             case [int(kind), int(count)] if kind == END:
                 if count != len(store.records):
-                    raise ValueError(f"the snapshot has {len(store.records)} keys, expected {count}")
+                    raise ValueError(f"the snapshot contains {len(store.records)} keys, but its end marker specifies {count}")
                 ended = True
             case _:
-                raise ValueError(f"invalid snapshot slice: {array!r:.100}")
+                raise ValueError(f"the snapshot contains an invalid entry: {array!r:.100}")
         yield
     if not ended:
         raise ValueError("the snapshot is truncated")
@@ -222,7 +222,7 @@ def _transactions(view: FrozenView) -> Iterator[bytes]:
 
 
 def _slices(chunks: Iterable[bytes]) -> Iterator[object]:
-    """Yields the arrays in a byte stream. The chunks can be split at any position."""
+    """Yields the msgpack arrays in a stream of byte chunks. An array can span several chunks."""
     unpacker = Unpacker(max_buffer_size=SLICE_BYTES_MAX + 2 * SLICE_BYTES)
     try:
         for chunk in chunks:

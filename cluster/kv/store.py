@@ -86,7 +86,7 @@ class Store:
         self.byte_count = 0
         """The total size of all keys and records."""
         self.views: list[SavedRecords] = []
-        """The saved records for each open `FrozenView`."""
+        """The original records that the store has saved for each open `FrozenView`."""
 
     def put(self, key: bytes, value: bytes) -> int:
         """Writes one key without a lease and returns the new revision. This is an inlined version of `write` for the hot path."""
@@ -165,16 +165,20 @@ class Store:
         return previous if changed else record
 
     def overlay_at(self, start: bytes, end: bytes, revision: int) -> "Overlay":
-        """Returns the overlay that restores a range to its state at `revision`."""
+        """Returns the past records of the keys in a range that have changed since `revision`. Applying this overlay to the store gives the
+        range's state at that revision.
+        """
         return self.history.before(start, end, revision) if 0 < revision < self.revision else {}
 
     def keys(self, start: bytes, end: bytes, overlay: "Overlay", *, descending: bool = False) -> Iterator[bytes]:
-        """Yields the keys in a range in order, with an overlay applied."""
+        """Yields the keys in a range in order. The overlay's records take precedence over the store's records."""
         now = self.index.descending(start, end) if descending else self.index.ascending(start, end)
         return merged(now, overlay, descending=descending) if overlay else now
 
     def free(self) -> Iterator[None]:
-        """Frees the memory of a replaced store in steps, because freeing millions of keys at once would block the node."""
+        """Frees the memory of a store that is no longer used. The work is done in steps, because freeing millions of keys at once would
+        block the node.
+        """
         if self.views:
             return  # A snapshot of this store is still being written.
         freed = 0
@@ -188,7 +192,7 @@ class Store:
         yield from self.history.free()
 
     def count(self, start: bytes, end: bytes, overlay: "Overlay") -> int:
-        """Returns the number of keys in a range, with an overlay applied."""
+        """Returns the number of keys in a range. The overlay's records take precedence over the store's records."""
         count = self.index.count(start, end)
         if overlay:
             count += sum((record is not None) - (key in self.records) for key, record in overlay.items())

@@ -37,8 +37,8 @@ from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Compacted, QuorateError
 
 PROGRESS_PER_HISTORY = 4
-"""The number of progress reports that are sent while the history is completely replaced once. With four reports, a disconnected client can
-still resume until three quarters of the history has been replaced.
+"""The number of progress reports that are sent in the time that it takes new events to fill the whole history. With four reports, a
+disconnected client can still resume until three quarters of the history has been overwritten.
 """
 PROGRESS_BATCHES_MAX = 500
 """The maximum number of empty batches that one call of `advance` sends. Sending this many takes about 1 ms."""
@@ -66,7 +66,7 @@ class Watcher:
         self.cursor = cursor
         """The revision up to which all changes have been delivered."""
         self.skip = 0
-        """The number of events that have already been delivered from a partially delivered revision after `cursor`."""
+        """The number of events that have already been delivered from an incomplete revision. That revision is later than `cursor`."""
         self.reported = cursor
         """The revision of the last batch that was sent. The client would resume from this revision."""
         self.sink = sink
@@ -83,7 +83,9 @@ class Watcher:
         self._hub._resume(self)
 
     def progress(self) -> None:
-        """Requests a batch, which may be empty, once the watcher has caught up. The caller must call `advance` soon afterwards."""
+        """Requests a progress report. Once the watcher has caught up, it receives a batch even if there are no events. The caller must call
+        `advance` soon afterwards.
+        """
         self._hub._request_progress(self)
 
     def cancel(self) -> None:
@@ -105,8 +107,8 @@ class WatchHub:
         """The lagging watchers that are ready to catch up from the history. Each watcher appears at most once."""
         self._progress_requests: dict[Watcher, None] = {}
         self._progress_revision = 0
-        """The revision of the last progress report. Every caught-up watcher either has been sent at least this revision, or is waiting for
-        it in `_idle`.
+        """The revision of the last progress report. Every caught-up watcher has either received at least this revision or is queued in
+        `_idle` to receive it.
         """
         self._idle: dict[Watcher, None] = {}
         self._unreported_count = self._unreported_bytes = 0
@@ -197,8 +199,8 @@ class WatchHub:
                 self._fall_behind(watcher)
 
     def _end_after_rollback(self, revision: int) -> None:
-        """Ends the watchers that have seen changes that a log shipping failover has rolled back. The revisions of those changes will be
-        reused for other changes.
+        """Ends every watch that has delivered a change that was later rolled back by a failover of the log shipping engine. The revisions
+        of the lost changes will be reused for other changes.
         """
         self._progress_revision = min(self._progress_revision, revision)
         for watcher in [watcher for watcher in self._watchers if watcher.cursor > revision]:
@@ -264,7 +266,7 @@ class WatchHub:
         return True
 
     def _send_requested_progress(self) -> None:
-        """Sends a progress batch to each watcher that requested one and has caught up."""
+        """Sends a progress report to each watcher that has requested one and has caught up."""
         for watcher in [watcher for watcher in self._progress_requests if watcher.synced]:
             del self._progress_requests[watcher]
             self._deliver_progress(watcher)
@@ -371,7 +373,7 @@ def _batch_end(events: list[Event], position: int) -> int:
 
 
 def _cursor(watcher: Watcher, events: list[Event], position: int, stop: int, upto: int) -> tuple[int, int]:
-    """Returns the watcher's (cursor, skip) after events[position:stop] have been delivered."""
+    """Returns the values of the watcher's `cursor` and `skip` attributes after `events[position:stop]` have been delivered."""
     if stop == len(events):
         return max(upto, watcher.cursor), 0
     revision = events[stop - 1][0]

@@ -1,11 +1,11 @@
 """The limits of the key-value service and the validation of command arguments.
 
-The limits are part of the replicated behaviour, because `apply` rejects a command that exceeds one on every node. Nodes with different
-limits would diverge, so a limit can change only together with the version of the data format.
+The limits are part of the replicated behaviour, because every node checks them when it applies a command. Nodes with different limits would
+diverge, so a limit can change only together with the version of the data format.
 
 An invalid command raises a Refusal before anything has changed. `apply` turns the Refusal into an error result and never propagates it.
-Every check depends only on the command and the state, so all replicas reject the same commands with the same bytes. Sessions store these
-results in snapshots, so the messages of rejected commands must also stay the same across releases (see wire/stored_messages.py).
+Every check depends only on the command and the state, so all replicas reject the same commands with identical error results. Sessions store
+these results in snapshots, so the messages of rejected commands must also stay the same across releases (see wire/stored_messages.py).
 """
 
 from msgpack import unpackb
@@ -21,8 +21,8 @@ VALUE_BYTES_MAX = 1_048_576
 """The maximum size of a value. The store is for coordination data, and one value must never delay heartbeats on a slow link."""
 
 TXN_OPERATIONS_MAX = 512
-"""The maximum number of comparisons and operations in a transaction, counting both branches. It is limited because a transaction blocks
-every replica while it runs.
+"""The maximum total number of comparisons and operations in a transaction, including both the `then` and the `otherwise` operations. It is
+limited because a transaction blocks every replica while it runs.
 """
 
 DELETED_KEYS_MAX = 10_000
@@ -34,7 +34,9 @@ PREPARED_ITEMS_MAX = TXN_OPERATIONS_MAX
 """The maximum number of keys and ranges that a branch of a distributed transaction can read and write."""
 
 PREPARED_KEYS_MAX = DELETED_KEYS_MAX
-"""The maximum number of keys in the ranges that a branch has read. Each key is validated when the branch is prepared."""
+"""The maximum total number of keys in the ranges that one branch of a distributed transaction has read. Each key is validated when the
+branch is prepared.
+"""
 
 PREPARED_BYTES_MAX = 64 * 1_048_576
 """The maximum total size of the prepared branches, in memory and in each snapshot. A branch normally stays prepared for milliseconds, so
@@ -73,8 +75,8 @@ this size is still returned.
 """
 
 HISTORY_EVENTS_MAX = 100_000
-"""The maximum number of events that are kept for historical reads and for resuming watches. This many events cover seconds of writes at
-full load, and hours in normal use.
+"""The maximum number of events that are kept for historical reads and for resuming watches. At full load, the history therefore reaches
+back a few seconds. In normal use, it reaches back hours.
 """
 
 HISTORY_BYTES_MAX = 64 * 1_048_576

@@ -105,7 +105,7 @@ class LocalCluster(RenamedMembers):
         :meta private:
         """
         self._expected_running: set[str] = set()
-        """The nodes that this object started and has not stopped or killed. A node in this set that is not running has failed."""
+        """The nodes that this object started and has not stopped or killed. If one of these nodes is not running, it has failed."""
         self._command = command or (lambda config: node_command(config, attached=attached))
         self._kills_on_exit = True
         call_in_forked_child(self)
@@ -595,7 +595,7 @@ class LocalCluster(RenamedMembers):
             found = self.leader()
             return found is not None and found != other_than
 
-        self._wait(has_leader, "no leader", self.names, timeout_s)
+        self._wait(has_leader, "has no leader", self.names, timeout_s)
         assert found is not None
         return found
 
@@ -636,7 +636,9 @@ class LocalCluster(RenamedMembers):
             if monotonic() >= deadline:
                 if len(names) == 1:
                     raise NotReady(f"{names[0]} {what} after {timeout_s:g} s: {self._unready_reason(names[0])}")
-                raise NotReady(f"{what} after {timeout_s:g} s: " + "; ".join(f"{name}: {self._unready_reason(name)}" for name in names))
+                raise NotReady(
+                    f"the cluster {what} after {timeout_s:g} s: " + "; ".join(f"{name}: {self._unready_reason(name)}" for name in names)
+                )
             sleep_blocking(POLL_S)
 
     def _log_tail(self, name: str) -> str:

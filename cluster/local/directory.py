@@ -314,8 +314,8 @@ class Directory:
 
 
 def _find_process(record: NodeRecord | ProxyRecord, config: Path) -> None:
-    """Looks for the process of a node or proxy whose start was interrupted before its pid was recorded, and updates `record` if the process
-    is found.
+    """Searches for a node or proxy process whose pid was never recorded because the command that started it was interrupted. Updates the
+    record if the process is found.
     """
     if record.spawning and (found := process_of(config)) is not None:
         (record.pid, record.started), record.spawning = found, False

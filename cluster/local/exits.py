@@ -1,7 +1,7 @@
 """Detects nodes that exit unexpectedly, and replicas that stop while their process keeps running.
 
 Each process is reported at most once, and only if it was seen running. Call `expect_exit` before stopping a process, and call `check`
-before starting its replacement. Otherwise an exit between two checks could be missed.
+before restarting a node. Otherwise an exit between two checks could be missed.
 """
 
 from collections.abc import Callable, Mapping
@@ -57,7 +57,9 @@ class ExitMonitor:
             self._add(name, identity, "its process ended")
 
     def check_all(self, nodes: Mapping[str, NodeRecord]) -> None:
-        """Checks all nodes. Call it once at the start, because a process that was never seen running is not reported."""
+        """Checks all nodes for unexpected exits. Call this method once when monitoring starts, because an exit is reported only if an
+        earlier check saw the process running.
+        """
         for name, node in nodes.items():
             self.check(name, node.identity)
 

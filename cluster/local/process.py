@@ -1,7 +1,7 @@
 """Starts, identifies and stops node processes.
 
-A process is identified by its pid *and* its start time, so a reused pid is never signalled. An attached node exits with the process that
-started it. Its standard input is a pipe whose write end only that process holds, and the node stops when it reads EOF.
+A process is identified by its pid *and* its start time, so a reused pid is never signalled. An attached node exits when its parent process
+exits. The node's standard input is a pipe, and only the parent holds the write end. When the parent exits, the node reads EOF and stops.
 """
 
 import os
@@ -18,11 +18,11 @@ THREADS, STARTED = 17, 19
 """The positions of num_threads and starttime in /proc/PID/stat, counted from 0 after the command name. See proc(5)."""
 ENVIRONMENT_PREFIX = "QUORATE_"
 POLL_S = 0.01
-"""The interval for polling a process that is exiting. It is much shorter than a node's shutdown, but much longer than a single
-check takes.
+"""The interval for polling a process that is exiting. It is much shorter than the time that a node takes to shut down, but much longer than
+the time that one check takes.
 """
 LOG_BYTES_MAX = 64 << 20
-"""A log file that exceeds this size when its node starts is rotated. One old file is kept."""
+"""The size above which a node's log file is rotated when the node starts. One old file is kept."""
 
 
 class Identity(NamedTuple):

@@ -59,8 +59,8 @@ class LocalProxy:
 
     @property
     def end_reason(self) -> str:
-        """A message that reports that the proxy has exited. It is used to explain why the nodes cannot connect to each other. The message
-        is empty if the proxy is running or is not configured.
+        """A message saying that the proxy has exited, which explains why the nodes cannot connect to each other. The message is empty if
+        the proxy is running or is not configured.
         """
         if self._directory.read().proxy is None or self.pid:
             return ""

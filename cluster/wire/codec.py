@@ -27,8 +27,8 @@ ACCEPTED_ROWS_MAX = 64
 combinations. A class that exceeds this limit is validated field by field.
 """
 QUOTE_CHARACTERS_MAX = 40
-"""The maximum length of an invalid value that is quoted in an error message. It is long enough to recognize the value, and keeps whole
-batches of log entries out of the message.
+"""The maximum length of an invalid value that is quoted in an error message. The limit leaves enough text to recognize the value, but
+prevents a whole batch of log entries from being quoted.
 """
 
 PLAIN_TYPES: tuple[type, ...] = (int, bool, str, bytes, NoneType)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 LATENCY_NS_BOUNDS = (*(step * 10**power for power in range(4, 9) for step in (10, 15, 20, 30, 50, 70)), 10**10)
 """The upper bounds of the histogram's buckets, from 0.1 ms to 10 s."""
 TIMED_COUNT = 500
-"""The target number of timed requests between two calls of `Meter.adapt`. This many measurements are enough to estimate the 99th
+"""The target number of timed requests between two calls of `Meter.adapt`. A sample of this size is enough to estimate the 99th
 percentile.
 """
 NEVER = 1 << 62

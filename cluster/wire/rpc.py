@@ -34,12 +34,12 @@ service limit the size of such a batch.
 WRITE_HIGH_WATER = 1 << 20
 """The amount of unsent data at which a connection stops reading requests until the peer reads its responses."""
 WRITE_BUFFER_MAX = 256 << 20
-"""The amount of unsent data at which a connection is aborted. Backpressure stops only new requests, so this limit bounds the responses to
-requests that were already received.
+"""The amount of unsent data at which a connection is aborted. Backpressure only stops the connection from reading new requests. Responses
+to earlier requests can still accumulate, and this limit bounds their size.
 """
 DECODER_BYTES = 64 << 10
-"""The initial size of a decoder's buffer, which grows as needed. With msgpack's default size, every connection that had received 1 MiB in
-total would keep 1 MiB of memory resident.
+"""The initial size of a decoder's buffer, which grows as needed. With msgpack's default size, a connection would keep 1 MiB of memory
+resident once it had received that much data in total.
 """
 CLIENT_ELEMENTS_MAX = 256
 """The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
@@ -162,8 +162,8 @@ class Stream(asyncio.Protocol):
         return not self._paused and self._outgoing_size < WRITE_HIGH_WATER
 
     def defer(self, work: Callable[[], None]) -> None:
-        """Queues `work`, a callback that sends data, to run once the send buffer has room. The callback is dropped if the connection
-        closes. The caller must limit the number of queued callbacks.
+        """Queues a callback that sends data. The callback runs once the send buffer has room, and is dropped if the connection closes. The
+        caller must limit the number of queued callbacks.
         """
         self._deferred.append(work)
 
@@ -221,8 +221,8 @@ class Stream(asyncio.Protocol):
         """Checks every `within_s` seconds for an incomplete frame, and aborts the connection if the same frame is incomplete in two
         consecutive checks.
 
-        If a frame's length is corrupted in transit, the decoder treats all later data as part of that frame while the connection appears
-        healthy.
+        This detects a frame whose length was corrupted in transit. The decoder would otherwise treat all later data as part of that frame,
+        and the connection would appear healthy.
         """
         assert self._loop is not None, "not connected yet"
         begins_at = self._unpacker.tell()

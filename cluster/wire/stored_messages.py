@@ -2,7 +2,8 @@
 
 Client sessions keep the result of each command. These results are part of every snapshot, and their total size determines whether a later
 command is rejected (see RESULT_BYTES_MAX in protocols/shared/sessions.py). Replicas that run different releases would therefore diverge if
-they worded an error differently. The stored text of a message must never change, and neither must any text that fills in its fields.
+they worded an error differently. The stored text of a message must never change. The same applies to any text that is substituted into the
+message.
 
 Clients pass the stored text through `reword` before they raise an error, so the wording that users see can be changed freely.
 """
@@ -26,7 +27,7 @@ class StoredMessage(Enum):
     )
     CHANGED = (
         "others have changed {key!r:.80}, or keys from there on, since this transaction read it; begin it again",
-        "the key {key}, or a range that starts with it, has changed since this transaction read it; retry the transaction",
+        "the key {key}, or a key range starting at that key, has changed since this transaction read it; retry the transaction",
     )
     ROLLED_BACK = ("{branch} was rolled back; begin the transaction again", "branch {branch} was rolled back; retry the transaction")
     BRANCH_TOO_OLD = (
@@ -81,7 +82,7 @@ class StoredMessage(Enum):
     )
     STALE_EXPIRY = (
         "the expiry is of another lease {id}, or another term's",
-        "the expiry of lease {id} refers to a different grant or term",
+        "the request to expire lease {id} is stale: it was made in another term or for an earlier lease with this ID",
     )
 
     # Transactions within one group

@@ -13,7 +13,9 @@ from msgpack import Packer, unpackb
 from quorate.clock import PreciseTiming
 
 EVENTS_KEPT = 20_000
-"""The capacity of the ring buffer. This many events cover several minutes of a busy, faulty link and take about 4 MB as msgpack."""
+"""The capacity of the ring buffer. A full buffer holds several minutes of events from a busy, faulty link and takes about 4 MB
+as msgpack.
+"""
 READ_AT_ONCE = 500
 
 Value = str | int | float | bool | None | list["Value"] | dict[str, "Value"]
@@ -37,8 +39,8 @@ class Events:
             self._added.set()
 
     def since(self, number: int, most: int = READ_AT_ONCE) -> list[Event]:
-        """Returns the events after sequence number `number`, oldest first. If some were discarded, the list starts with a
-        "missed" event.
+        """Returns the events after the given sequence number, oldest first. If some of those events have been discarded, the list starts
+        with a "missed" event.
         """
         oldest = self.count - len(self._ring) + 1
         begin = max(number + 1, oldest)
@@ -51,7 +53,7 @@ class Events:
         return found
 
     async def follow(self, number: int) -> AsyncIterator[list[Event]]:
-        """Yields the events after sequence number `number` in batches, and waits for new events indefinitely."""
+        """Yields the events after the given sequence number in batches, and waits for new events indefinitely."""
         while True:
             if number >= self.count:
                 # Clearing the flag is safe with several readers. All waiting readers have already been woken, and they read from the ring.

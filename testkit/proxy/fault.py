@@ -16,9 +16,9 @@ from quorate.testkit.engine_simulator.world.policy import PPM, Rule, mix
 # These constants make the random choices of different faults independent.
 _TEAR, _DAMAGE, _SLICE = 0xA54FF53A5F1D36F1, 0x510E527FADE682D1, 0x9B05688C2B3E6C1F
 HEADER_BYTES = 4
-"""The length of a peer frame's header: the array marker, the type and the length of the method.
+"""The length of a peer frame's header, which consists of the array marker, the frame type and the length of the method name.
 
-Corruption in these bytes is always detected. Corruption further on could change the group's name.
+The receiver always detects corruption in these bytes. Corruption in later bytes could change the group name in the frame instead.
 """
 
 _OPEN = Rule()

@@ -60,7 +60,8 @@ class UndeliveredFrames:
     def take(self, identity: object, now_ns: int) -> tuple[list[FrameInFlight], int]:
         """Removes all waiting frames and returns a pair: the frames to deliver, and the number of dropped frames.
 
-        A frame is delivered only if it was sent with the same `identity` and is not yet overdue.
+        A frame is delivered only if it is not yet overdue, and if its original connection had the same storage IDs and source incarnation
+        (`identity`) as the new connection.
         """
         waiting, self._waiting, self._size = self._waiting, [], 0
         taken: list[FrameInFlight] = []

@@ -44,7 +44,7 @@ class LinkCounters:
     """The number of frames that were sent in slices."""
     resets: int = 0
     closes: int = 0
-    """The number of connections that a fault closed, or whose closing a fault delayed."""
+    """The number of connections for which a fault either caused or delayed the close."""
     intended_ns: int = 0
     actual_ns: int = 0
     """The sum of the actual delays of all delivered frames. `intended_ns` is the sum of their intended delays."""
@@ -113,8 +113,8 @@ class Link:
     def fault_of_connection(self, number: int) -> Fault:
         """Returns the fault that applies to one connection.
 
-        This is the link's own fault if it has one. Otherwise it is the combination of the `layers` that were randomly selected for the
-        connection.
+        If the link has its own fault, that fault is returned. Otherwise the result combines the Toxiproxy toxics (`layers`) that were
+        randomly selected for the connection.
         """
         if not self.layers or not self.fault.is_none:
             return self.fault

@@ -85,7 +85,7 @@ class Port(Route):
             raise PortTaken(f"cannot listen on {listen} for {self.name}: {reason}; choose another address") from None
 
     async def is_at(self, listen: str) -> bool:
-        """Returns True if this port is bound to the address `listen`, however the host is spelled. Port number 0 matches any port."""
+        """Returns True if this port is bound to the given address, however the host is spelled. Port number 0 matches any port."""
         host, port = split_address(listen)
         own_host, own_port = split_address(self.address)
         return port in (0, own_port) and own_host in await hosts_to_listen_on(host)

@@ -27,8 +27,8 @@ limit.
 HELD_FRAMES_MAX = 100_000
 """The number of in-flight frames at which a pipe stops reading. Each frame has a few hundred bytes of overhead."""
 LINE_RETRY_NS = 5_000_000
-"""The interval between attempts to queue a frame on a bandwidth-limited stream whose queue is full. Reading from the source is paused in
-the meantime.
+"""The interval between attempts to queue a frame while the queue of a bandwidth-limited stream is full. Reading from the source is paused
+in the meantime.
 """
 
 
@@ -55,7 +55,7 @@ class Source(Protocol):
     """The side of a connection from which a pipe reads."""
 
     def hold(self, stop: bool) -> None:
-        """Pauses reading if `stop` is True, and resumes it otherwise."""
+        """Pauses reading if the `stop` argument is True, and resumes reading otherwise."""
 
     def reset(self) -> None: ...
 
@@ -73,7 +73,7 @@ class Pipe:
         self._held: deque[Frame] = deque()
         """The frames that are held back while the link is cut in stream mode."""
         self._pieces: deque[tuple[int, bytes]] = deque()
-        """The (due time, data) of each pending slice."""
+        """The slices of a frame that have not been written yet, as (due time, data) pairs."""
         self._order = 0
         self._last_due_ns = 0
         self._newest = -1
@@ -139,7 +139,9 @@ class Pipe:
         self._finish_if_done()
 
     def _release_early(self) -> None:
-        """Reschedules the stream frames that the previous fault delayed. Otherwise all later frames would wait behind them."""
+        """Reschedules the frames that were delayed by the link's previous fault. A stream delivers frames in order, so all later frames
+        would otherwise wait behind them.
+        """
         latest_ns = self._timing.now_ns() + self.fault.rule.delay_ns
         self._heap = sorted((min(due_ns, latest_ns), order, frame_copy) for due_ns, order, frame_copy in self._heap)
         self._last_due_ns = self._heap[-1][0] if self._heap else 0
@@ -183,7 +185,7 @@ class Pipe:
                 self._shut()
 
     def deliver_undelivered(self) -> None:
-        """Delivers the frames that an earlier connection between the same two nodes left in flight."""
+        """Delivers the frames that were still in flight when an earlier connection between the same two nodes closed."""
         counts = self.link.counts
         frame_copies, lost = self.link.undelivered.take(self.identity, self._timing.now_ns())
         counts.dropped += lost

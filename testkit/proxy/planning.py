@@ -36,7 +36,9 @@ def plan_faults(
         else:
             pairs = selection.all_links(payload.links or ())
         if not pairs:
-            raise BadRequest("this shape cuts no link in a cluster of this size; for example, a ring needs at least four nodes")
+            raise BadRequest(
+                "this partition shape does not cut any links in a cluster of this size; for example, a ring needs at least four nodes"
+            )
         for pair in pairs:
             name = ">".join(pair)
             if pair in faults:
@@ -45,5 +47,5 @@ def plan_faults(
             fault = payload.fault(modes[pair])
             faults[pair] = replace(fault, rule=replace(fault.rule, cut=True)) if payload.shape is not None and fault.is_none else fault
     if (steps := sum(len(schedule.steps) for schedule in schedules)) > STEPS_MAX:
-        raise BadRequest(f"a transaction must have at most {STEPS_MAX} steps, got {steps}; use a lower count")
+        raise BadRequest(f'a transaction must have at most {STEPS_MAX} steps, got {steps}; reduce the "count" field')
     return faults, schedules

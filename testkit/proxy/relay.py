@@ -46,7 +46,8 @@ class LinkTls(NamedTuple):
 class Route:
     """The path that the connections of one port take.
 
-    Requests travel on the link `forward` to the address `upstream`, and responses travel on the link `backward`.
+    Requests travel over one link (`forward`) to the destination's address (`upstream`). Responses return over the opposite link
+    (`backward`).
     """
 
     upstream: str
@@ -76,8 +77,8 @@ class Route:
 
 
 class RelayEnd(asyncio.Protocol):
-    """One side of a relayed connection. Data that is read from this side goes to the pipe `into`, and the pipe `out_of` writes to this
-    side.
+    """One side of a relayed connection. It has two pipes. One pipe (`into`) carries the data that is read from this side, and the other
+    (`out_of`) carries the data that is written to it.
     """
 
     into: Pipe

@@ -55,7 +55,9 @@ class ProxyConfig(Section):
             source, _, destination = link.partition(">")
             there = destination in self.nodes and source != destination and (source in self.nodes or source == CLIENT)
             if not there or (source == CLIENT and self.nodes[destination].client is None):
-                raise ValueError(f'links: unknown link {link!r}; use "n1>n2" = "host:port" with nodes from this file, or "client>n1"')
+                raise ValueError(
+                    f'links: unknown link {link!r}; a link name must look like "n1>n2" or "client>n1" and use the nodes in this file'
+                )
         return self
 
     @model_validator(mode="after")
@@ -108,7 +110,7 @@ async def serve(config: ProxyConfig, on_listening: Callable[[Control], None]) ->
             await control.listen(config.control)
         except OSError as error:
             reason = error.strerror or error
-            raise PortTaken(f"cannot listen on {config.control} for the control API: {reason}; set control to another address") from None
+            raise PortTaken(f'cannot listen on {config.control} for the control API: {reason}; set "control" to another address') from None
         async with asyncio.TaskGroup() as tasks:
             works = [control.transactions.maintain_ports(), *(node.tls.keep_checking() for node in network.nodes.values() if node.tls)]
             keeping = [tasks.create_task(work) for work in works]

@@ -27,7 +27,7 @@ Fate = Literal["delivered", "dropped", "duplicated", "held", "corrupted", "under
 
 
 class FrameRecord(NamedTuple):
-    """The record of one copy of a frame. If several copies arrive, `fate` is "duplicated" for all but the first."""
+    """The record of one copy of a frame. If several copies arrive, every copy after the first has its `fate` field set to "duplicated"."""
 
     link: str
     type: str
@@ -97,7 +97,7 @@ class Tap:
         """The total number of frames so far, which is also the position of the next frame."""
 
     def slot(self, position: int) -> int | None:
-        """Returns the ring slot of the frame at a position, or None if it has been overwritten."""
+        """Returns the index in the ring buffer of the frame at the given position, or None if the frame's record has been overwritten."""
         return position % self._keep if position >= self.count - self._keep else None
 
     def see(self, link: str, kind: str, term: int) -> TappedFrame:

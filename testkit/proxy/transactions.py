@@ -41,7 +41,7 @@ class FaultTransaction:
     began_ns: int
     until_ns: int
     resting: set[Pair] = field(default_factory=set)
-    """The links that a time-varying partition, such as `flapping`, has healed for the moment."""
+    """The links that are temporarily open because a time-varying partition, such as `flapping`, is between two cuts."""
     timers: dict[int, Cancellable] = field(default_factory=dict)
     """The expiry timer, and the timer for the next step of each time-varying partition."""
 
@@ -157,9 +157,9 @@ class FaultTransactions:
         return list(gone.faults)
 
     def _apply(self, pairs: Sequence[Pair] | set[Pair]) -> None:
-        """Sets each link to the fault of the newest transaction that covers it.
+        """Sets each link to the fault of the newest active transaction that includes the link.
 
-        If that transaction has not changed, the link is left alone, so its frame numbering does not restart.
+        If the link already has that transaction's fault, the link is left alone, so that its frame numbering does not restart.
         """
         network = self._network
         for pair in sorted(pairs):

@@ -34,4 +34,7 @@ def grant_of(row: object) -> Grant:
             return Grant(Verb(str(verb)), group, start, end)
         case [Verb.OPERATE | Verb.ADMINISTER as verb, "", b"", b""]:
             return Grant(Verb(str(verb)))
-    raise ValueError("a grant must have the form [verb, group, start, end], with a key range only for read and write")
+    raise ValueError(
+        'a grant must have the form [verb, group, start, end]; "read" and "write" require a group and a valid key range, and '
+        "the other verbs allow neither"
+    )

@@ -32,12 +32,12 @@ NODE = "node:"
 names cannot contain a colon.
 """
 LOGIN_S_MAX = 10.0
-"""How long a connection can remain unauthenticated before it is closed. This is long enough for a password check to wait behind a full
-queue.
+"""How long a connection can remain unauthenticated before it is closed. This is long enough for a login to succeed even if the queue of
+password checks is full.
 """
 SEPARATE_RATE_LIMITS = {"keep_alive": "lease renewals", "locks_announce": "announcements"}
-"""The methods that have their own rate limit. Other requests must not starve a lease renewal. A `locks_announce` notification must not use
-up the rate limit that the following lock release needs.
+"""The RPC methods that have their own rate limit. Lease renewals have one so that other requests cannot starve them. `locks_announce`
+notifications have one so that they cannot cause the subsequent lock release to be throttled.
 """
 AUTHENTICATION_REQUIRED = (
     f"this cluster requires authentication: pass --certificate FILE (a certificate with the URI {USER_URI}NAME), --token-file "
@@ -89,7 +89,9 @@ class Principal:
 
 
 class AccessControl:
-    """Authenticates and authorizes the clients of one node. `connections_max` applies to users who have no limit of their own."""
+    """Authenticates and authorizes the clients of one node. `connections_max` is the connection limit for users who have no limit of their
+    own.
+    """
 
     def __init__(
         self,
@@ -120,7 +122,9 @@ class AccessControl:
         return self._accounts is not None
 
     def follow(self, accounts: Accounts) -> None:
-        """Starts using the replicated users and roles. The caller must ensure that their replica has caught up with the leader."""
+        """Starts using the replicated users and roles. The caller must ensure that the replica that stores them has caught up with the
+        leader.
+        """
         self._accounts = accounts
         accounts.on_changed = self._on_changed
         self._on_changed()
@@ -142,8 +146,8 @@ class AccessControl:
         return Login(certificate.users[0]) if len(certificate.users) == 1 and ":" not in certificate.users[0] else Login()
 
     async def log_in(self, request: Request, known: Login, user: str, secret: str) -> Login:
-        """Authenticates a caller by a token or password. `known` is the identity that the caller already has, if any. In `observe` mode,
-        this method never raises an error.
+        """Authenticates a caller by a token or password. The `known` argument is the identity that the caller has already established, if
+        any. In `observe` mode, this method never raises an error.
         """
         try:
             authenticated = await self._login_by_secret(user, secret)

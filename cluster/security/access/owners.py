@@ -1,5 +1,5 @@
-"""Ownership of sessions and leases. Ownership is needed because session and lease IDs are guessable, and a session would otherwise return
-its stored results to any caller.
+"""Ownership of sessions and leases. Session and lease IDs are guessable, so without an owner check any caller could use them and could read
+the results that a session stores.
 
 The node that accepts a request derives a short tag from the user name, and adds the tag to the session or lease that the request creates.
 The tag is prefixed to a session's nonce, or stored with a lease. The state machine stores the tag but does not check it. Sessions and

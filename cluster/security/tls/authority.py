@@ -51,8 +51,8 @@ def create(
     life: timedelta = VALIDITY,
     signed_by: Path | None = None,
 ) -> list[Path]:
-    """Creates a certificate for each node and each user. `nodes` maps each node name to the hosts to list in its certificate. Returns the
-    paths of the new files, or raises BadRequest.
+    """Creates a certificate for each node and each user. `nodes` maps each node name to the host names that its certificate must contain.
+    Returns the paths of the new files, or raises BadRequest.
 
     The CA is read from the directory `signed_by` if that argument is given, and otherwise from `directory`. If `directory` has no CA, a new
     CA is created. No certificate is valid for longer than the CA.

@@ -30,8 +30,8 @@ class NoHandshake(OSError):
 
 
 class Connector(NamedTuple):
-    """Opens TLS connections to `node`, or to any node if `node` is None. The server's certificate must name that node or one of `hosts`.
-    The first entry in `hosts` is the host that is dialed.
+    """Opens TLS connections to a node and verifies the server's certificate. The certificate must name the expected node (`node`) or one of
+    its hosts (`hosts`). If `node` is None, the certificate of any node is accepted. The connection is made to the first host in the list.
     """
 
     context: ssl.SSLContext
@@ -104,8 +104,8 @@ class Connector(NamedTuple):
 
 
 class VerifyingProtocol(asyncio.Protocol):
-    """A temporary protocol that runs `check` after the TLS handshake. Unless `check` raises Untrusted, it then creates the real protocol
-    and passes the connection to it.
+    """A temporary protocol that verifies the server after the TLS handshake by calling `check`. If the verification succeeds, it creates
+    the real protocol and passes the connection to it. `check` rejects the server by raising Untrusted.
     """
 
     def __init__(self, check: Callable[[asyncio.Transport], None], make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:

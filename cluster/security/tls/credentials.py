@@ -136,7 +136,7 @@ def connector_to(host: str, credentials: Credentials) -> Connector | None:
 
 @lru_cache
 def _context(files: TlsFiles) -> FileReloader[ssl.SSLContext]:
-    """Returns the reloadable SSL context for these files. All clients in the process share that context."""
+    """Returns the reloadable SSL context for the given TLS files. All clients in the process that use those files share the context."""
     return FileReloader(files, lambda files: files.context(is_server=False))
 
 
@@ -162,5 +162,7 @@ def _secret_in(path: str | Path | None) -> str:
 
 @lru_cache
 def _read_once(pipe: Path, inode: int) -> str:
-    """Reads a pipe and caches the result, because standard input or a shell's `<(command)` cannot be read again for a second connection."""
+    """Reads a secret from a pipe and caches it. Standard input or a shell's `<(command)` can be read only once, but the secret is needed
+    for every connection.
+    """
     return read_text(pipe, bytes_max=SECRET_BYTES_MAX)

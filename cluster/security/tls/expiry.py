@@ -14,7 +14,8 @@ def chain_expiries(files: TlsFiles, verified: Sequence[Certificate], accepting: 
     """Returns the earliest expiry time of each part of a node's certificate chain, in Unix seconds. The keys are "certificate", "authority"
     and, if the chain has intermediate certificates, "intermediate".
 
-    `verified` is the node's chain up to the trusted CA. `accepting` is a server context that was built from `files`.
+    The `verified` argument is the node's chain up to the trusted CA. The `accepting` argument is a server-side SSL context that was built
+    from the same TLS files.
     """
     trusted, sent = _authorities_in(files.authority), _authorities_in(files.certificate or files.authority)
     authority = max([verified[-1], *_renewals(verified[-1], trusted, accepting)], key=lambda each: each.ends_unix_s)
@@ -34,8 +35,8 @@ def _authorities_in(path: Path) -> dict[Certificate, Block]:
 
 
 def _renewals(authority: Certificate, trusted: dict[Certificate, Block], accepting: ssl.SSLContext) -> list[Certificate]:
-    """Returns the trusted CA certificates that can replace `authority` when it expires. Each candidate is tested with a handshake, because
-    a CA with the same name might have a different key.
+    """Returns the trusted CA certificates that can replace the given CA certificate when it expires. Each candidate is tested with a
+    handshake, because a CA with the same name might have a different key.
     """
     return [
         each

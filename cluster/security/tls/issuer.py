@@ -43,7 +43,7 @@ class Issuer(NamedTuple):
         return issuer
 
     def constrains(self, kind: type[x509.GeneralName]) -> bool:
-        """Returns whether any name constraint permits or excludes names of this kind."""
+        """Returns whether the CA's chain has a name constraint for this type of name, such as DNS names or URIs."""
         return any(isinstance(name, kind) for name in (*self._subtrees("permitted"), *self._subtrees("excluded")))
 
     def required_subject(self) -> x509.Name:

@@ -2,8 +2,8 @@
 
 Only a few handshakes run at a time. Each handshake blocks the event loop for a few milliseconds, so many clients reconnecting after a
 failover could otherwise delay heartbeats for longer than the election timeout. A handshake with a slow client releases its concurrency slot
-to the next connection. Slow handshakes are then allowed to read only a few at a time, so that messages that arrive together are not all
-processed at once. Each port has its own limit, so peers never wait behind clients.
+to the next connection. Only a few of these slow handshakes can read from their sockets at a time. This spreads out the work if many slow
+clients respond at once. Each port has its own limit, so peers never wait behind clients.
 """
 
 import asyncio
@@ -19,16 +19,16 @@ from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
 
 HANDSHAKES_MAX = 4
-"""The maximum number of concurrent handshakes per port. In addition, the same number of slow handshakes, which have released their slots,
-can read at the same time.
+"""The maximum number of concurrent handshakes per port. Handshakes with slow clients stop counting towards this limit. A separate limit of
+the same size applies to how many of those can read from their sockets at once.
 """
 SLOT_S_MAX = 0.05
 """How long a handshake can hold its concurrency slot. A handshake that takes longer is waiting for the network, so the next handshake is
 started. This prevents silent clients from blocking other clients.
 """
 TURN_S = 0.001
-"""How long a slow handshake is allowed to read before it is paused again. This is the shortest sleep during which the event loop polls its
-sockets.
+"""How long a slow handshake is allowed to read from its socket before it is paused again. This is the shortest sleep that still lets the
+event loop poll its sockets.
 """
 PAUSE_LOW_WATER_BYTES = 32_768
 """The SO_RCVLOWAT value that is used to pause a handshake. It is larger than the data that a client sends in a handshake, but small enough

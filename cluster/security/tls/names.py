@@ -42,7 +42,9 @@ class Certificate(NamedTuple):
         )
 
     def names_node(self, node: str | None, hosts: Iterable[str]) -> bool:
-        """Returns whether the certificate identifies `node`, or any node if `node` is None. `hosts` are the known hosts of that node."""
+        """Returns whether the certificate identifies the given node. If `node` is None, a certificate for any node is accepted. The `hosts`
+        argument lists the known hosts of that node.
+        """
         if self.users:
             return False
         if self.nodes:

@@ -28,7 +28,7 @@ WARNING_S = 10.0
 many times a second.
 """
 IN_USE_S = 86_400
-"""How long a CA is still considered to be in use after the last connection that presented a user certificate from that CA."""
+"""How long a CA is still considered to be in use after the last user with a certificate from that CA has disconnected."""
 
 Listening = asyncio.Server | TlsListener
 
@@ -120,8 +120,8 @@ class NodeTls:
     def ends_unix_s(self) -> dict[str, int]:
         """Returns the expiry time of each part of this node's certificate chain.
 
-        A trusted CA outside that chain is included only while users have certificates from it. An unused CA that remains in the file after
-        a rotation therefore does not trigger an alert.
+        A trusted CA outside that chain is included only while users have certificates from it. As a result, an old CA that is left in the
+        file after a rotation does not trigger an alert.
         """
         ends = dict(self.contexts().ends_unix_s)
         for authority, used_s in self._users_authorities.items():
@@ -141,8 +141,8 @@ class NodeTls:
     async def connect(
         self, peer: str, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
     ) -> tuple[asyncio.Transport, AnyProtocol]:
-        """Opens a TLS connection to the node `peer`. Raises BadRequest if the server's certificate does not identify that node. If `peer`
-        is empty, any node is accepted.
+        """Opens a TLS connection to the named node (`peer`). Raises BadRequest if the server's certificate does not identify that node. If
+        the name is empty, any node is accepted.
         """
         hosts = [*self._hosts_of(peer or None)] or [peer or self._node]
         connector = Connector(self.contexts().dialing, hosts, peer or None, accepts_plain=not self.is_required, on_connected=self._track)
@@ -219,7 +219,7 @@ class NodeTls:
         if not own.names_node(self._node, self._hosts_of(self._node)):
             needed = f"the URI {NODE_URI}{self._node} or the host of its peer address"
             wildcards = "; a wildcard matches only the first label of a host name" if "*" in "".join(own.hosts) else ""
-            raise BadRequest(f"{files.certificate} is {own}; {self._node} needs one with {needed}{wildcards}")
+            raise BadRequest(f"{files.certificate} is {own}, but node {self._node} needs a certificate with {needed}{wildcards}")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
         origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialing.get_ca_certs())))
         self._origins.update(dict.fromkeys((dialing, for_peers, for_clients), origin))

@@ -56,8 +56,8 @@ class PemFile(NamedTuple):
 
     @staticmethod
     def read(path: Path, needed: str = "") -> "PemFile":
-        """Reads a PEM file. `needed` is the kind of block that the file must contain: CERTIFICATE, KEY, or an empty string for any kind. If
-        the file is unusable, raises an OSError that explains the cause and the remedy.
+        """Reads a PEM file. The `needed` argument is the kind of block that the file must contain: CERTIFICATE, KEY, or an empty string for
+        any kind. If the file is unusable, raises an OSError that explains the cause and the remedy.
         """
         with open(path, "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
@@ -86,7 +86,7 @@ class PemFile(NamedTuple):
 
     @contextmanager
     def for_openssl(self, blocks: Sequence[Block]) -> Iterator[Path]:
-        """Yields the path of a file from which OpenSSL will read these blocks in this order."""
+        """Yields the path of a file that OpenSSL can load. The file contains the given PEM blocks in the given order."""
         wanted = "".join(block.text for block in blocks).encode()
         if (b"\n" + wanted) in b"\n" + self.content.replace(b"\r\n", b"\n") + b"\n" and self.path.is_file():
             yield self.path

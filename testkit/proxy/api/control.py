@@ -33,7 +33,7 @@ from quorate.testkit.proxy.transactions import FaultTransactions, UnknownTransac
 KEEP_ALIVE_S = 15.0
 """The interval between keep-alive comments, which stop clients and intermediate proxies from closing the event stream."""
 DIGITS_MAX = 19
-"""The maximum length of a 64-bit integer in a query string."""
+"""The maximum number of digits in an integer query parameter. It is enough for any 64-bit integer."""
 BODY_BYTES_MAX = 1 << 20
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -84,7 +84,9 @@ class Control:
         return web.json_response([transaction_view(each, self.network) for each in self.transactions.active.values()])
 
     async def _heal(self, request: web.Request) -> web.Response:
-        """Heals one fault transaction, or all faults. Unless `verify` is false, every link without a fault is then probed."""
+        """Removes the faults of one fault transaction, or all faults. Unless `verify` is false, it then checks that every link without a
+        fault passes traffic.
+        """
         payload = HealPayload.model_validate_json(await request.read() or b"{}")
         ended = await self.transactions.heal(payload.id)
         if payload.id is None:
@@ -149,13 +151,18 @@ class Control:
         return web.json_response({})
 
     async def _frames(self, request: web.Request) -> web.Response:
-        """Returns the frames that were sent between the query parameters `from_ns` and `until_ns`, which use the same clock as `now_ns`."""
+        """Returns the frames that were sent in the time range given by the query parameters `from_ns` and `until_ns`. Both times use the
+        same clock as `now_ns`.
+        """
         tapped = self.network.tapped
         if tapped is None:
             raise BadRequest("frames are not being recorded; start recording with PUT /frames")
         bounds = [request.query.get("from_ns", "0"), request.query.get("until_ns", str(self.network.timing.now_ns()))]
         if not all(bound.isdecimal() and len(bound) <= DIGITS_MAX for bound in bounds):
-            raise BadRequest(f"from_ns and until_ns must be nanoseconds on this machine's boot clock, got {' and '.join(bounds)!r:.80}")
+            raise BadRequest(
+                "from_ns and until_ns must be non-negative integers (nanoseconds on this machine's boot clock), got "
+                f"{' and '.join(bounds)!r:.80}"
+            )
         records = tapped.records(*map(int, bounds))
         return web.json_response(
             {"now_ns": self.network.timing.now_ns(), "missed": tapped.missed, "columns": FrameRecord._fields, "frames": records}

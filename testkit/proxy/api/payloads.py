@@ -57,7 +57,9 @@ class Partition(Payload):
 
 
 class Minority(Payload):
-    """A partition that cuts off the largest possible minority, which consists of `node` and other nodes chosen by the seed."""
+    """A partition that cuts off the largest possible minority of the nodes. The minority includes the given node, and its other members are
+    chosen at random from the seed.
+    """
 
     kind: Literal["minority"]
     node: str = ""
@@ -72,7 +74,9 @@ class OneWay(Payload):
 
 
 class Bridge(Payload):
-    """A partition that splits `nodes` into two halves that can communicate only through the node in the middle of the list."""
+    """A partition that splits the listed nodes into two halves. The halves can communicate only through the node in the middle
+    of the list.
+    """
 
     kind: Literal["bridge"]
     nodes: list[str] = []
@@ -106,7 +110,9 @@ Shape = Annotated[Isolate | Partition | Minority | OneWay | Bridge | Ring | Flap
 
 
 class FaultPayload(Payload):
-    """One fault on the links that `links` or `shape` selects. If only `shape` is set, the fault cuts the selected links."""
+    """One fault and the links that it applies to. The links are selected either by name (`links`) or by a partition shape (`shape`). If a
+    shape is given without any fault settings, the selected links are cut.
+    """
 
     links: Names | None = None
     shape: Shape | None = None
@@ -136,11 +142,11 @@ class FaultPayload(Payload):
     @model_validator(mode="after")
     def _is_consistent(self) -> "FaultPayload":
         if (self.links is None) == (self.shape is None):
-            raise ValueError("a fault must have exactly one of links and shape")
+            raise ValueError('a fault must have exactly one of the fields "links" and "shape"')
         if self.links is not None and self.fault(Mode.MESSAGE).is_none:
-            raise ValueError("this fault has no effect; set a field such as delay_ms, drop or cut")
+            raise ValueError('this fault has no effect; set a field such as "delay_ms", "drop" or "cut"')
         if self.reorder and not self.reorder_ms:
-            raise ValueError("reorder requires reorder_ms, the maximum time for which a frame is held back")
+            raise ValueError('"reorder" requires "reorder_ms", the maximum time for which a frame is held back')
         known = sorted({kind.__name__ for kind in MESSAGES.values()} | set(HANDSHAKES))
         # On a client link the frame types are RPC methods, which only the nodes know.
         if "client" not in self.model_dump_json(include={"links", "shape"}):
@@ -150,7 +156,9 @@ class FaultPayload(Payload):
         return self
 
     def fault(self, mode: Mode) -> Fault:
-        """Converts this payload to a `Fault` for a link whose default mode is `mode`."""
+        """Converts this payload to a `Fault`. The `mode` argument is the link's default mode, which is used if the payload does not set
+        one.
+        """
         stream = (self.mode or mode.value) == Mode.STREAM.value
         rule = Rule(
             delay_ns=_ns(self.delay_ms),
@@ -192,7 +200,8 @@ class FaultPayload(Payload):
         fault = self.fault(mode)
         if fault.rule.stream and (self.duplicate or self.reorder):
             raise BadRequest(
-                f'{link} is a stream, which cannot duplicate or reorder frames; set mode to "message", or omit duplicate and reorder'
+                f'{link} is in stream mode, which cannot duplicate or reorder frames; set "mode" to "message", '
+                'or omit "duplicate" and "reorder"'
             )
 
 

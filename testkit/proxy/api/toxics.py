@@ -179,10 +179,10 @@ class Toxics:
             gone.timer.cancel()
 
     def _apply(self, port: Port) -> None:
-        """Applies the current toxics to both links of a port.
+        """Applies the current toxics to both links of a proxy port.
 
-        The link from a to b carries requests for the port from a to b and responses for the port from b to a, so the toxics of both ports
-        apply to it.
+        The link from node A to node B carries A's requests to B, and also A's responses to requests from B. These two kinds of traffic use
+        different ports, so the toxics of both ports apply to the link.
         """
         back = self.network.ports.get(port.backward.pair)
         for link, stream, other in ((port.forward, "upstream", "downstream"), (port.backward, "downstream", "upstream")):

@@ -15,7 +15,7 @@ NOT_RULES = frozenset({"plain", "other"})
 
 
 def fault_view(fault: Fault) -> dict[str, object]:
-    """Returns the mode of `fault` and every field whose value differs from the value on a healthy link."""
+    """Returns the fault's mode, and every field of the fault whose value differs from the value on a healthy link."""
     values = asdict(fault)
     rule = {name: value for name, value in values.pop("rule").items() if name not in NOT_RULES}
     rule["jitter"] = fault.rule.jitter.value if fault.rule.jitter_ns else None

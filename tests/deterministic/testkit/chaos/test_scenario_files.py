@@ -108,11 +108,14 @@ def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str
         ("kill client", "kill: unknown node 'client'; the nodes are n1, n2, n3"),
         ("isolate client", "isolate: unknown node 'client'"),
         ("isolate follower", "isolate: 'follower' must select exactly one node, but it selects n2, n3"),
-        ("ring", "ring: this shape cuts no link in a cluster of this size; for example, a ring needs at least four nodes"),
+        (
+            "ring",
+            "ring: this partition shape does not cut any links in a cluster of this size; for example, a ring needs at least four nodes",
+        ),
         ("partition n1,leader / n2,n1", "partition: n1 appears more than once"),
         ("drop 10% --only Appendd", "drop: unknown message type 'Appendd' in the \"only\" field; the types are "),
         ("corrupt 1% --link client>n1", 'corrupt: client>n1 is a client link and does not support "corrupt"'),
-        ("duplicate 1% --link n1>client", "duplicate: n1>client is a stream, which cannot duplicate or reorder frames"),
+        ("duplicate 1% --link n1>client", "duplicate: n1>client is in stream mode, which cannot duplicate or reorder frames"),
         ("flapping 1us", "flapping: shape.flapping.half_period_ms: Input should be greater than or equal to 1"),
     ],
 )
