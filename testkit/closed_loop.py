@@ -38,7 +38,8 @@ class Spans:
 class Driver:
     """Runs request loops and records the timing of each request.
 
-    An error of one of the `tolerated` classes is only counted. Any other error ends the loop that raised it and propagates.
+    Errors of the classes listed in `tolerated` are counted, and the loop continues. Any other error ends the loop that raised it and
+    propagates.
     """
 
     def __init__(self, *tolerated: type[Exception], error_pause_s: float = ERROR_PAUSE_S) -> None:
@@ -132,7 +133,8 @@ class Driver:
             await self.stop(timeout_s=0)
 
     async def measure(self, loops: Iterable[Loop], seconds: float | None, *, warm_s: float = 0.0, drain: bool = False) -> None:
-        """Runs the loops for a warm-up of `warm_s` seconds, and then measures them for `seconds` or until there are no more requests.
+        """Runs the loops for a warm-up of `warm_s` seconds, and then measures them. The measurement ends when its duration (`seconds`) has
+        passed or there are no more requests.
 
         If `drain` is True, the measurement also includes the requests that are still in flight when the time is up.
         """
@@ -169,16 +171,19 @@ class Driver:
 
 
 async def measure(requests: Requests, in_flight: int, seconds: float | None = None, *, warm_s: float = 0.0, drain: bool = False) -> Driver:
-    """Measures `in_flight` loops that share `requests` and tolerate no errors. See `Driver.measure` for the other arguments."""
+    """Measures concurrent request loops that all take their requests from one iterator (`requests`). Any error ends the measurement.
+
+    `in_flight` is the number of loops. See `Driver.measure` for the other arguments.
+    """
     driver = Driver()
     await driver.measure((driver.repeat(requests) for _ in range(in_flight)), seconds, warm_s=warm_s, drain=drain)
     return driver
 
 
 def longest_gap_ms(successes: Iterable[float], since: float, until: float) -> float:
-    """Returns the longest gap between two successes, in milliseconds.
+    """Returns the longest gap between two successful requests, in milliseconds.
 
-    Only gaps that end after `since` are considered. The gap after the last success is measured up to `until`.
+    Only gaps that end after the start time (`since`) are considered. The gap after the last success extends to the end time (`until`).
     """
     times = [*(at for at in sorted(successes) if at < until), until]
     return max((later - earlier for earlier, later in pairwise(times) if later > since), default=until - since) * 1000

@@ -99,7 +99,9 @@ class WorkerPool(Generic[Task, TaskResult]):
                 process.join()
 
     def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, TaskResult]]:
-        """Yields each task with its result, in order of completion, until all tasks that were taken from `tasks` are done."""
+        """Runs the given tasks and yields each one with its result, in order of completion, until every task that was started
+        has finished.
+        """
         left = iter(tasks)
         assigned: dict[Connection, Task] = {}
         for channel in self._workers:

@@ -34,7 +34,10 @@ HIGH_LOADS = (64, 256)
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """A claim that the engine `lower` measures lower than the engine `higher` in the table row `key`, under the conditions in `case`."""
+    """A claim that one engine (`lower`) has a lower value than another engine (`higher`) for some measurement.
+
+    `key` identifies the measurement's table row, and `case` describes the conditions.
+    """
 
     note: str
     case: str
@@ -48,7 +51,7 @@ class Comparison:
 
 
 def below(lower: Measurement, higher: Measurement) -> Verdict:
-    """Returns the verdict on the claim that `lower` is lower than `higher`."""
+    """Returns the verdict on the claim that the first measurement (`lower`) is less than the second (`higher`)."""
     if any(not each.exact and len(each.samples) < SAMPLES_MIN for each in (lower, higher)):
         return Verdict.NOT_DECIDED
     (lower_least, lower_most), (higher_least, higher_most) = lower.interval, higher.interval
@@ -135,8 +138,8 @@ def _compare(results: Results, comparison: Comparison) -> Claim | None:
 def _attempts(results: Results) -> Iterator[Claim]:
     """Yields the verdicts on the number of election attempts.
 
-    A single election that needs several attempts proves that this can happen. The absence of such an election proves nothing, so the
-    evidence states how many seeds were run.
+    One example is enough to prove that an election can need several attempts. Finding no example proves nothing, so the evidence states how
+    many seeds were run.
     """
     for case, words in CRASHES.items():
         first, priority = (results.measurement(f"election.{case}.attempts", name) for name in ("raft", "zab"))
@@ -235,6 +238,6 @@ def _missing_reason(results: Results, comparison: Comparison) -> str:
 
 
 def count_verdicts(claims: list[Claim]) -> str:
-    """Returns a summary of the number of claims with each verdict."""
+    """Returns a summary of how many claims received each verdict."""
     counts = {verdict: sum(claim.verdict is verdict for claim in claims) for verdict in Verdict}
     return ", ".join(f"{number(count, 0)} {verdict.value}" for verdict, count in counts.items() if count)

@@ -86,7 +86,9 @@ def wire_bytes(message: Message) -> int:
 
 
 def paxos_bytes(message: PaxosMessage) -> int:
-    """Returns the frame size of a single-decree Paxos message. Nodes never send these messages, so 0 stands in for the message type tag."""
+    """Returns the frame size of a single-decree Paxos message. Real nodes never send these messages, so they have no type tag, and 0 is
+    used instead.
+    """
     row = [getattr(message, name) for name in message.__dataclass_fields__]
     payload = msgpack.packb([0, *row])
     return len(pack((NOTIFICATION, "m", (DEFAULT_GROUP, zlib.crc32(payload), payload))))

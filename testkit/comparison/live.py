@@ -32,7 +32,7 @@ WRITERS = 4
 """The number of operations in flight while the leader is killed."""
 BEFORE_KILL_S = 0.5
 AFTER_KILL_S = 2.0
-"""How long the load continues after the kill, which is two election timeouts. If an engine has not recovered by then, this value is
+"""How long the load continues after the leader is killed (two election timeouts). If an engine has not recovered by then, this value is
 recorded as its failover time.
 """
 FAILOVER_S = BEFORE_KILL_S + AFTER_KILL_S + 2.0
@@ -80,7 +80,8 @@ def counters(cluster: LocalCluster) -> dict[str, float]:
 def figures(load: Driver, before: dict[str, float], after: dict[str, float]) -> dict[str, float]:
     """Returns the throughput, latency and cost per operation at one load level.
 
-    The counters include the warm-up, so the costs are divided by an operation count that also includes the warm-up.
+    The nodes' counters include the warm-up period, so the operations of that period are also counted when the cost per operation is
+    computed.
     """
     latencies_ms, operations = load.latencies_ms(), sum(1 for _ in load.spans())
     costs = {key: (after[key] - before[key]) / operations for key in before}

@@ -24,7 +24,7 @@ UNLIMITED = 10**9
 
 
 async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]) -> Driver:
-    """Measures `put` requests from one client. The function `meanwhile` runs in a separate thread during the measurement."""
+    """Measures `put` requests from one client. A callback (`meanwhile`) runs in a separate thread during the measurement."""
     driver, rng = Driver(QuorateError, error_pause_s=RETRY_S), Random(0)
     async with connect(",".join(addresses.values()), credentials=Credentials()) as client:
         puts = iter(lambda: client.put(f"compare/{rng.randrange(KEYS):05}", VALUE), None)
@@ -53,8 +53,9 @@ class _Clock:
 async def run_workload(
     kind: type[Workload], addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]
 ) -> Driver:
-    """Measures a workload with `in_flight` clients that each run one operation at a time. The history is kept in memory and is
-    not checked.
+    """Measures a workload with concurrent clients, each of which runs one operation at a time.
+
+    `in_flight` is the number of clients. The history is kept in memory and is not checked.
     """
     driver, clock = Driver(), _Clock()
     with Recorder(now_ns=clock.now_ns, model=kind.models[0]) as recorder:

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from statistics import median
 
 TAIL_ODDS = 40
-"""The median falls outside each end of the confidence interval with a probability of at most 1 in this number. For both ends together, that
-is 1 in 20.
+"""Sets the confidence level. The true median lies beyond each end of the confidence interval with a probability of at most 1 in 40, and so
+lies outside the interval with a probability of at most 1 in 20.
 """
 SAMPLES_FOR_INTERVAL = 6
 """The minimum number of samples for a 95% confidence interval. With five samples, even the full range misses the median too often, because

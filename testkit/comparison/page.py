@@ -98,9 +98,9 @@ def _keys(results: Results, names: Sequence[str]) -> list[tuple[str, str]]:
 
 
 def _bars(results: Results, caption: str, keys: Sequence[tuple[str, str]], digits: int = 0, but: str = "") -> Iterator[Plot]:
-    """Yields a bar chart of the table rows in `keys`, which are (row key, label) pairs, unless none of them was measured.
+    """Yields a bar chart of the given table rows, or nothing if none of them was measured.
 
-    The engine named by `but` is left out of the chart.
+    `keys` lists the rows as (row key, label) pairs. The `but` argument names an engine to omit from the chart.
     """
     groups = [(words, figures) for key, words in keys if (figures := [each for each in _measurements(results, key) if each[0] != but])]
     if groups:

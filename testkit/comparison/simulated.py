@@ -48,7 +48,7 @@ from quorate.testkit.worker_pool import WorkerPool
 
 MANUAL_FAILOVER = "by hand"
 COUNT_SEED = 1
-"""The seed that is used to measure counts, such as messages per write, that are the same for every seed."""
+"""The seed for measurements whose result does not depend on the seed, such as the number of messages per write."""
 
 GC_THRESHOLDS = (100_000, 50, 1_000)
 """The garbage collector thresholds in worker processes. They are high because a simulated cluster stays alive for a whole measurement, so
@@ -68,7 +68,7 @@ class Effort:
     seeds: int
     lags: tuple[int, ...]
     heavy_lag: int = 10_000
-    """The follower lag, in entries, at and above which `heavy_seeds_max` limits the number of seeds."""
+    """A follower lag, in entries. Measurements with at least this much lag use at most `heavy_seeds_max` seeds."""
     lag_seeds_max: int = 20
     shape_seeds_max: int = 5
     heavy_seeds_max: int = 3

@@ -16,7 +16,9 @@ POLL_S = 0.1
 
 
 def resume(pid: int) -> None:
-    """Sends SIGCONT to the server and its child processes. A test may have paused them, and a paused process reacts only to SIGKILL."""
+    """Sends SIGCONT to the server and its child processes. A test may have paused them, and a paused process would not handle the signal to
+    shut down.
+    """
     try:
         with open(f"/proc/{pid}/task/{pid}/children") as children:
             pids = [pid, *map(int, children.read().split())]

@@ -63,8 +63,8 @@ class Result:
     phase: str = SAFETY
     """The last phase that started.
 
-    A violation in the SAFETY phase can be reproduced with `run(events, liveness=False)`. A violation in a later phase requires the later
-    phases, but may be reproducible with fewer steps.
+    A violation in the SAFETY phase can be reproduced with `run(events, liveness=False)`. To reproduce a violation in a later phase, all
+    phases must run, but a shorter safety phase may be enough.
     """
     injected_faults: list[InjectedFault] = field(default_factory=list)
     coverage: dict[tuple[str, str, str], int] = field(default_factory=dict)
@@ -185,7 +185,9 @@ class Campaign:
         while self.workload.done("write") == before:
             if world.schedule.now > limit:
                 raise Violation(
-                    PROGRESS, f"{[world.nodes[name] for name in quorum]} acknowledged no write within {LIVENESS_TIMEOUTS} election timeouts"
+                    PROGRESS,
+                    f"the quorum {[world.nodes[name] for name in quorum]} acknowledged no write within {LIVENESS_TIMEOUTS} "
+                    "election timeouts",
                 )
             world.step()
         if isolated:
@@ -213,7 +215,9 @@ class Campaign:
         return True
 
     def _rearrange(self, quorum: list[NodeId], cut: list[Pair]) -> None:
-        """Heals every link that has at least one end outside the quorum, and then cuts such a link again if it is listed in `cut`."""
+        """Replaces the current partition. Heals every link that has at least one end outside the quorum, and then cuts those of them that
+        are listed in the `cut` argument.
+        """
         names = list(self.world.nodes)
         others = [(one, other) for one in names for other in names if one != other and not (one in quorum and other in quorum)]
         self.world.network.heal(others)
@@ -230,7 +234,11 @@ class Campaign:
         self._pass(STABLE_TIMEOUTS)
         after = [world.nodes[name].term for name in quorum]
         if before != after:
-            raise Violation(STABILITY, f"the terms of {quorum} changed from {before} to {after} within {STABLE_TIMEOUTS} election timeouts")
+            raise Violation(
+                STABILITY,
+                f"the terms of the nodes {quorum} should be stable, but changed from {before} to {after} within {STABLE_TIMEOUTS} "
+                "election timeouts",
+            )
 
     def _pass(self, timeouts: int) -> None:
         limit = self._timeouts(timeouts)
@@ -258,7 +266,8 @@ class Campaign:
             if world.schedule.now > limit:
                 raise Violation(
                     CONVERGENCE,
-                    f"{list(world.nodes.values())} made no progress towards index {goal} for {CONVERGENCE_TIMEOUTS} election timeouts",
+                    f"the nodes {list(world.nodes.values())} made no progress towards index {goal} for {CONVERGENCE_TIMEOUTS} "
+                    "election timeouts",
                 )
             for _ in range(100):
                 world.step()

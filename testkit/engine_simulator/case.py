@@ -98,7 +98,7 @@ def parse_numbers(text: str) -> frozenset[int]:
     for part in text.split(","):
         match = re.fullmatch(r"([0-9]{1,9})(?:-([0-9]{1,9}))?", part)
         if match is None:
-            raise ValueError(f"expected numbers and ranges such as 3,5-9, or {NONE}, got {part!r}")
+            raise ValueError(f"expected numbers and ranges such as '3,5-9', or the word {NONE!r}, got {part!r}")
         first, last = int(match[1]), int(match[2] or match[1])
         if last < first:
             raise ValueError(f"a range must start with the smaller number, got {part}")

@@ -87,7 +87,9 @@ class _Shrinker:
             self._fewer_nodes()
 
     def _take(self, case: Case, result: Result) -> None:
-        """Makes `case` the smallest failing case. If it failed in the safety phase, the steps after the failure are dropped."""
+        """Records the given case as the smallest failing case so far. If it failed in the safety phase, the steps after the failure are
+        dropped.
+        """
         self.best = replace(case, steps=result.events) if result.phase == SAFETY else case
         self.result = result
         self._progress(self.runs, self.best)
@@ -149,7 +151,8 @@ class _Shrinker:
 
 
 def candidates(kept: list[int], parts: int) -> Iterator[tuple[list[int], int]]:
-    """Yields the ddmin candidates: first each of the `parts` subsets of `kept`, and then the complement of each subset.
+    """Yields the ddmin candidates. The remaining faults (`kept`) are split into a number of subsets (`parts`). Each subset is yielded
+    first, and then the complement of each subset.
 
     Each candidate is paired with the number of subsets to use next if that candidate fails.
     """

@@ -231,7 +231,8 @@ class Client:
         else:
             raise Violation(
                 SAME_ANSWER,
-                f"{operation.node} returns {Status(status).name} for ({self._session}, {self._sequence}) while the client is still waiting",
+                f"{operation.node} returns the status {Status(status).name} for command {self._sequence} of session "
+                f"{self._session}, but the client is still waiting for that command's result",
             )
 
     def _on_response(self, payload: bytes) -> None:

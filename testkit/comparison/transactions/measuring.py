@@ -80,7 +80,9 @@ class Run:
             await asyncio.gather(*serving, return_exceptions=True)
 
     async def _load(self, transfers: Transfers, in_flight: int) -> None:
-        """Measures `in_flight` closed loops. Each loop has its own accounts, so the loops do not block each other."""
+        """Measures concurrent transfer loops. `in_flight` is the number of loops. Each loop has its own accounts, so the loops do not block
+        each other.
+        """
 
         def moves(accounts: range) -> Requests:
             return iter(lambda: transfers.move(self._rng.choice(accounts), 1), None)

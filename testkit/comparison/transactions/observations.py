@@ -67,9 +67,9 @@ class AccountObserver:
         """Returns how long readers see an incorrect total during the transfer."""
 
         async def is_wrong() -> bool:
-            """Returns True if the total balance is wrong.
+            """Returns True if the sum of the bank's and the shop's balances is wrong.
 
-            The bank's balance is read twice, so that a change between the reads does not count as an inconsistency.
+            The bank's balance is read twice, so that a transfer that commits during the check is not mistaken for an inconsistency.
             """
             before, at_shop, after = [int((await each.execute(MONEY)).scalar_one()) for each in (bank, shop, bank)]
             return before == after and before + at_shop != 2 * OPENING_CENTS
@@ -133,7 +133,7 @@ async def _start(config: list[object]) -> asyncio.subprocess.Process:
 
 
 async def _duration_ms(transfer: Awaitable[object], holds: Callable[[], Awaitable[bool]]) -> float:
-    """Returns the total time in milliseconds during which `holds` returns True. Polling ends when all effects of the transfer
+    """Returns the total time in milliseconds for which a polled condition (`holds`) is true. Polling ends when all effects of the transfer
     are visible.
     """
     work = asyncio.ensure_future(transfer)

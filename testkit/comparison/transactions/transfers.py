@@ -25,9 +25,7 @@ SPEND = text("UPDATE account SET held = held - :cents WHERE id = :account")
 BALANCE = text("SELECT balance FROM account WHERE id = :account")
 
 CLAIM_S = 5.0
-"""The duration of a relay's lease on outbox messages. It matches the time after which the transactions of a crashed caller are
-recovered.
-"""
+"""The duration of a relay's lease on outbox messages. It equals the delay before the transactions of a crashed caller are recovered."""
 
 Session = AsyncSession | AsyncConnection
 Change = Callable[[Session, int, int], Awaitable[None]]
@@ -60,7 +58,9 @@ async def spend(session: AsyncSession, account: int, cents: int) -> None:
 
 
 async def expect(session: AsyncSession, account: int, cents: int) -> None:
-    """Runs the TCC try phase of a deposit. It reserves nothing, and only rejects a deposit that could not be confirmed later."""
+    """Runs the TCC try phase of a deposit. This phase reserves nothing. Its only purpose is to reject a deposit that could not be confirmed
+    later.
+    """
     if cents < 0:
         raise Refused(f"a deposit must not be negative, got {cents}")
 

@@ -26,7 +26,9 @@ class SendsTooEarly(Node):
 
 
 class LetsEmptyBatchesOvertake(Node):
-    """Sends the `sends_after_sync` of an empty batch without waiting for earlier batches to be durable."""
+    """Sends the messages in `sends_after_sync` immediately if their batch writes nothing, without waiting for earlier batches to be
+    durable.
+    """
 
     def _must_wait(self) -> bool:
         return False
@@ -45,7 +47,7 @@ class TearsBatches(SimulatedDisk):
 
 
 class ForgetsToClip(Log):
-    """Wrongly marks new entries as durable when a sync completes for the older entries that they replaced."""
+    """Wrongly marks replacement entries as durable when the sync of the entries that they replaced completes."""
 
     def clip(self, index: int) -> None: ...
 

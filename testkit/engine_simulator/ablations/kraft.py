@@ -17,7 +17,9 @@ from quorate.testkit.engine_simulator.invariants.consensus import ONE_CHANGE, ON
 
 
 def as_in_raft(broken: type[TermRules]) -> type[Rules]:
-    """Returns a KRaft `Rules` class with the same overrides as the Raft ablation `broken`, which must override only shared methods."""
+    """Converts a Raft ablation (`broken`) into a KRaft `Rules` class with the same overrides. The ablation may override only methods that
+    both engines share.
+    """
     overridden = {name: value for name, value in vars(broken).items() if not name.startswith("_")}
     assert overridden.keys() <= set(dir(TermRules)), broken
     return type(broken.__name__, (Rules,), overridden)

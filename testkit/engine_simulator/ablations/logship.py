@@ -1,8 +1,9 @@
 """Ablations of the safeguards of log shipping.
 
 Each ablation overrides one method of `Rules`, and has a seed with which the standard random workload finds the resulting violation.
-`Rules.commit_to_believe` has no ablation. A message rarely ends before the point where the logs diverge, and 150 standard seeds did not
-detect the removal of that safeguard.
+
+`Rules.commit_to_believe` has no ablation, because 150 standard seeds did not detect the removal of that safeguard. It matters only when the
+entries in a message end before the point where the logs diverge, which is rare.
 
 FOR TESTS ONLY: no node configuration can enable this code.
 """

@@ -42,7 +42,9 @@ class Row:
     source: str
     """The source that requires the safeguard: a section of a paper, a design document, or a rule of the engine interface."""
     invariants: tuple[str, ...]
-    """The invariants that the ablation can be the first to violate. There are several, because one bug usually violates many invariants."""
+    """The invariants that may be reported for this ablation. One bug usually violates several invariants, and any of them may be detected
+    first.
+    """
     seed: int | None
     """A seed that detects the ablation, or None if no such seed is known.
 
@@ -56,7 +58,7 @@ class Row:
     disk_class: type[SimulatedDisk] = SimulatedDisk
     sessions: Callable[[StateMachine], StateMachine] = Sessions
     rare: str = ""
-    """The reason why no seed detects the ablation, if that is the case."""
+    """The reason why no seed detects the ablation. It is given only if there is no such seed."""
 
     def run(self, seed: int, steps: int = STEPS) -> Result:
         """Runs the standard simulation for `seed` without the safeguard."""
@@ -72,9 +74,9 @@ def with_rules(engine: Engine, core: type, rules: object) -> Engine:
 def make_row(
     engine: Engine, core: type, broken: type, seed: int | None, source: str, safeguard: str, *invariants: str, kind: str = SAFETY
 ) -> Row:
-    """Returns an ablation that uses the class `broken`.
+    """Returns an ablation that uses a deliberately faulty class (`broken`).
 
-    Depending on its base class, `broken` replaces the driver, the disk, the session layer or the rules of `core`.
+    Depending on its base class, the faulty class replaces the driver, the disk, the session layer or the `Rules` of the engine's core.
     """
     row = Row(broken.__name__, safeguard, source, invariants, seed, engine, kind)
     if issubclass(broken, Node):

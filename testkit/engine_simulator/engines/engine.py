@@ -36,10 +36,11 @@ class Engine(EngineTraits):
     effect immediately.
     """
     known: Callable[[LogContents], int] | None = None
-    """Returns the index up to which a log on disk records all entries as committed. Only engines that set `alpha` set this attribute.
+    """Returns the highest index that a log on disk records as committed with no gaps before it. This attribute is set only for engines that
+    set `alpha`.
 
-    A configuration stops depending on the previous configuration once a quorum has durably recorded that all slots of the previous
-    configuration are decided.
+    A new configuration stops depending on the previous one once a quorum has durably recorded that all slots of the previous configuration
+    are decided.
     """
     manual_failover: bool = False
     """True if only an operator can promote a new primary. The simulator then simulates an operator, and committed entries may be lost."""

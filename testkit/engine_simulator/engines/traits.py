@@ -26,7 +26,9 @@ class View(Protocol):
         """Returns the (term, vote) that are recorded in `promise`, the engine's persistent election state."""
 
     def granted(self, message: Message) -> tuple[int, NodeId | None] | None:
-        """Returns the (term, candidate) for which `message` grants a vote, or None. A candidate of None stands for the recipient."""
+        """Returns (term, candidate) if the message grants a vote, or None otherwise. If the candidate is None, the vote is for the
+        message's recipient.
+        """
 
     def durable(self, core: Core) -> int:
         """Returns the index up to which the core considers its log durable."""
@@ -57,7 +59,9 @@ class EngineTraits:
     keeps_votes: bool = True
     """True if the persistent election state records which node received the vote. If False, the term alone prevents a second vote."""
     own_term: bool = True
-    """True if a leader counts replicas only for entries of its own term, and changes the membership only after committing such an entry."""
+    """True if a leader commits by counting replicas only for entries of its own term. Such a leader must also commit an entry of its term
+    before it changes the membership.
+    """
     slots: bool = False
     """True if the log consists of slots that are decided in any order and rewritten in later ballots.
 

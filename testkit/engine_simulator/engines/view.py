@@ -78,9 +78,9 @@ def limits(pick: Pick) -> Options:
 
 
 def names_of(*modules: ModuleType, but: tuple[type[Message], ...]) -> tuple[str, ...]:
-    """Returns the names of the message types that `modules` define, ordered by wire tag.
+    """Returns the names of the message types that are defined in the given modules, ordered by wire tag.
 
-    The types in `but` are excluded, because they are only persisted and never sent.
+    The `but` argument lists types to exclude, which are those that are written to disk but never sent.
     """
     speaking = {module.__name__ for module in modules}
     return tuple(one.__name__ for _, one in sorted(TAGS.items()) if one.__module__ in speaking and one not in but)

@@ -42,7 +42,7 @@ class Injection:
         return [node.name for node in nodes]
 
     def choose(self, names: Sequence[NodeId]) -> NodeId:
-        """Returns the one of `names` that comes first in this injection's random order of nodes."""
+        """Returns whichever of the given names comes first in this injection's random order of nodes."""
         return min(names, key=lambda name: mix(self._key, self._world.nodes[name].number))
 
     def choose_node(self) -> Node | None:

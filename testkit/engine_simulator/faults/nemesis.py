@@ -75,7 +75,7 @@ class Nemesis:
                 self._schedule_check()
 
     def keep_primary(self, names: Sequence[NodeId]) -> bool:
-        """Makes the simulated operator ensure that one of `names` is the primary, if the engine has manual failover.
+        """Makes the simulated operator ensure that one of the given nodes is the primary, if the engine has manual failover.
 
         Returns False if none of those nodes can be promoted.
         """

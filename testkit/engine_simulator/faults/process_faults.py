@@ -93,7 +93,7 @@ class ProcessFaults:
     def _kill_all(self, injection: Injection) -> bool:
         """Simulates a power failure of all nodes, or of all nodes except the leader. A leader that is spared is sometimes isolated.
 
-        Power returns either to all nodes at once (immediately or later), or to each node at a different time.
+        The nodes then restart either together (immediately or after a delay) or each at a different time.
         """
         leader = self._world.leader()
         spared = leader if leader is not None and injection.rng.random() < 0.4 else None

@@ -55,7 +55,7 @@ def ring(names: Sequence[str]) -> list[Pair]:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step of a multi-step fault, which cuts or heals `pairs` at `after_ns` from the start of the fault."""
+    """One step of a multi-step fault. It cuts or heals some links (`pairs`) at a given time after the start of the fault (`after_ns`)."""
 
     after_ns: int
     cut: bool

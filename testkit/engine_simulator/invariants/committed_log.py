@@ -32,7 +32,7 @@ class CommittedLog:
         self.decided_in = [0]
         """The term in which each entry was committed, which may be later than the entry's own term.
 
-        Leaders of later terms must hold the entry, but a delayed leader of an earlier term need not.
+        Leaders of later terms must hold the entry. A leader of an earlier term may lack it, even if that leader is elected afterwards.
         """
         self.digests = [0]
         self._entries: list[tuple[int, int, bytes]] = [(0, 0, b"")]
@@ -77,8 +77,8 @@ class CommittedLog:
                 mine = f"term {entry.term} {known}"
                 raise Violation(
                     COMMITTED_PREFIXES,
-                    f"{who} commits {mine} at index {index}, but term {self.terms[index]} {self._entries[index]} is already "
-                    "committed there",
+                    f"{who} commits an entry of {mine} at index {index}, but a different entry of term {self.terms[index]} "
+                    f"{self._entries[index]} is already committed there",
                 )
             return False
         if index != len(self.terms):
@@ -106,5 +106,8 @@ class CommittedLog:
     def refused(self, origin: int, who: str) -> None:
         """Records that a proposal was refused. A refused proposal must never be committed."""
         if origin in self._origins:
-            raise Violation(REFUSED_IS_DEFINITE, f"{who} refuses proposal {origin:x}, which is committed at index {self._origins[origin]}")
+            raise Violation(
+                REFUSED_IS_DEFINITE,
+                f"{who} refuses proposal {origin:x}, but that proposal is already committed at index {self._origins[origin]}",
+            )
         self._refused.add(origin)

@@ -73,7 +73,7 @@ class InvariantChecker:
         if node.disk.durable.promise is not None:
             durable, vote = node.promised = self._view.promised(node.disk.durable.promise)
             if term < durable:
-                raise Violation(TERM_GROWS, f"{node} starts in term {term} with term {durable} on its disk")
+                raise Violation(TERM_GROWS, f"{node} starts in term {term}, but its disk records the later term {durable}")
             self._voted(node.storage, durable, vote)
         node.term, node.commit = term, commit
         self._matches.pop(node.name, None)
@@ -88,7 +88,11 @@ class InvariantChecker:
         if term < node.term:
             raise Violation(TERM_GROWS, f"{node} goes back from term {node.term} to term {term}")
         if commit < node.commit or commit > last:
-            raise Violation(COMMIT_GROWS, f"{node} moves its commit index from {node.commit} to {commit}, and its log ends at {last}")
+            raise Violation(
+                COMMIT_GROWS,
+                f"{node} moves its commit index from {node.commit} to {commit}, but the commit index must not decrease or exceed "
+                f"the last log index, {last}",
+            )
         if effects.truncate is not None:
             self._truncates(node, effects, leads and term == node.leads)
         if effects.snapshot is not None and effects.snapshot.index > self.committed_log.end:
@@ -149,7 +153,9 @@ class InvariantChecker:
             self._voted(node.storage, term, candidate)
             if not self._has_promised(node, term, candidate):
                 raise Violation(
-                    VOTE_DURABLE, f"{node} votes for {candidate} in term {term}, but its disk holds {node.disk.durable.promise}"
+                    VOTE_DURABLE,
+                    f"{node} sends a vote for {candidate} in term {term} before that vote is durable; its disk holds "
+                    f"{node.disk.durable.promise}",
                 )
         if self._engine.asks is not None and (asked := self._engine.asks(message)) is not None:
             term, index, last_term = asked
@@ -170,7 +176,9 @@ class InvariantChecker:
         """Called when the node's state machine has applied one entry."""
         machine = node.machine
         if machine.digest != self.committed_log.digests[machine.applied]:
-            raise Violation(COMMITTED_PREFIXES, f"{node} has applied a different history up to index {machine.applied}")
+            raise Violation(
+                COMMITTED_PREFIXES, f"the entries that {node} has applied up to index {machine.applied} differ from the committed log"
+            )
         if entry.kind == Kind.COMMAND and machine.tracker is not None:
             self.exactly_once.applied(node, entry, result, machine.tracker.index == entry.index)
 
@@ -192,7 +200,7 @@ class InvariantChecker:
             or image.digest != self.committed_log.digests[index]
             or image.snapshot.term != self.committed_log.terms[index]
         ):
-            raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which does not match a replay of the committed log")
+            raise Violation(SNAPSHOT_STATE, f"{node} has the snapshot {image}, which does not match a replay of the committed log")
 
     def answers(self, node: ObservedNode, operation: Operation) -> None:
         """Called when the node serves a read from its current state."""
@@ -200,7 +208,7 @@ class InvariantChecker:
         if applied < operation.floor:
             invariant = FRESH_LEASE_READ if operation.kind == "lease" else FRESH_READ
             raise Violation(
-                invariant, f"{node} serves a read at index {applied}, but index {operation.floor} was acknowledged before the read began"
+                invariant, f"{node} serves a stale read at index {applied}; index {operation.floor} was acknowledged before the read began"
             )
         self.acknowledged = max(self.acknowledged, applied)
 
@@ -232,7 +240,9 @@ class InvariantChecker:
             )
         if index <= operation.floor:
             raise Violation(
-                REAL_TIME, f"{node} commits a write at index {index}, but index {operation.floor} was acknowledged before the write began"
+                REAL_TIME,
+                f"{node} commits a write at index {index}, but the write must come after index {operation.floor}, which was "
+                "acknowledged before the write began",
             )
         self.acknowledged = max(self.acknowledged, index)
 
@@ -249,14 +259,21 @@ class InvariantChecker:
         for node in self._nodes.values() if not self._engine.slots else ():
             log = node.disk.durable
             if len(log.entries) != log.last - log.base:
-                raise Violation(LOG_MATCHING, f"{node} has a gap in its durable log: base {log.base}, entries {sorted(log.entries)}")
+                raise Violation(
+                    LOG_MATCHING,
+                    f"{node} has a gap in its durable log, which starts after index {log.base} and holds the indexes {sorted(log.entries)}",
+                )
 
     # --- individual checks ---
 
     def _committed(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool) -> None:
         committed_log, first = self.committed_log, False
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
-            raise Violation(COMMITTED_PREFIXES, f"{node} commits indexes {[entry.index for entry in committed]} after index {node.taken}")
+            raise Violation(
+                COMMITTED_PREFIXES,
+                f"{node} commits indexes {[entry.index for entry in committed]}, which do not follow consecutively after index "
+                f"{node.taken}",
+            )
         for entry in committed:
             new = committed_log.commit(entry, str(node), node.term)
             if new and self._engine.slots and not self._quorum_holds(entry.index, [committed_log.governing(entry.index)]):
@@ -267,14 +284,19 @@ class InvariantChecker:
             return
         last = committed[-1]
         if self._engine.own_term and leads and last.term != node.term:
-            raise Violation(OWN_TERM, f"{node} commits index {last.index} of term {last.term}")
+            raise Violation(
+                OWN_TERM, f"{node} commits index {last.index} of term {last.term} by counting replicas, but its own term is {node.term}"
+            )
         # A leader may have counted acknowledgements and then appended the next configuration within the same batch of inputs.
         configurations = [core.configuration, node.written_configuration()] if leads else self._configurations(core.configuration)
         if not self._quorum_holds(last.index, configurations):
             raise Violation(QUORUM_DURABLE, f"{node} commits {self._holders(last.index)}")
         for other in self._nodes.values():
             if other.leads > node.term and other.core is not None and not other.written.holds(last.index, last.term):
-                raise Violation(LEADER_COMPLETE, f"{other} leads term {other.leads} but lacks index {last.index} of term {last.term}")
+                raise Violation(
+                    LEADER_COMPLETE,
+                    f"{other} leads term {other.leads} but lacks the committed entry at index {last.index} of term {last.term}",
+                )
 
     def _quorum_holds(self, index: int, configurations: list[Configuration]) -> bool:
         term = self.committed_log.terms[index]
@@ -313,7 +335,7 @@ class InvariantChecker:
         if here is None:
             return
         if leading:
-            raise Violation(LEADER_APPENDS, f"{node} truncates its log after index {effects.truncate}")
+            raise Violation(LEADER_APPENDS, f"{node} truncates its own log after index {effects.truncate} while it is the leader")
         self._drops(node, index, here.term)
         if effects.entries and effects.entries[0].index == index and effects.entries[0].term == here.term:
             raise Violation(MATCHING_KEPT, f"{node} truncates index {index} of term {here.term} and then writes the same entry again")
@@ -327,7 +349,7 @@ class InvariantChecker:
         term, vote = self._view.promised(promise)
         before, voted = node.promised
         if term < before:
-            raise Violation(TERM_GROWS, f"{node} writes term {term} after term {before}")
+            raise Violation(TERM_GROWS, f"{node} writes term {term} to disk after it has already written the later term {before}")
         if term == before and voted is not None and vote != voted:
             raise Violation(ONE_VOTE, f"{node} writes a vote for {vote} in term {term} after voting for {voted}")
         node.promised = (term, vote)
@@ -345,13 +367,17 @@ class InvariantChecker:
         for entry in entries:
             known = identities.setdefault((entry.index, entry.term), (entry.origin, entry.kind, entry.data, term))
             if known != (entry.origin, entry.kind, entry.data, term):
-                raise Violation(LOG_MATCHING, f"{node} writes {entry} after an entry of term {term}, but another log has {known}")
+                raise Violation(
+                    LOG_MATCHING,
+                    f"{node} writes {entry} after an entry of term {term}, but at the same index and term another log has (proposal "
+                    f"ID, kind, data, previous term) = {known}",
+                )
             term = entry.term
 
     def _begins_to_lead(self, node: ObservedNode, core: Core, term: int) -> None:
         who = (node.name, node.incarnation)
         if self._leaders.setdefault(term, who) != who:
-            raise Violation(ONE_LEADER, f"{node} leads term {term}, which {self._leaders[term]} has already led")
+            raise Violation(ONE_LEADER, f"{node} becomes the leader of term {term}, but {self._leaders[term]} has already led that term")
         self._voted(node.storage, term, node.name)
         node.leads, self._newest = term, max(self._newest, term)
         if self._engine.votes:
@@ -359,7 +385,9 @@ class InvariantChecker:
             disks = {one.name: one.storage for one in core.configuration.members if one.voter}
             granted = sorted(voter for voter, disk in disks.items() if self._votes.get((disk, term)) == node.name)
             if 2 * len(granted) <= len(voters):
-                raise Violation(ELECTED, f"{node} leads term {term} with votes from only {granted} of the voters {sorted(voters)}")
+                raise Violation(
+                    ELECTED, f"{node} leads term {term} without a majority; of the voters {sorted(voters)}, only {granted} voted for it"
+                )
         end = self.committed_log.end if not self._engine.slots else 0
         while end and self.committed_log.decided_in[end] >= term:
             end -= 1
@@ -375,16 +403,19 @@ class InvariantChecker:
         if former.index > commit:
             raise Violation(
                 ONE_CHANGE,
-                f"{node} starts a change at index {entry.index} while the change at index {former.index} is uncommitted (commit "
-                f"index {commit})",
+                f"{node} starts a membership change at index {entry.index} while the change at index {former.index} is "
+                f"uncommitted (the commit index is {commit})",
             )
         if self._engine.own_term and commit <= self.committed_log.end and self.committed_log.terms[commit] != entry.term:
             raise Violation(
-                ONE_CHANGE, f"{node} starts a change at index {entry.index} before it has committed an entry in term {entry.term}"
+                ONE_CHANGE,
+                f"{node} starts a membership change at index {entry.index} before it has committed an entry in term {entry.term}",
             )
         now = Configuration.decode(entry.data, entry.index)
         if len(now.voters ^ former.voters) > 1:
-            raise Violation(ONE_CHANGE, f"{node} changes the voters from {sorted(former.voters)} to {sorted(now.voters)} in one step")
+            raise Violation(
+                ONE_CHANGE, f"{node} changes more than one voter in a single step, from {sorted(former.voters)} to {sorted(now.voters)}"
+            )
 
     def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
         members = core.configuration

@@ -44,7 +44,9 @@ class ExactlyOnce:
         if status == Status.OPENED:
             self._last[int.from_bytes(result[1:9], "little")] = index
         if status == Status.EXPIRED and session in self._last:
-            raise Violation(ENDS_BY_ENTRY, f"{who} reports session {session} as expired at index {index}, but no entry has ended it")
+            raise Violation(
+                ENDS_BY_ENTRY, f"{who} reports session {session} as expired at index {index}, but no log entry has ended that session"
+            )
         match envelope.kind:
             case _ if session not in self._last:
                 if envelope.kind == IN_SESSION:

@@ -38,7 +38,9 @@ class FastPaxosInvariants:
         self._cast: dict[tuple[str, int, Round], tuple[int, int]] = {}
         """The (slot, node incarnation) of each fast vote, by disk ID, proposal ID and round."""
         self._began: dict[str, tuple[int, Round]] = {}
-        """For each disk, the latest incarnation that has written to it and the round that was promised when that incarnation started."""
+        """For each disk, a pair: the latest incarnation of the node that wrote to the disk, and the round that the node had promised when
+        that incarnation started.
+        """
 
     def wrote(self, node: ObservedNode, core: Core, effects: Effects) -> None:
         """Called when the node's batch has been written to the log but is not yet durable. No message that depends on the batch has been
@@ -52,13 +54,16 @@ class FastPaxosInvariants:
             if message is not None:
                 self._begun[message.ballot, message.stage] = message.first
             if role.opened > state.commit + state.options.alpha:
-                raise Violation(WINDOW, f"{node} has opened slot {role.opened}, but slots are chosen only up to {state.commit}")
+                raise Violation(
+                    WINDOW, f"{node} has opened slot {role.opened}, which is more than alpha slots beyond its commit index, {state.commit}"
+                )
         promise = effects.promise if isinstance(effects.promise, FastPromised) else node.disk.durable.promise
         promised = max(promise.ballot if isinstance(promise, FastPromised) else 0, node.promised[0], state.ballot)
         for entry in effects.entries:
             if entry.term > promised:
                 raise Violation(
-                    VOTES_RISE, f"{node} votes in slot {entry.index} in ballot {entry.term}, but has only promised ballot {promised}"
+                    VOTES_RISE,
+                    f"{node} votes in slot {entry.index} in ballot {entry.term}, but the highest ballot that it has promised is {promised}",
                 )
             self._votes(node, core, entry)
         for entry in effects.committed:
@@ -70,17 +75,24 @@ class FastPaxosInvariants:
             # A vote that a learner records for a value it knows to be chosen also belongs to the classic round.
             known = self._proposed.setdefault((slot, entry.term), (value, entry.data))
             if known != (value, entry.data):
-                raise Violation(ONE_VALUE, f"{node} votes for {value} in slot {slot} in ballot {entry.term}, but {known} was proposed")
+                raise Violation(
+                    ONE_VALUE,
+                    f"{node} votes for {value} in slot {slot} in ballot {entry.term}, but the value proposed in that ballot is {known}",
+                )
         else:
             self._fast(node, core, entry, round_)
         before = node.disk.durable.entries.get(slot)
         if before is not None:
             vote = vote_of(before)
             if round_ < vote.round or (round_ == vote.round and value != vote.value):
-                raise Violation(VOTES_RISE, f"{node} votes for {value} in slot {slot} in round {round_} after {vote}")
+                raise Violation(
+                    VOTES_RISE, f"{node} votes for {value} in slot {slot} in round {round_}, which conflicts with its earlier vote {vote}"
+                )
         durable = node.disk.durable.promise
         if isinstance(durable, FastPromised) and round_ < (durable.ballot, durable.stage):
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in round {round_} after promising {durable}")
+            raise Violation(
+                VOTES_RISE, f"{node} votes in slot {slot} in round {round_}, which is lower than the round that it promised in {durable}"
+            )
         committed_log = self._committed_log
         if slot <= committed_log.end and entry.term >= committed_log.decided_in[slot] and round_[1] == CLASSIC:
             chosen = (committed_log.terms[slot], committed_log.origin(slot))
@@ -96,7 +108,9 @@ class FastPaxosInvariants:
             self._begun[begun] = stage.first
         if begun not in self._begun or slot < self._begun[begun]:
             raise Violation(
-                ANY_FIRST, f"{node} votes in slot {slot} in round {round_}, whose first slot is {self._begun.get(begun, 'not open yet')}"
+                ANY_FIRST,
+                f"{node} casts a fast vote in slot {slot}, which round {round_} has not opened (first open slot: "
+                f"{self._begun.get(begun, 'none yet')})",
             )
         key = (node.storage, entry.origin, round_)
         where, life = self._cast.setdefault(key, (slot, node.incarnation))
@@ -109,7 +123,10 @@ class FastPaxosInvariants:
         self._cast[key] = (slot, node.incarnation)
         window = core.fast_state.fast_options.fast_window
         if slot > core.state.commit + window:
-            raise Violation(WINDOW, f"{node} casts a fast vote in slot {slot}, but its commit index is only {core.state.commit}")
+            raise Violation(
+                WINDOW,
+                f"{node} casts a fast vote in slot {slot}, which is more than {window} slots beyond its commit index, {core.state.commit}",
+            )
 
     def _is_led(self, ballot: int) -> bool:
         cores = [one.core for one in self._nodes.values() if isinstance(one.core, FastPaxos)]
@@ -126,11 +143,13 @@ class FastPaxosInvariants:
             able = [one.name for one, vote in votes if self._may_have_voted(one, slot, vote, rival)]
             if len(able) >= quorum_size(rival.round, configuration):
                 raise Violation(
-                    VOTES_SAFE, f"{node} votes for {value} in slot {slot} in round {round_}, but {able} may still choose {rival}"
+                    VOTES_SAFE,
+                    f"{node} votes for {value} in slot {slot} in round {round_}, but the acceptors {able} could still form a "
+                    f"quorum for the earlier vote {rival}",
                 )
 
     def _may_have_voted(self, node: ObservedNode, slot: int, vote: Entry | None, rival: Vote) -> bool:
-        """Returns True if the acceptor has cast the vote `rival`, or can still cast it.
+        """Returns True if the acceptor has cast a competing vote (`rival`), or can still cast it.
 
         The acceptor can still cast the vote if it has neither voted in a higher round nor promised one.
         """
@@ -188,7 +207,9 @@ class FastPaxosInvariants:
             return  # the common invariants already check majorities
         if held < fast_quorum_size(len(configuration.voters)):
             raise Violation(
-                FAST_QUORUM, f"{node} commits slot {slot} with only the fast votes {fast} of the voters {sorted(configuration.voters)}"
+                FAST_QUORUM,
+                f"{node} commits slot {slot} without a fast quorum of the voters {sorted(configuration.voters)}; the vote "
+                f"counts by round are {fast}",
             )
 
 

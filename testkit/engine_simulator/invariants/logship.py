@@ -166,7 +166,11 @@ class LogshipChecker(InvariantChecker):
         elif effects.snapshot is not None:
             node.taken = max(node.taken, effects.snapshot.index)
         if commit < node.commit or commit > last:
-            raise Violation(COMMIT_GROWS, f"{node} moves its commit index from {node.commit} to {commit}, and its log ends at {last}")
+            raise Violation(
+                COMMIT_GROWS,
+                f"{node} moves its commit index from {node.commit} to {commit}, but the commit index must not decrease or exceed "
+                f"the last log index, {last}",
+            )
         if effects.truncate is not None:
             self._truncates(node, effects, leads and term == node.leads)
         for refused in effects.refused:
@@ -187,14 +191,16 @@ class LogshipChecker(InvariantChecker):
                     last = unpack(message.entries)[-1]
                     index, term = last.index, last.term
                 if node.term == generation and not node.disk.durable.holds(index, term):
-                    raise Violation(PREFIX, f"{node} ships index {index} of generation {term} before it is durable")
+                    raise Violation(PREFIX, f"{node} sends index {index} of generation {term} to a replica before that entry is durable")
             case Shipped(generation, match):
                 history = self._histories.get(generation)
                 if history is None:
                     return
                 at = history.terms.get(match)
                 if at is not None and node.term == generation and not node.disk.durable.holds(match, at):
-                    raise Violation(PREFIX, f"{node} acknowledges index {match} of generation {at} to {to} before it is durable")
+                    raise Violation(
+                        PREFIX, f"{node} sends {to} an acknowledgement of index {match} of generation {at} before that entry is durable"
+                    )
                 history.acked[node.storage] = max(history.acked.get(node.storage, 0), match)
 
     def applied(self, node: ObservedNode, entry: Entry, result: bytes) -> None:
@@ -202,7 +208,8 @@ class LogshipChecker(InvariantChecker):
         if written is None or node.machine.digest != written.digest:
             raise Violation(
                 COMMITTED_PREFIXES,
-                f"{node} has applied a history up to index {entry.index} of generation {entry.term} that no primary has written",
+                f"the entries that {node} has applied up to index {entry.index} of generation {entry.term} do not match the log "
+                "of any primary",
             )
 
     def freezes(self, node: ObservedNode, image: Image) -> None:
@@ -217,14 +224,15 @@ class LogshipChecker(InvariantChecker):
     def snapshot(self, node: ObservedNode, image: Image) -> None:
         written = self._positions.get((image.snapshot.index, image.snapshot.term))
         if written is None or image.digest != written.digest:
-            raise Violation(SNAPSHOT_STATE, f"{node} has {image}, which does not match a replay of any log")
+            raise Violation(SNAPSHOT_STATE, f"{node} has the snapshot {image}, which does not match a replay of any log")
 
     def answers(self, node: ObservedNode, operation: Operation) -> None:
         applied = node.machine.applied
         if applied < operation.floor:
             raise Violation(
                 FRESH_READ,
-                f"{node} serves a read at index {applied}, but its generation acknowledged index {operation.floor} before the read began",
+                f"{node} serves a stale read at index {applied}; index {operation.floor} was acknowledged in the same "
+                "generation before the read began",
             )
         self._observe(node, applied)
 
@@ -236,7 +244,9 @@ class LogshipChecker(InvariantChecker):
             )
         if index <= operation.floor:
             raise Violation(
-                REAL_TIME, f"{node} commits a write at index {index}, but index {operation.floor} was acknowledged before the write began"
+                REAL_TIME,
+                f"{node} commits a write at index {index}, but the write must come after index {operation.floor}, which was "
+                "acknowledged before the write began",
             )
         self._acknowledged_writes[position] = operation.token
         self._observe(node, index)
@@ -245,7 +255,10 @@ class LogshipChecker(InvariantChecker):
         for node in self._nodes.values():
             log = node.disk.durable
             if len(log.entries) != log.last - log.base:
-                raise Violation(LOG_MATCHING, f"{node} has a gap in its durable log: base {log.base}, entries {sorted(log.entries)}")
+                raise Violation(
+                    LOG_MATCHING,
+                    f"{node} has a gap in its durable log, which starts after index {log.base} and holds the indexes {sorted(log.entries)}",
+                )
 
     # --- individual checks ---
 
@@ -291,7 +304,9 @@ class LogshipChecker(InvariantChecker):
         at = history.terms.get(history.committed)
         if at is not None and not node.written.holds(history.committed, at):
             raise Violation(
-                LOSSLESS_SWITCHOVER, f"{node} takes over from generation {former} but lacks index {history.committed} of generation {at}"
+                LOSSLESS_SWITCHOVER,
+                f"{node} takes over from the primary of generation {former} but lacks the committed entry at index "
+                f"{history.committed} of generation {at}",
             )
 
     def _commits(self, node: ObservedNode, core: Core, committed: list[Entry], leads: bool, before: int) -> None:
@@ -302,7 +317,11 @@ class LogshipChecker(InvariantChecker):
         """
         assert isinstance(core, Logship)
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
-            raise Violation(COMMITTED_PREFIXES, f"{node} commits indexes {[entry.index for entry in committed]} after index {node.taken}")
+            raise Violation(
+                COMMITTED_PREFIXES,
+                f"{node} commits indexes {[entry.index for entry in committed]}, which do not follow consecutively after index "
+                f"{node.taken}",
+            )
         node.taken = committed[-1].index
         last = committed[-1]
         heard = sorted((one for one in self._histories if before <= one <= node.term), reverse=True)
@@ -310,12 +329,15 @@ class LogshipChecker(InvariantChecker):
         if generation is None:
             raise Violation(
                 PREFIX,
-                f"{node} commits index {last.index} of generation {last.term}, which no primary of generations {before} to "
-                f"{node.term} holds",
+                f"{node} commits index {last.index} of generation {last.term}, but that entry is not in the log of any primary "
+                f"of generations {before} to {node.term}",
             )
         history = self._histories[generation]
         if history.succeeded and last.index > history.committed:
-            raise Violation(LOSSLESS_SWITCHOVER, f"{node} commits index {last.index} in generation {generation} after its switchover")
+            raise Violation(
+                LOSSLESS_SWITCHOVER,
+                f"{node} commits index {last.index} in generation {generation}, but a switchover has already ended that generation",
+            )
         history.committed = max(history.committed, last.index)
         self._is_on_primary(node, generation, last)
         if leads:
@@ -358,7 +380,9 @@ class LogshipChecker(InvariantChecker):
         holding = [disk for disk in disks if history.acked.get(disk, 0) >= last.index]
         if len(holding) < acks:
             raise Violation(
-                ACKNOWLEDGED, f"{node} commits index {last.index} with acknowledgements from only {holding}, but acks is {acks}"
+                ACKNOWLEDGED,
+                f"{node} commits index {last.index}, which requires {acks} acknowledgement(s), but only the disks {holding} "
+                "have acknowledged it",
             )
 
     def _rewrite(self, position: Position, node: ObservedNode) -> None:

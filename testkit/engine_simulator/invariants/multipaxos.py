@@ -41,7 +41,9 @@ class MultiPaxosInvariants:
             self._votes(node, core, entry, max(promise, core.state.ballot))
         role = core.state.role
         if isinstance(role, Leader) and role.opened > core.state.commit + core.state.options.alpha:
-            raise Violation(WINDOW, f"{node} has opened slot {role.opened}, but slots are chosen only up to {core.state.commit}")
+            raise Violation(
+                WINDOW, f"{node} has opened slot {role.opened}, which is more than alpha slots beyond its commit index, {core.state.commit}"
+            )
 
     def _votes(self, node: ObservedNode, core: MultiPaxos, entry: Entry, promise: int) -> None:
         slot, ballot = entry.index, entry.term
@@ -51,15 +53,23 @@ class MultiPaxosInvariants:
             self._proposed[slot, ballot] = value
             self._proposes(node, entry)
         elif known != value:
-            raise Violation(ONE_VALUE, f"{node} votes for {value} in slot {slot} in ballot {ballot}, but {known} was proposed")
+            raise Violation(
+                ONE_VALUE, f"{node} votes for {value} in slot {slot} in ballot {ballot}, but the value proposed in that ballot is {known}"
+            )
         if ballot > promise:
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot}, but has only promised ballot {promise}")
+            raise Violation(
+                VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot}, but the highest ballot that it has promised is {promise}"
+            )
         before = node.disk.durable.entries.get(slot)
         if before is not None and (ballot < before.term or (ballot == before.term and first_term(before) != first_term(entry))):
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after voting in ballot {before.term}")
+            raise Violation(
+                VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot}, which conflicts with its earlier vote in ballot {before.term}"
+            )
         durable = node.disk.durable.promise
         if isinstance(durable, Promised) and ballot < durable.ballot:
-            raise Violation(VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after promising ballot {durable.ballot}")
+            raise Violation(
+                VOTES_RISE, f"{node} votes in slot {slot} in ballot {ballot} after promising the higher ballot {durable.ballot}"
+            )
         committed_log = self._committed_log
         if slot <= committed_log.end and ballot >= committed_log.decided_in[slot] and first_term(entry) != committed_log.terms[slot]:
             raise Violation(
@@ -87,12 +97,15 @@ class MultiPaxosInvariants:
             if 2 * len(able) > len(configuration.voters):
                 raise Violation(
                     VOTES_SAFE,
-                    f"{node} votes in slot {slot} in ballot {ballot}, but {able} may still choose the value of ballot {rival[0]}",
+                    f"{node} votes in slot {slot} in ballot {ballot}, but the acceptors {able} could still form a quorum for "
+                    f"the value of ballot {rival[0]}",
                 )
 
     @staticmethod
     def _may_have_voted(node: ObservedNode, vote: Entry | None, rival: tuple[int, int]) -> bool:
-        """Returns True if the acceptor has cast the vote `rival`, or can still cast it because it has not promised a higher ballot."""
+        """Returns True if the acceptor has cast a competing vote (`rival`), or can still cast it because the acceptor has not promised a
+        higher ballot.
+        """
         if vote is not None and (vote.term, first_term(vote)) == rival:
             return True
         promise = node.disk.durable.promise

@@ -27,7 +27,7 @@ class ZabInvariants:
         """The last zxid of each epoch's initial history."""
         self._established: set[int] = set()
         self._currents: dict[tuple[NodeId, int], int] = {}
-        """The value of the current epoch that each incarnation of a node most recently wrote to its disk."""
+        """For each incarnation of a node, the last value of the current epoch that it wrote to disk."""
         self._delivered: dict[tuple[NodeId, int], tuple[int, int]] = {}
         """The zxid that each incarnation of a node delivered last."""
 
@@ -48,7 +48,8 @@ class ZabInvariants:
             if isinstance(role, Leader) and self._is_wrong(role, entry):
                 raise Violation(
                     PRIMARY_INTEGRITY,
-                    f"{node} proposes index {entry.index} of epoch {entry.term} in phase {role.phase} of epoch {role.epoch}",
+                    f"{node} proposes index {entry.index} of epoch {entry.term}, but a leader may propose only in its own "
+                    f"established epoch (it is in phase {role.phase} of epoch {role.epoch})",
                 )
         if effects.committed:
             self._delivers(node, effects.committed)
@@ -66,7 +67,8 @@ class ZabInvariants:
         for entry in committed:
             if (entry.term, entry.index) <= before:
                 raise Violation(
-                    ZXID_ORDER, f"{node} delivers index {entry.index} of epoch {entry.term} after index {before[1]} of epoch {before[0]}"
+                    ZXID_ORDER,
+                    f"{node} delivers index {entry.index} of epoch {entry.term} out of order, after index {before[1]} of epoch {before[0]}",
                 )
             before = (entry.term, entry.index)
         self._delivered[life] = before
@@ -76,7 +78,11 @@ class ZabInvariants:
         before = self._currents.get(life, durable.current if isinstance(durable, Epochs) else 0)
         self._currents[life] = promise.current
         if promise.current > promise.accepted or promise.current < before:
-            raise Violation(EPOCH_ORDER, f"{node} writes {promise} when its current epoch is {before}")
+            raise Violation(
+                EPOCH_ORDER,
+                f"{node} writes {promise}, but the current epoch must not exceed the accepted epoch or fall below its previous "
+                f"value, {before}",
+            )
         # The log must hold the initial history only at the moment when the epoch becomes current. A later leader can truncate the initial
         # history of an epoch that was never established.
         term, index = self._beginnings.get(promise.current, (0, 0))
@@ -98,7 +104,8 @@ class ZabInvariants:
         if 2 * len(holders) <= len(voters):
             raise Violation(
                 ESTABLISHED,
-                f"{node} serves epoch {role.epoch}, but its history is durable only on {holders} of the voters {sorted(voters)}",
+                f"{node} serves epoch {role.epoch} before a majority of the voters {sorted(voters)} has stored the epoch's "
+                f"initial history; only {holders} have",
             )
 
     def _holds(self, node: ObservedNode, epoch: int, index: int, term: int) -> bool:

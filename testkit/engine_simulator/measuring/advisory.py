@@ -108,7 +108,7 @@ class AdvisoryWorld:
         self.schedule.run_until(self.now + ns)
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
-        """Runs until `until` returns True. Raises `MeasurementError` if that takes longer than `within_ns`."""
+        """Runs the simulation until a condition (`until`) is true. Raises `MeasurementError` if that takes longer than `within_ns`."""
         limit = self.now + within_ns
         while not until():
             if self.now > limit:

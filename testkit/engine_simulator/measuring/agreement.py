@@ -35,7 +35,7 @@ class ElectionCluster(Protocol):
         """Advances virtual time by `ns` nanoseconds."""
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
-        """Advances virtual time until `until` returns True."""
+        """Advances virtual time until a condition (`until`) is true."""
 
     def following(self) -> dict[NodeId, NodeId | None]:
         """Returns the leader that each running node follows."""

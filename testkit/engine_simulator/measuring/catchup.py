@@ -25,7 +25,7 @@ class CatchUp:
 
 
 def catch_up(engine: Engine, options: object, size: MessageSize, seed: int, *, by_snapshot: bool, lag: int = LAG) -> CatchUp:
-    """Measures how a follower catches up after being down for `lag` writes.
+    """Measures how a restarted follower catches up. `lag` is the number of writes that the follower missed while it was down.
 
     If `by_snapshot` is True, the other nodes have compacted most of those writes, so the follower needs a snapshot.
     """

@@ -14,7 +14,9 @@ SAMPLE_COUNT = 41
 with a heartbeat.
 """
 INTERVAL_NS = 25 * MILLISECOND
-"""The interval between single requests. It is long enough for the previous request's commit notice, which waits for a tick, to be sent."""
+"""The interval between single requests. It leaves enough time to send the previous request's commit notice, which is delayed until the next
+tick.
+"""
 CONTENDED_INTERVAL_NS = 45 * MILLISECOND
 """The interval between pairs of concurrent requests. It is longer than `INTERVAL_NS`, because resolving a conflict takes extra time."""
 IN_FLIGHT = (1, 16, 64, 256)
@@ -133,7 +135,9 @@ def _await_responses(harness: Harness, requests: list[Request]) -> None:
 
 
 def batched(engine: Engine, options: object, size: MessageSize, seed: int, in_flight: int, nodes: int = 3) -> tuple[float, float, float]:
-    """Returns the (messages, bytes, fsyncs) per write when the leader receives writes in consecutive batches of `in_flight`."""
+    """Returns the (messages, bytes, fsyncs) per write when the leader receives writes in consecutive batches. `in_flight` is the batch
+    size.
+    """
     harness = Harness(engine, options, size, seed, nodes=nodes, latencies=Latencies())
     leader = harness.boot()
     harness.advance(SECOND)

@@ -59,7 +59,9 @@ def crash(engine: Engine, options: object, size: MessageSize, seed: int, *, node
 
 
 def crash_with_lag(engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int, lag: int) -> Election:
-    """Measures an election in which the leader crashes just as a follower resumes after being paused for `lag` writes."""
+    """Measures an election in which the leader crashes just as a paused follower resumes. `lag` is the number of writes that the follower
+    missed.
+    """
     harness = Harness(engine, options, size, seed, nodes=nodes, latencies=Latencies())
     first = harness.boot()
     harness.advance(SECOND + Random(f"{seed}/crash").randrange(CRASH_NS))

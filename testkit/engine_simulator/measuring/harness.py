@@ -204,8 +204,8 @@ class Harness(World):
         self.schedule.after(self.network.in_flight_ns(peer, name), super().hint, name, peer)
 
     def transfer(self, source: Node, transfer: Transfer, image: Image) -> None:
-        """Sends a whole snapshot over the link and counts it as one message. How the runtime splits snapshots is the same for
-        all engines.
+        """Sends a whole snapshot over the link and counts it as one message. A real node splits snapshots into chunks, but does so in the
+        same way for all engines.
         """
         size = sum(map(len, image.encode()))
         self.counts.messages["snapshot"] += 1
@@ -222,7 +222,7 @@ class Harness(World):
         return self.schedule.now
 
     def run(self, until: Callable[[], bool], within_ns: int, what: str) -> None:
-        """Runs until `until` returns True. Raises `MeasurementError` if that takes longer than `within_ns`."""
+        """Runs the simulation until a condition (`until`) is true. Raises `MeasurementError` if that takes longer than `within_ns`."""
         limit = self.now + within_ns
         while not until():
             if self.now > limit:
@@ -243,7 +243,7 @@ class Harness(World):
         assert self.now == ends, self
 
     def settle(self) -> None:
-        """Runs the simulation for one second, and then until a quarter of a tick after the leader's next tick.
+        """Runs the simulation for one second, and then stops a quarter of a tick after the leader's next tick.
 
         If a measurement starts at that point and lasts a multiple of half a tick, it never ends between a heartbeat and its responses.
         """

@@ -78,7 +78,7 @@ class ScenarioContext:
     @property
     def world(self) -> ScenarioWorld:
         if self._world is None:
-            raise CommandError("a scenario must begin with `cluster`")
+            raise CommandError("a scenario must begin with the `cluster` command")
         return self._world
 
     @property

@@ -49,7 +49,7 @@ def flip_bit(context: ScenarioContext, arguments: Arguments) -> None:
     """Flips a bit in any batch of NODE's log except the last one. NODE detects the corruption at its next start and refuses to start."""
     node = arguments.node()
     if not node.disk.flip_bit():
-        raise CommandError(f"the log of {node.name} must have at least two batches")
+        raise CommandError(f"cannot flip a bit because the log of {node.name} has fewer than two batches")
 
 
 @verb("wipe-disk NODE")

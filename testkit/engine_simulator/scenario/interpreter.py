@@ -54,7 +54,7 @@ class Scenario:
                     block.append((f"{file}:{number}", line))
         if block:
             where, command = block[-1]
-            raise ScenarioError(f"{where}: expected a {SEPARATOR} line after: {command}")
+            raise ScenarioError(f"{where}: expected a {SEPARATOR!r} line after the command {command!r}")
         return "\n".join(out) + "\n"
 
     def _block(self, commands: list[tuple[str, str]]) -> list[str]:

@@ -69,7 +69,9 @@ class Arguments:
         return rest
 
     def number(self, what: str, *, otherwise: int | None = None, least: int = 0) -> int:
-        """Consumes the next argument as an integer. If there is no argument left and `otherwise` is not None, returns `otherwise`."""
+        """Consumes the next argument as an integer. If there is no argument left, returns the default value (`otherwise`), provided that
+        one is given.
+        """
         if not self._left and otherwise is not None:
             return otherwise
         return number(self.word(what), what, least)
@@ -112,7 +114,7 @@ class Arguments:
                 if name:
                     self.known(name)
             if not source and not destination:
-                raise CommandError(f"a link must have the form n1>n2, n1>, >n1 or n1, got {word!r}")
+                raise CommandError(f"a link must have the form 'n1>n2', 'n1>', '>n1' or 'n1', got {word!r}")
             every = [(one, other) for one in self._nodes for other in self._nodes if one != other]
             if arrow:
                 found += [pair for pair in every if pair[0] == (source or pair[0]) and pair[1] == (destination or pair[1])]

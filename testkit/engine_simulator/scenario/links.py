@@ -7,8 +7,8 @@ from quorate.testkit.engine_simulator.scenario.language import Arguments, verb
 from quorate.testkit.engine_simulator.trace import describe
 
 SETTLE_ROUNDS_MAX = 200
-"""The maximum number of times that all messages in flight are delivered in a row. A cluster that is still sending after that will never
-become idle.
+"""The maximum number of consecutive rounds of message delivery. A cluster that is still sending after this many rounds will never become
+idle.
 """
 GROUP_SEPARATOR = "/"
 """The separator between two groups of nodes."""
@@ -107,7 +107,7 @@ def sides(arguments: Arguments) -> tuple[list[NodeId], list[NodeId]]:
         left.append(arguments.known(word))
     right = [arguments.known(name) for name in arguments.rest()]
     if not left or not right or set(left) & set(right):
-        raise CommandError(f"expected two non-empty, disjoint groups of nodes separated by {GROUP_SEPARATOR}")
+        raise CommandError(f"expected two non-empty, disjoint groups of nodes separated by {GROUP_SEPARATOR!r}")
     return left, right
 
 

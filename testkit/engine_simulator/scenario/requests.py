@@ -64,7 +64,7 @@ def change(context: ScenarioContext, arguments: Arguments) -> None:
     if what == "add":
         target = arguments.word("TARGET")
         if target[0] != "n" or not target[1:].isdecimal():
-            raise CommandError(f"a node name must be n followed by a number, got {target!r}")
+            raise CommandError(f"a node name must be 'n' followed by a number, got {target!r}")
         promote = arguments.more and arguments.one_of("the last argument", ("promote",)) == "promote"
         known = context.nodes.get(target)
         if known is None:

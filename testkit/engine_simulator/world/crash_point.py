@@ -31,7 +31,7 @@ TYPES_PER_MATCH = 3
 
 @dataclass(slots=True)
 class CrashPoint:
-    """A trigger that crashes a node after `count` matching steps, and then calls the `after` callback."""
+    """A trigger that crashes a node after a number of matching steps (`count`), and then calls a callback (`after`)."""
 
     count: int
     act: str = ""

@@ -53,7 +53,9 @@ class DirectedLink:
         self._free_ns = 0
         """The time at which the link will have sent all queued frames."""
         self._passed: dict[str, tuple[int, int]] = {}
-        """For each frame type, the latest term and the number of frames in that term since `rule` was last set."""
+        """For each frame type, the latest term and the number of frames sent in that term. The counts are reset when the link's fault
+        settings change.
+        """
 
     @property
     def rule(self) -> Rule:

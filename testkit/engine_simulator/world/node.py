@@ -132,8 +132,8 @@ class Node(ObservedNode):
             operation.settle(operation, Outcome.UNKNOWN, None)
 
     def crashes_after(self, act: str, message: Message | None = None) -> bool:
-        """Records that a step of the kind `act`, one of `crash_point.STEPS`, has completed. Returns True if the node crashed at
-        this step.
+        """Records that the node has completed a step. `act` is the kind of step, which is one of `crash_point.STEPS`. Returns True if the
+        node crashed at this step.
         """
         crash_point = self.crash_point
         if crash_point is None or not crash_point.reached(act, message):
@@ -152,7 +152,9 @@ class Node(ObservedNode):
             self._wake()
 
     def notify(self, event: Callable[[Core], None]) -> None:
-        """Calls `event` with the core and wakes the node, if the node is running. This is for inputs other than messages and requests."""
+        """If the node is running, passes its core to a callback (`event`) and wakes the node. This is for inputs other than messages and
+        requests.
+        """
         if self.core is not None:
             event(self.core)
             self._wake()
@@ -289,7 +291,9 @@ class Node(ObservedNode):
         return self._send(waiting)
 
     def _must_wait(self) -> bool:
-        """Returns True if an earlier batch is not yet durable. The messages of even an empty batch must wait for that earlier batch."""
+        """Returns True if an earlier batch is not yet durable. The next batch's messages must then wait, even if that batch
+        writes nothing.
+        """
         return self._synced_serial < self._written_serial
 
     def synced(self, serial: int) -> None:
@@ -314,7 +318,7 @@ class Node(ObservedNode):
         self.flush()
 
     def _roll_back(self, to: Snapshot | None) -> None:
-        """Discards the state machine's state and restores the snapshot `to`, even if later entries have already been applied."""
+        """Discards the state machine's state and restores the given snapshot, even if later entries have already been applied."""
         assert to is not None, self
         self.host.coverage.reach("rolled back")
         self.requests.abandon()

@@ -1,4 +1,4 @@
-"""The state of a simulated node that invariant checks and client requests read. `Node`, in node.py, updates this state."""
+"""The part of a simulated node's state that is visible to invariant checks and client requests. `Node`, in node.py, updates this state."""
 
 from quorate.protocols.core import Configuration, Core, Member, NodeId
 from quorate.testkit.engine_simulator.coverage import Coverage
@@ -48,7 +48,7 @@ class ObservedNode:
 
     @property
     def counted(self) -> int:
-        """The incarnation number that the disk records and the core sees. It restarts at 1 on a new disk."""
+        """The incarnation number that is stored on the disk and passed to the core. It restarts at 1 on a new disk."""
         return self.incarnation - self.uncounted
 
     @property

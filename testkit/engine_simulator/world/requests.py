@@ -124,7 +124,9 @@ class Requests:
                     return
 
     def resolve(self, effects: Effects) -> None:
-        """Completes the membership changes and leadership transfers that took effect, and all refused requests."""
+        """Responds to the requests that the core has resolved: successful membership changes, successful leadership transfers, and refused
+        requests of any kind.
+        """
         for token in effects.done:
             if self._settle(token, Outcome.DONE, None):
                 return

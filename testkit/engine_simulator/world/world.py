@@ -42,7 +42,8 @@ def member(number: int, *, voter: bool = True, promote: bool = False) -> Member:
 
 
 def claim(node: Node) -> tuple[int, ...]:
-    """Returns the configuration position that a node presents when it connects, as evidence that its disk belongs to a member.
+    """Returns the log position of the node's configuration. The node presents this position when it connects, as evidence that it is a
+    member with its current disk.
 
     If the node's own configuration does not list the node with its current disk, returns an empty tuple.
     """
@@ -260,7 +261,7 @@ class World:
         return [*self._replaced(), committed, *(configuration for configuration in written if configuration.index > committed.index)]
 
     def _replaced(self) -> list[Configuration]:
-        """Returns the superseded configurations that their successors still depend on, oldest first."""
+        """Returns the superseded configurations that are still needed by their successors, oldest first."""
         known, found = self.engine.known, list[Configuration]()
         if known is None:
             return found
@@ -272,10 +273,10 @@ class World:
         return found
 
     def is_quorum(self, names: Sequence[NodeId]) -> bool:
-        """Returns True if `names` hold a majority of the valid votes in every configuration that could be in effect.
+        """Returns True if the given nodes hold a majority of the valid votes in every configuration that could be in effect.
 
-        This includes configurations that can arise without an operator's request. A leader promotes some learners automatically, and each
-        such learner outside `names` enlarges the quorum.
+        This includes configurations that can arise without an operator's request. A leader promotes some learners automatically, which can
+        increase the number of votes that a majority requires.
         """
         return all(
             2 * sum(self.nodes[name].votes_in(one) for name in names) > len(one.voters) + self._promotable(one, names)

@@ -248,7 +248,7 @@ def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None
         (("--trace-file", "x"), "--trace-file applies to a single seed"),
         (("--only", "3"), "--only applies to a single seed"),
         (("--seed", "1", "--only", "0-999999999"), "a fault number must be at most 1000000, got 999999999"),
-        (("--seed", "1", "--only", "3-x"), "--only: expected numbers and ranges such as 3,5-9, or none, got '3-x'"),
+        (("--seed", "1", "--only", "3-x"), "--only: expected numbers and ranges such as '3,5-9', or the word 'none', got '3-x'"),
         (("--ablation", "Luck"), "raft has no ablation 'Luck'; available ablations: "),
         (("--ablations", "--trace"), "--trace cannot be combined with --ablations"),
         (("--ablations", "--seed", "3"), "--seed cannot be combined with --ablations"),

@@ -106,19 +106,19 @@ MISTAKES = {
     "cluster 3 election_ticks=x": "election_ticks must be an integer, got 'x'",
     "cluster 3 election_ticks=2": "election_ticks (2) must be at least 3 times heartbeat_ticks",
     "deliver n1>n9": "unknown node 'n9'",
-    "deliver >": "a link must have the form n1>n2, n1>, >n1 or n1, got '>'",
+    "deliver >": "a link must have the form 'n1>n2', 'n1>', '>n1' or 'n1', got '>'",
     "cut": "cut requires at least one LINK argument",
     "partition n1 n2": "/ between two groups of nodes is missing",
-    "partition n1 / n1": "expected two non-empty, disjoint groups of nodes separated by /",
+    "partition n1 / n1": "expected two non-empty, disjoint groups of nodes separated by '/'",
     "change n1 sack n2": "the change must be add or promote or promote_by_hand or remove, got 'sack'",
-    "change n1 add m4": "a node name must be n followed by a number, got 'm4'",
+    "change n1 add m4": "a node name must be 'n' followed by a number, got 'm4'",
     "change n1 add n4 soon": "the last argument must be promote, got 'soon'",
     "expect luck": "the condition must be leader or term",
     "expect leader n9": "unknown node 'n9'",
     "settle n1": "unexpected argument 'n1'",
     "clock n1 -10001": "COUNT must be at least -10000",
     "kill n1 --torn-tail": "n1 has no unsynced batch; use `hold` to keep a batch from being synced",
-    "flip-bit n1": "the log of n1 must have at least two batches",
+    "flip-bit n1": "cannot flip a bit because the log of n1 has fewer than two batches",
     "wipe-disk n1": "n1 is running; kill it first",
 }
 
@@ -139,12 +139,12 @@ def test_a_node_that_is_down_does_nothing() -> None:
 
 
 def test_commands_without_an_output_are_named() -> None:
-    with pytest.raises(ScenarioError, match=r"no_end\.txt:2: expected a ---- line after: state"):
+    with pytest.raises(ScenarioError, match=r"no_end\.txt:2: expected a '----' line after the command 'state'"):
         Scenario(RAFT).run("cluster 3\nstate\n", "no_end.txt")
 
 
 def test_a_scenario_begins_with_a_cluster() -> None:
-    with pytest.raises(ScenarioError, match="must begin with `cluster`"):
+    with pytest.raises(ScenarioError, match="must begin with the `cluster` command"):
         Scenario(RAFT).run("state\n----\n")
 
 
