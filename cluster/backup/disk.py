@@ -32,7 +32,7 @@ class DiskBackupResult:
 
     node: str
     groups: Sequence[GroupHeader]
-    """The term and index that the node had reached in each group."""
+    """The term and index of the last applied entry in each group."""
     left_out: Mapping[str, int]
     """The number of entries omitted after a gap, by group. Groups without a gap are not listed."""
     contents: BackupContents
@@ -99,11 +99,11 @@ def take_from_disk(
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
-    """Applies the group's snapshot and log to `machine`, and returns the term and index of the last applied entry.
+    """Applies the group's snapshot and log to the state machine, and returns the term and index of the last applied entry.
 
-    merging.py uses the term and index to find the most recent copy of a group. With Paxos, a node that is catching up votes for old values
-    in the newest ballot, so it would appear to be ahead of a node that already has all values. To prevent this, a ballot is reported as the
-    term only once the log contains a value that was first proposed in that ballot.
+    merging.py uses the term and index to find the most recent copy of a group. With Paxos, a node that is catching up accepts old values
+    under the newest ballot. Judged by its ballot, that node could appear to be ahead of a node that already has all values. A ballot is
+    therefore not reported as the term until the log contains a value that was first proposed in that ballot.
     """
     term = index = 0
     if recovered.snapshot is not None:

@@ -34,7 +34,7 @@ class MergeChoice:
 
     taken: GroupCopy
     diverging: tuple[GroupCopy, ...]
-    """The other copies of the group that are known to contain entries missing from the chosen copy."""
+    """The copies of the group that were not chosen, but are known to contain entries that the chosen copy lacks."""
 
 
 def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> dict[str, MergeChoice]:
@@ -69,7 +69,7 @@ def merge(files: Mapping[str, BinaryIO], write: Callable[[bytes], object]) -> di
 
 
 def _check_related(headers: Mapping[str, BackupHeader], name: str) -> None:
-    """Raises `UnrelatedBackups` if the backup `name` comes from a different cluster than the first backup.
+    """Raises `UnrelatedBackups` if the named backup comes from a different cluster than the first backup.
 
     The terms and indexes of two clusters are not comparable, even if one cluster was restored from the other.
     """

@@ -42,7 +42,7 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
     """Prepares this node's data directory, which must be empty. The restore completes when all nodes start for the first time."""
     backup, contents = BackupReader(read, name), BackupContents()
     if config.engine in UNSAFE:
-        raise ConfigError(f"cannot restore a backup into this engine: {UNSAFE[config.engine]} Choose another `engine`")
+        raise ConfigError(f"cannot restore a backup with engine = {config.engine!r}; choose another engine. {UNSAFE[config.engine]}")
     with DataDirectory.prepare(config.data) as directory:
         partial = f"{directory.restored_path}.partial"
         try:
@@ -58,7 +58,7 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
 
 
 def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: BackupContents, *, with_users: bool) -> str:
-    """Writes every group of the new cluster to `restored`, and returns a fingerprint of the resulting state.
+    """Writes every group of the new cluster to the output backup (`restored`), and returns a fingerprint of the resulting state.
 
     Nodes that start with the same state get the same fingerprint.
     """

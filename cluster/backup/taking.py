@@ -40,17 +40,17 @@ async def take(
     before_secrets: Callable[[], None] = lambda: None,
     timeout: float,
 ) -> BackupContents:
-    """Writes a backup of all groups. The data is read from `node` or, by default, from a follower that has caught up.
+    """Writes a backup of all groups. The data is read from the given node or, by default, from a follower that has caught up.
 
     `timeout` is in seconds. It applies separately to each chunk and to the wait for each group's leader.
 
-    Users and roles are included if `with_users` is True, or if it is None and the caller has permission to read them. Whenever the backup
-    might include them, `before_secrets` is called before anything is written. The user and role counts in the result are not filled in.
+    Users and roles are included if `with_users` is True, or if it is None and the caller has permission to read them. If the backup might
+    include users and roles, `before_secrets` is called before anything is written. The result does not contain user and role counts.
     """
     status = await client.status(node or await _choose_source(client))
     if status.unknown_groups:
         missing = ", ".join(status.unknown_groups)
-        raise Unavailable(f"{status.node} does not host the groups {missing}, which other nodes host; choose another node with --node")
+        raise Unavailable(f"{status.node} does not host some of the cluster's groups (missing: {missing}); choose another node with --node")
     if not status.groups:
         raise Unavailable(f"{status.node} has no groups yet: {status.ready_detail}")
     written: list[bytes] = []
@@ -126,7 +126,10 @@ async def _choose_source(client: Client) -> str:
 
 
 async def _freeze(client: Client, node: str, group: str, timeout: float) -> GroupHeader:
-    """Freezes the group's state on the node, retrying for up to `timeout` seconds until a leader confirms that the state is current."""
+    """Freezes the group's state on the node, so that the state can be read in chunks.
+
+    A leader must confirm that the state is current. The request is retried for up to `timeout` seconds until a leader does so.
+    """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
     while True:
@@ -135,7 +138,7 @@ async def _freeze(client: Client, node: str, group: str, timeout: float) -> Grou
         except (NotLeader, Uncertain) as error:  # Uncertain means that the node's read barrier timed out, which has no side effects.
             if loop.time() >= deadline:
                 raise Unavailable(
-                    f"no leader of group {group} confirmed within {timeout:g} s that {node} is up to date: {error}"
+                    f"timed out after {timeout:g} s waiting for a leader of group {group} to confirm that {node} is up to date: {error}"
                 ) from error
         await asyncio.sleep(ELECTION_RETRY_S)
 

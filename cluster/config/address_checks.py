@@ -76,7 +76,7 @@ def addresses_of(members: Mapping[str, MemberConfig]) -> dict[str, str]:
 
 
 def reachability_problems(config: NodeConfig) -> Iterator[str]:
-    """Yields a message for each setting that would make a member unreachable from this node, or this node unreachable to others."""
+    """Yields a message for each setting that would prevent this node from reaching a member, or from being reached."""
     destinations = addresses_of(config.members)
     for port, listener, advertised in (("peer", config.peer, config.peer_address), ("client", config.client, config.client_address)):
         listed = destinations.get(f"members.{config.node}.{port}")

@@ -1,9 +1,9 @@
 """Prevents a node from starting with an empty data directory when its data is really in another directory.
 
-This can happen if the `data` setting is a relative path or begins with `~`, because the result then depends on the working directory or the
-user. Before a node starts in a directory without data, it looks for its data in two places: the directory that the same settings resolved
-to last time, as recorded in the user's state directory, and the usual working directories. If the node finds its data there, it refuses to
-start. Otherwise it starts, and warns that it is creating a new directory.
+This can happen if the `data` setting is a relative path or begins with `~`, because the directory then depends on the working directory or
+the user. Before a node starts in an empty directory, it searches for existing data. It checks the usual working directories, and the
+directory that it used the last time it ran with the same settings. That directory is recorded in the user's state directory. If the node
+finds its data, it refuses to start. Otherwise it starts, and warns that it is creating a new directory.
 """
 
 import json
@@ -63,9 +63,10 @@ def location_warning(directory: Path) -> str:
 
 
 class DataLocation:
-    """Checks and records the directory that the `data` setting resolves to.
+    """Checks and records which directory the `data` setting refers to.
 
-    `written` is the setting before expansion. `file` is the configuration file that contains the setting, if known.
+    The `written` argument is the value of the setting before expansion. `file` is the configuration file that contains the setting, if
+    known.
     """
 
     def __init__(self, config: NodeConfig, written: str, file: Path | None) -> None:
@@ -86,7 +87,10 @@ class DataLocation:
         return f"creating the new, empty data directory {data}, because `~` is the home directory of the user who runs the node"
 
     def data_elsewhere(self) -> Path | None:
-        """Returns another directory that contains this node's data, if the configured directory has no data. Returns None otherwise."""
+        """Returns the directory that contains this node's data if it is not the configured directory, and None otherwise.
+
+        Other directories are searched only if the configured directory has no data.
+        """
         if self.is_absolute or has_data(self._config.data):
             return None
         return next(filter(self._is_own, self._candidates()), None)
@@ -101,7 +105,7 @@ class DataLocation:
             )
 
     def record(self) -> None:
-        """Records the directory that the path resolved to. Does nothing if the user has no writable state directory."""
+        """Records the resolved path of the data directory. Does nothing if the user has no writable state directory."""
         if not self.is_absolute:
             with suppress(OSError, RuntimeError):
                 note = self._note()

@@ -25,14 +25,15 @@ from quorate.inputs.values import folded, merged
 COMMAND_VARIABLES = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
 """The QUORATE_* variables that are not node settings.
 
-Some of them tell the `quorate` command which cluster to use. The `quorate` command sets the others for programs that it runs under a lock.
+Some of these variables select the cluster that the `quorate` command connects to. The rest are passed to programs that the command runs
+while holding a lock.
 """
 SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*|\w+_PORT=\w+://.*")
 """Matches the variables that Kubernetes sets in every container for a service whose name begins with "quorate"."""
 
 
 class LoadedConfig(NamedTuple):
-    """The settings of a node, with details of the original input that the parsed values do not preserve."""
+    """The parsed settings of a node, together with details of the original input that are lost in parsing."""
 
     config: NodeConfig
     location: DataLocation
@@ -106,10 +107,11 @@ def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
         # Quotes can be a meaningful part of a service's setting, so they are kept there.
         return {name: value if name == "services" else _unquoted(value) for name, value in given.items()}
     except RecursionError:
-        raise ConfigError(f"{ENVIRONMENT_PREFIX}*: a JSON value is nested too deeply") from None
+        raise ConfigError(f"the JSON value of a {ENVIRONMENT_PREFIX}* environment variable is nested too deeply") from None
     except SettingsError as error:
         raise ConfigError(
-            f"{ENVIRONMENT_PREFIX}*: {error}: not valid JSON; fix the value, or set its fields individually as SECTION__FIELD"
+            f"a {ENVIRONMENT_PREFIX}* environment variable is not valid JSON ({error}); fix the value, or set each field in a "
+            f"separate variable named {ENVIRONMENT_PREFIX}SECTION__FIELD"
         ) from None
 
 
@@ -122,7 +124,7 @@ def _unquoted(value: object) -> object:
 
 
 def unknown_variables(environment: Mapping[str, str] = os.environ) -> Iterator[str]:
-    """Yields a warning for each QUORATE_* variable that is not a setting, because a mistyped variable would otherwise be silently ignored.
+    """Yields a warning for each QUORATE_* variable that is not a setting, so that typos do not go unnoticed.
 
     Each warning suggests the most similar valid name.
     """

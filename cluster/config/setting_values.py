@@ -1,8 +1,8 @@
-"""Converts settings from the form in which people write them into the types that a pydantic model declares.
+"""Converts human-written setting values into the types that a pydantic model declares.
 
-The conversion is driven by the type and name of each field. It therefore covers every setting, including the settings of services, and
-needs no list of settings. Choices are case-insensitive, and `~` in a path is expanded. If the name of a numeric setting ends in a unit,
-such as `_ms`, the value can be written in any compatible unit.
+The conversion is driven by the type and name of each field, so it works for every setting, including the settings of services. Choices are
+case-insensitive, and `~` in a path is expanded. If the name of a numeric setting ends in a unit, such as `_ms`, the value can be written in
+any compatible unit.
 """
 
 import os
@@ -24,7 +24,7 @@ from quorate.units import BYTES, INTEGER_MAX, parse_duration, parse_number, pars
 
 TIME_UNITS = {"us": "us", "ms": "ms", "s": "s", "seconds": "s", "minutes": "min", "hours": "h", "days": "d"}
 SIZE_UNITS = {"bytes": "B", "kib": "KiB", "mib": "MiB", "gib": "GiB"}
-"""The units that the suffixes of setting names stand for."""
+"""Maps the suffix of a setting's name to the setting's unit."""
 _STRING_OR_SPACE = re.compile(
     r'''"""(?:[^\\]|\\.)*?(?:"""|\Z) | \'{3}.*?(?:\'{3}|\Z) | "(?:[^"\\\n]|\\.)*+"? | '[^'\n]*'? | \#[^\n]* | \xa0''',
     re.DOTALL | re.VERBOSE,
@@ -108,8 +108,9 @@ class Converter:
 
     @property
     def soft_errors(self) -> list[str]:
-        """A message for each value that failed to parse here but that pydantic accepts as a number or a path, for example `true` or
-        `1.000`.
+        """A message for each questionable value, such as `true` or `1.000` for a number.
+
+        The converter rejects these values, but pydantic alone would accept them as numbers or paths.
         """
         return [f"{_dotted(location)}: {problem}" for location, (value, problem) in self._problems.items() if _passes_pydantic(value)]
 
@@ -221,7 +222,7 @@ def _choices(kind: object) -> list[str]:
 def _passes_pydantic(value: object) -> bool:
     """Returns True if pydantic's built-in validation would accept the value as a number or a path.
 
-    The result is False for text such as "auto", which passes validation only if a service's own validator accepts it deliberately.
+    The result is False for text such as "auto", even if a service has a custom validator that accepts the text.
     """
     try:
         float(value)  # type: ignore[arg-type]
@@ -245,7 +246,10 @@ def _dotted(location: Location) -> str:
 
 
 def _accepted(location: Location, model: type[BaseModel]) -> str:
-    """Returns an error message suffix that lists the valid settings of the section containing the unknown setting at `location`."""
+    """Returns a list of valid setting names, to be appended to an error about an unknown setting.
+
+    The list covers the section in which the unknown setting was found (`location`).
+    """
     kind: object = model
     for name in location[:-1]:
         if isinstance(kind, type) and issubclass(kind, BaseModel):

@@ -72,7 +72,7 @@ def is_loopback(address: str) -> bool:
 def checked_dialable(address: str) -> str:
     """Returns the address, or raises ValueError if it cannot be advertised to other machines."""
     if _is_wildcard(address) or not split_address(address)[1]:
-        raise ValueError(f"{address} cannot be dialed by other machines; it must have a specific host and a nonzero port")
+        raise ValueError(f"{address} cannot be dialed by other machines; use an address with a specific host and a nonzero port")
     return address
 
 
@@ -86,7 +86,9 @@ def checked_name(name: str) -> str:
 def checked_group(name: str) -> str:
     """Returns the name, or raises ValueError if it is not a valid group name. The name is also used for the group's snapshot directory."""
     if checked_name(name) == DEFAULT_GROUP:
-        raise ValueError(f"group {DEFAULT_GROUP!r} always exists and uses the node's own machine and priority settings; do not list it")
+        raise ValueError(
+            f"group {DEFAULT_GROUP!r} always exists and uses the top-level `machine` and `priority` settings; remove it from `groups`"
+        )
     if name.startswith(OWN_GROUP):
         raise ValueError(f"group names that begin with '_' are reserved for services, got {name!r}")
     if not name.isascii() or not name[0].isalnum():
@@ -116,7 +118,7 @@ class MemberConfig(Section):
 
 def _checked_numbers(members: dict[str, MemberConfig]) -> dict[str, MemberConfig]:
     if len({member.number for member in members.values()}) != len(members):
-        raise ValueError(f"every member must have a unique number, got {sorted(member.number for member in members.values())}")
+        raise ValueError(f"every member must have a unique number, got the numbers {sorted(member.number for member in members.values())}")
     return members
 
 
@@ -186,10 +188,11 @@ class TlsConfig(Section):
     def _check_files(self) -> "TlsConfig":
         if self.mode != "off" and not (self.certificate and self.key and self.authority):
             raise ValueError(
-                f'mode = "{self.mode}" requires certificate, key and authority; create them with `quorate certificates create`'
+                f'mode = "{self.mode}" requires the settings `certificate`, `key` and `authority`; '
+                "create the files with `quorate certificates create`"
             )
         if "mode" not in self.model_fields_set and self.model_fields_set:
-            raise ValueError('the TLS files have no effect without a mode; set mode = "required", "both" or "off"')
+            raise ValueError('TLS files are configured, but `mode` is not set; set mode = "required", "both" or "off"')
         return self
 
 
@@ -204,8 +207,8 @@ class AccessConfig(Section):
     def _check_administrators(self) -> "AccessConfig":
         if self.mode != "open" and not any(self.administrators):
             raise ValueError(
-                f'mode = "{self.mode}" requires administrators = ["NAME"], where NAME is the user in a client certificate; '
-                "otherwise nobody can add users"
+                f'mode = "{self.mode}" requires administrators = ["NAME"], where NAME is the user name in a client certificate; '
+                "without an administrator, nobody can add users"
             )
         return self
 
@@ -224,8 +227,9 @@ class TimingConfig(Section):
     def _check_order(self) -> "TimingConfig":
         if self.heartbeat_ms * 3 > self.election_timeout_ms:
             raise ValueError(
-                "election_timeout_ms must be at least three times heartbeat_ms, so that one lost heartbeat does not start an election, "
-                f"got {self.election_timeout_ms} and {self.heartbeat_ms}"
+                "election_timeout_ms must be at least three times heartbeat_ms, got election_timeout_ms = "
+                f"{self.election_timeout_ms} and heartbeat_ms = {self.heartbeat_ms}; otherwise one lost heartbeat could start "
+                "an election"
             )
         if not self.heartbeat_ms < self.lease_ms <= self.election_timeout_ms // 2:
             raise ValueError(
@@ -374,9 +378,12 @@ class NodeConfig(BaseSettings):
     @model_validator(mode="after")
     def _check_members(self) -> "NodeConfig":
         if self.members and self.discover.is_on:
-            raise ValueError("discover: cannot be combined with members; remove one of them")
+            raise ValueError("`discover` and `members` cannot both be set; remove one of them")
         if not self.join and not self.discover.is_on and self.node not in self.members:
-            raise ValueError(f"members: {self.node} is not listed ({', '.join(self.members) or 'none given'}); add it, or set join = true")
+            raise ValueError(
+                f"members: {self.node} is not listed (listed members: {', '.join(self.members) or 'none'}); add this node, or set "
+                "join = true"
+            )
         return self
 
     @model_validator(mode="after")
@@ -385,7 +392,7 @@ class NodeConfig(BaseSettings):
             if _is_wildcard(address):
                 raise ValueError(
                     f"{section}.advertise: required, because {address} is a wildcard address that other machines cannot dial; "
-                    f"specify the host:port at which they can reach {self.node}"
+                    f"specify the host:port at which other machines can reach {self.node}"
                 )
         return self
 
@@ -418,18 +425,18 @@ class NodeConfig(BaseSettings):
             where = "" if group == DEFAULT_GROUP else f"groups.{group}."
             settings = self.for_group(group)
             if elects is not None and (settings.priority, settings.target_priority) != (-1, -1):
-                raise ValueError(f"{where}priority: {elects}; remove priority and target_priority")
+                raise ValueError(f"{where}priority: not supported, because {elects}; remove `priority` and `target_priority`")
             if settings.priority > max(0, settings.target_priority):
                 raise ValueError(
-                    f"{where}target_priority: {settings.target_priority} is below this node's priority {settings.priority}; it must be "
-                    "the highest priority in the cluster, and the same on every node"
+                    f"{where}target_priority: {settings.target_priority} is below this node's priority {settings.priority}; set "
+                    "target_priority on every node to the highest priority in the cluster"
                 )
         return self
 
     @model_validator(mode="after")
     def _check_logship(self) -> "NodeConfig":
         if self.engine != "logship" and self.logship != LogshipConfig():
-            raise ValueError(f'logship: these settings require engine = "logship", got {self.engine}; remove the section')
+            raise ValueError(f'logship: these settings require engine = "logship", got "{self.engine}"; remove the [logship] section')
         return self
 
     @property

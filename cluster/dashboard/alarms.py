@@ -58,7 +58,7 @@ RUNBOOKS_BY_UNREADY_REASON = {
     "to be promoted": Runbook.BEHIND,
     "entries behind": Runbook.BEHIND,
 }
-"""Maps phrases in the reason returned by /ready to runbooks. Some of the phrases are used only by nodes that run an older release."""
+"""Maps a phrase in the /ready response to the runbook for that problem. Some phrases are sent only by nodes that run an older release."""
 
 
 class Alarm(NamedTuple):
@@ -86,7 +86,7 @@ class GroupSummary(NamedTuple):
     lag: int
     """The largest number of unapplied entries on any node."""
     behind: Mapping[str, int]
-    """The lag in entries of each voter that is too far behind to count toward fault tolerance."""
+    """The lag, in entries, of each voter that has fallen too far behind. These voters do not count toward fault tolerance."""
     failed: Sequence[str]
     """The nodes whose replica has stopped."""
     key_count: int
@@ -100,7 +100,8 @@ class GroupSummary(NamedTuple):
     def is_at_risk(self) -> bool:
         """True if the next failure would make the group unavailable.
 
-        The value is False for a group with a single voter. Such a group is a deliberate choice, and no runbook could clear the alarm.
+        The value is False for a group with a single voter. Running a single voter is a deliberate choice, so an alarm would not be
+        actionable.
         """
         return self.spare == 0 and self.voter_count > 1
 
@@ -124,7 +125,9 @@ def group_alarms(groups: Sequence[GroupSummary]) -> Iterator[Alarm]:
 
 
 def node_alarms(statuses: Sequence[NodeStatus], unreachable: Mapping[str, str]) -> Iterator[Alarm]:
-    """Yields the alarms about individual nodes. `unreachable` maps each node that returned no status to the reason for the failure."""
+    """Yields the alarms about individual nodes. `unreachable` maps the name of each unreachable node to the reason why its status request
+    failed.
+    """
     for name, problem in unreachable.items():
         yield Alarm(Runbook.NODE_DOWN, f"{name} is not responding ({problem}).")
     for status in statuses:

@@ -10,7 +10,7 @@ from quorate.cluster.node.monitoring.activity import SLOT_COUNT, SLOT_MS, Activi
 from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS
 
 LATE_SLOTS_MAX = 2
-"""The maximum number of time slots by which a node that reports late can hold back the charts.
+"""The maximum number of time slots that the charts wait for a node whose data is late.
 
 Within this limit, the charts end at the last time slot that all running nodes have recorded.
 """

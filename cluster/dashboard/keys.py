@@ -71,8 +71,8 @@ class StartingPoint(NamedTuple):
 async def browse(node: HostingNode, query: Query) -> web.Response:
     """Serves the key browser.
 
-    If the query has a `key` parameter, the page shows that key. Otherwise it lists the entries under `prefix`, beginning with the name in
-    `start`.
+    If the query has a `key` parameter, the page shows that key. Otherwise the page lists the keys and folders under the `prefix` parameter,
+    beginning at the `start` parameter.
     """
     reader = KeyReader(node, query)
     key, prefix = query.get("key"), query.get("prefix", b"")
@@ -154,7 +154,7 @@ def _value(value: bytes) -> ValuePreview:
 
 
 def _crumbs(path: bytes) -> list[tuple[bytes, bytes]]:
-    """Returns the name and full prefix of each folder that leads to `path`, followed by the remainder of the path."""
+    """Returns the breadcrumbs for a path: the name and full prefix of each parent folder, followed by the remainder of the path."""
     *folders, rest = path.split(SEPARATOR, CRUMBS_MAX)
     names = [*(folder + SEPARATOR for folder in folders), *([rest] if rest else [])]
     return list(zip(names, accumulate(names)))

@@ -116,7 +116,7 @@ def _group(whole: View, name: str) -> GroupSummary:
 def render(
     view: View, facts: Iterable[StatusLine], *, node: str, unix_ms: int, notice: str = "", details: ClusterDetails | None = None
 ) -> str:
-    """Renders the overview page as seen by `node` at the time `unix_ms`.
+    """Renders the overview page from the given node's point of view. `unix_ms` is the current time.
 
     If the node does not know any other nodes, `notice` explains why.
     """

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from quorate.cluster.overview.view import View
 
 CACHE_S, CACHE_S_PER_GROUP = 1.0, 0.005
-"""How long the nodes' status responses are cached across users, as a base time plus a time per group.
+"""The time for which the nodes' status responses are cached: a base time, plus an additional time per group.
 
-The time increases with the number of groups because the cost of a status request does too.
+All users share the cache. The time grows with the number of groups because more groups make a status request more expensive.
 """
 
 
@@ -60,16 +60,16 @@ class DashboardService(Service):
         ]
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """Returns a requirement that every user meets.
+        """Returns a permission requirement that any user satisfies.
 
-        Each page checks further permissions itself, so that its error page can link to the pages that the user is allowed to see.
+        Each page checks the specific permissions itself, so that its error page can link to the pages that the user is allowed to see.
         """
         return ANY_USER
 
     async def _overview(self, query: "Query") -> "Response":
-        """Serves the overview page.
+        """Serves the overview page, which is the landing page.
 
-        This is the landing page, so a browser is redirected to the key browser if the user lacks permission to see the overview.
+        If the user is not allowed to see the overview, the browser is redirected to the key browser.
         """
         from aiohttp import web
 
@@ -94,7 +94,8 @@ class DashboardService(Service):
         return layout.respond(runbooks.render(self.node.name))
 
     async def _log_in(self, query: "Query") -> "Response":
-        """Lets the user switch accounts, by responding with status 401 to the user named in the `instead_of` query parameter.
+        """Lets the user switch accounts. Responds with status 401 for as long as the caller is the user named in the `instead_of` query
+        parameter.
 
         A 401 response is the only way to make a browser forget a password and prompt for new credentials.
         """

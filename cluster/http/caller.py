@@ -1,7 +1,7 @@
-"""Identifies the caller of the current HTTP request, for routes whose required permissions depend on the request's parameters.
+"""Identifies the caller of the current HTTP request. Routes need this when their required permissions depend on request parameters.
 
-`HttpCaller.check` performs the same access check as the client port, including audit logging. The other methods only predict the result of
-that check, so that a page can hide actions that would be denied.
+`HttpCaller.check` performs the same access check as the client port, including audit logging. The other methods predict the result of that
+check without enforcing it, so that a page can hide actions that would be denied.
 """
 
 from collections.abc import Iterable

@@ -95,8 +95,8 @@ class HttpGuard:
     def _keys_hidden_reason(self, request: "web.Request") -> str:
         """Returns the reason why keys must be hidden from this request regardless of permissions, or an empty string if keys can be shown.
 
-        The HTTP port is often reachable from more machines than the client port, for example because of firewall rules that the node cannot
-        see.
+        The HTTP port must not expose keys to machines that cannot reach the client port. Firewall rules, which the node cannot see, often
+        leave the HTTP port open to more machines.
         """
         if self.show_keys == "never":
             return 'keys and locks are not shown on this port, because http.show_keys is "never"'
@@ -114,7 +114,9 @@ class HttpGuard:
     def _check_host(self, request: "web.Request") -> None:
         asked, host = request.headers.get("Host", ""), _host_of(request)
         if not (host == LOCAL or host in self.configured_hosts or _is_this_machine(host, request) or covers(self.own_hosts(), host)):
-            raise self._refused(request, f"unknown host {asked!r:.100}; add it to http.hosts in the nodes' configuration")
+            raise self._refused(
+                request, f"unknown host {asked!r:.100} in the Host header; add it to http.hosts in the nodes' configuration"
+            )
 
     def _check_change(self, request: "web.Request") -> None:
         origin = request.headers.get("Origin")

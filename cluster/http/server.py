@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 PATHS = (*PROBES, METRICS)
 NOT_LOADED = "the HTTP routes cannot be loaded"
 IDLE_S_MAX = 75.0
-"""The time after which an idle connection is closed. A limit is needed because anyone can open a connection.
+"""The time after which an idle connection is closed. Without a limit, unauthenticated clients could hold connections open forever.
 
 Load balancers commonly keep idle connections open for 60 s. This timeout is longer, so that the load balancer closes the connection first.
 """
@@ -167,7 +167,7 @@ class AdminServer:
 
 
 class _AcceptedConnection(asyncio.Protocol):
-    """A newly accepted connection. It is either refused, sent the response to a probe, or handed over to aiohttp."""
+    """A newly accepted connection. The server refuses it, responds directly to its probe request, or hands it over to aiohttp."""
 
     def __init__(self, server: AdminServer) -> None:
         self._server = server

@@ -33,7 +33,7 @@ def source(name: str, *packages: str) -> str:
 
 
 def policy(style: str, script: str) -> str:
-    """Returns the Content-Security-Policy for a page that has exactly this style and script."""
+    """Returns a Content-Security-Policy that allows only the given inline style and script."""
     return f"default-src 'none'; style-src {_hash(style)}; script-src {_hash(script)}"
 
 

@@ -1,8 +1,8 @@
-"""Records the current addresses of the members in the groups that this node leads.
+"""Keeps the members' recorded addresses up to date in the groups that this node leads.
 
 The default group takes a member's addresses from the `Hello` message that the member sends when it connects. All other groups copy the
-addresses from the default group. A leader uses each `Hello` only once, so `quorate member move` can be run before the node is restarted at
-its new address.
+addresses from the default group. A leader uses each `Hello` only once. An operator can therefore run `quorate member move` before
+restarting the node at its new address, and the old `Hello` does not undo the move.
 
 Peer connections do not wait for addresses to be recorded (peers.py). The recorded addresses are used by clients, and by nodes that have not
 yet heard from the member.
@@ -40,7 +40,7 @@ class AddressRecorder:
         self._node = node
         self._network = network
         self._taken: dict[NodeId, tuple[str, int]] = {}
-        """The storage id and incarnation of each member whose addresses this leader has confirmed as recorded."""
+        """The members whose addresses are known to be recorded, with the storage id and incarnation that each member had at the time."""
         self._wanted = asyncio.Event()
         network.on_peer_hello = self._wanted.set
 

@@ -1,11 +1,11 @@
-"""Keeps the membership of each service group that this node leads consistent with the membership of the default group.
+"""Keeps the membership of service groups consistent with the membership of the default group. Each group's leader does this work.
 
 The default group's membership, read after a read barrier, is authoritative. The leader compares the two memberships periodically and makes
-one change at a time. Work left unfinished by an interrupted command or a crashed leader is therefore completed later.
+one change at a time. If an interrupted command or a crashed leader leaves a change unfinished, the change is therefore completed later.
 
-`quorate member` changes one group at a time, and changes the default group last. To avoid undoing that work, the leader corrects a
-difference only after the difference has lasted longer than such a command takes. The exception is a member that has just joined the default
-group. The command that added this member must have finished, so the member is added immediately.
+`quorate member` changes one group at a time, and changes the default group last. To avoid undoing a command that is still running, the
+leader does not correct a difference until the difference has lasted longer than such a command takes. The exception is a member that has
+just joined the default group. The command that added this member must have finished, so the member is added immediately.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ from quorate.protocols.core import AddLearner, Configuration, MembershipChange, 
 
 COMPARE_S = 5.0
 CHECKS_PER_COMPARISON = 10
-"""The number of times that the default group is checked for a new member between two membership comparisons.
+"""How many times the default group is checked for new members in each interval between full membership comparisons.
 
 The checks are frequent because a new member is not ready until it has been added to every service group.
 """
@@ -74,16 +74,16 @@ class MemberAlignment(Service):
 
 
 def _lacks_new_member(replica: Replica, default: Replica, before: Configuration) -> bool:
-    """Returns True if the default group has a new member or replacement disk that the group of `replica` does not have yet.
+    """Returns True if the default group has a new member or replacement disk that the replica's group does not have yet.
 
-    A member or disk is new if it is not in the earlier configuration `before`.
+    A member or disk is new if it is not in the default group's earlier configuration (`before`).
     """
     known = {(member.name, member.storage) for member in (*before.members, *replica.core.configuration.members)}
     return any((member.name, member.storage) not in known for member in default.applier.configuration.members)
 
 
 async def _align(replica: Replica, default: Configuration) -> None:
-    """Makes all outstanding membership changes without pausing between them, because a node is not ready while it waits for a change."""
+    """Makes all outstanding membership changes without pausing between them, so that new nodes become ready as soon as possible."""
     for _ in range(CHANGES_MAX):
         if (change := next_change(replica.core.configuration, default)) is None:
             return

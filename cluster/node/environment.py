@@ -56,7 +56,7 @@ class Environment:
     steps_journal: Callable[[Journal], None] | None = None
     """An optional callback that replaces the journal's background threads.
 
-    If it is set, it is called for each queued write and must advance the journal itself.
+    The callback is called for each queued write, and must arrange for `Journal.step` to be called.
     """
     make_core: MakeCore = make_core
     timer_ticks: int = 1
@@ -66,7 +66,7 @@ class Environment:
     records_activity: bool = True
     """True if the node measures its requests and keeps a history for the dashboard.
 
-    This applies only if `has_ports` is True, and requires the real clock and a timer.
+    Recording requires the real clock and a timer. It is disabled if `has_ports` is False.
     """
     on_hosting: Callable[[], None] = _freeze_memory
     """Called once the node is hosting its groups. All objects that the node has loaded by then are long-lived."""

@@ -58,7 +58,7 @@ class GroupHost:
         self._directory = directory
         self._journal = journal
         self._held_back: dict[str, int] = {}
-        """For each group that pins old log segments, the number of pinned bytes that last triggered a snapshot.
+        """Maps each group that pins old log segments to the number of bytes that it pinned when its last snapshot was triggered.
 
         A group stays in this mapping for as long as its pinned amount keeps growing.
         """
@@ -76,14 +76,16 @@ class GroupHost:
         self._network: PeerNetwork
         self._log = logger()
         self.unknown: dict[str, None] = {}
-        """The groups that peers send messages for but that this node does not host."""
+        """The names of groups that appear in peers' messages but are not hosted on this node."""
         journal.on_failed = self._on_log_failed
 
     def connect(self, network: PeerNetwork) -> None:
         self._network = network
 
     async def host(self, initial: Configuration, recovered: Recovered) -> None:
-        """Starts the default group from `initial` and `recovered`, and every other group from its own stored state."""
+        """Starts all groups. The default group starts from the given configuration and recovered state, and every other group from its own
+        stored state.
+        """
         made = [await self._make(DEFAULT_GROUP, initial, recovered)]
         for group in self._config.groups:
             if group not in self._service_groups.names:
@@ -157,7 +159,7 @@ class GroupHost:
                 replica.snapshots.take_soon()
 
     def _begin(self, made: list[Replica]) -> None:
-        """Starts the given replicas together, because a single `Hello` message to each peer covers all groups."""
+        """Starts the given replicas together, so that a single `Hello` message to each peer can cover all of their groups."""
         self._groups.update((replica.group, replica) for replica in made)
         if len(made) > 1:
             self._network.on_groups_loaded()

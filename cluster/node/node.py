@@ -94,7 +94,7 @@ class Node(WiredNode):
         self.stopping.set()
 
     def leave_to_parent(self) -> None:
-        """Deactivates the copy of the node in a forked child process, without disturbing the node in the parent."""
+        """Deactivates the node in a forked child process. The node in the parent process keeps running."""
         for replica in self.groups.values():
             replica.driver.stop()
         self.opened.journal.leave_to_parent()

@@ -32,7 +32,9 @@ No group sustains a million entries per second, so a log index never overtakes t
 """
 
 STEP = 1 << 40
-"""The amount that is added to the backup's index when the clocks are unusable. It covers a year of writes at 35,000 per second."""
+"""The amount that is added to the backup's index when the clocks are unusable. It exceeds the number of entries written in a year at 35,000
+writes per second.
+"""
 
 START_INDEX_MAX = (1 << 53) - STEP
 """The highest index at which a restored log can start.
@@ -89,10 +91,10 @@ def start_index(backup_index: int, *, taken_unix_ms: int, formed_unix_ms: int) -
 def renumbered_state(
     backup: BackupReader, group: GroupHeader, index: int, on_loaded: Callable[[str, GroupMachine], None] = lambda group, machine: None
 ) -> Iterator[bytes]:
-    """Returns the encoded state of the group that `backup` is positioned at, adapted for a new cluster whose log starts after `index`.
+    """Reads the current group from the backup, and returns the group's encoded state for the new cluster. The new log starts after `index`.
 
-    `on_loaded` is called with the loaded state machine before the data that is specific to the old cluster is reset. Raises `DamagedBackup`
-    if the data is corrupt.
+    `on_loaded` is called with the loaded state machine before any data from the old cluster is reset. Raises `DamagedBackup` if the data is
+    corrupt.
     """
     inner = make_machine(group.machine)
     machine = GroupMachine(inner.renumbering(index) if isinstance(inner, _RenumbersBytes) else inner)
@@ -103,7 +105,7 @@ def renumbered_state(
 
 
 def rebuild(backup: BackupReader, group: GroupHeader, machine: GroupMachine) -> None:
-    """Loads the state of the group that `backup` is positioned at into `machine`. Raises `DamagedBackup` if the data is corrupt."""
+    """Reads the current group from the backup into the state machine. Raises `DamagedBackup` if the data is corrupt."""
     state = backup.state()
     try:
         # `state` is wrapped, because a state machine that stops reading early closes the generator that it was given.

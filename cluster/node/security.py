@@ -23,7 +23,7 @@ from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.core import Member
 
 BARRIER_S, BARRIER_RETRY_S = 5.0, 0.1
-"""The timeout for bringing this node's copy of the users and roles up to date, and the delay between attempts."""
+"""The timeout for refreshing this node's copy of the users and roles, and the delay between attempts."""
 EXPIRY_ALARM_S = 14 * 86_400
 """The dashboard raises an alarm if a certificate expires within this time. The value matches deploy/alerts.yaml."""
 REMEDIES = (
@@ -33,7 +33,7 @@ REMEDIES = (
 
 
 def exposure(config: NodeConfig) -> str:
-    """Returns a warning with remedies if untrusted machines could access the node.
+    """Returns a warning if untrusted machines could access the node. The warning explains how to protect the node.
 
     Returns an empty string if the node is protected or `insecure` is set.
     """
@@ -44,7 +44,7 @@ def exposure(config: NodeConfig) -> str:
 
 
 def check_start(config: NodeConfig) -> None:
-    """Raises ConfigError if the TLS files are unusable, or if a node without data would start unprotected."""
+    """Raises ConfigError if the TLS files are unusable, or if a new node would start without protection from untrusted machines."""
     if (reason := exposure(config)) and not DataDirectory.was_started(config.data):
         raise ConfigError(reason)
     _tls_of(config, lambda node: _peer_hosts(config, (), node), FailedHandshakes())

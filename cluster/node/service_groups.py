@@ -35,7 +35,7 @@ class ServiceGroups:
         """
         self.names = tuple(group for group in config.groups if group.startswith(OWN_GROUP))
         self._wanted = tuple(group for group in self.names if group != ACCESS_GROUP or config.access.mode != "open")
-        """The groups that this node creates if it leads the default group."""
+        """The groups that this node creates when it is the leader of the default group."""
         self._node = config.node
         self._directory = directory
         self._start = start
@@ -65,11 +65,10 @@ class ServiceGroups:
 
     @property
     def expected(self) -> list[str]:
-        """The service groups that this node is expected to host. These are the groups that already exist and the groups that every leader
-        creates.
+        """The service groups that this node is expected to host: groups that already exist, and groups that any leader would create.
 
-        Whether other groups are created depends on the leader's settings and services, so waiting for those groups could block a rolling
-        restart.
+        Other groups are excluded, because their creation depends on the leader's settings and services. Waiting for those groups could
+        block a rolling restart.
         """
         created_groups = self._machine.created_groups if self._machine is not None else {}
         return [group for group in self.names if (group in created_groups or group in OLDER_OWN_GROUPS) and group not in self._unhosted]

@@ -1,4 +1,4 @@
-"""Defines services, which are built on replicated logs and are reached through the nodes that host them.
+"""Defines the interface for services. A service is built on replicated logs, and clients reach it through the nodes that host it.
 
 A service is a class that is registered under the `quorate.services` entry point. Even the key-value store is a service, and the runtime
 does not import any service directly. The class itself provides everything that does not require a running node: settings, a state machine
@@ -177,7 +177,8 @@ class Service:
     """
 
     groups: ClassVar[Sequence[str]] = ()
-    """The names of groups that use this service's state machine and that every node hosts automatically. Each name must begin with `_`.
+    """The names of groups to create automatically on every node. The groups use this service's state machine, and each name must begin with
+    `_`.
 
     `/ready` takes these groups into account unless they have stopped. The groups are not hosted if the cluster runs an engine that can lose
     acknowledged writes.
@@ -279,13 +280,14 @@ class Service:
 
     @staticmethod
     def written_key(command: bytes) -> bytes | None:
-        """Returns the key that a command writes, as an optional fast path for the access check.
+        """Returns the key that a command writes. Overriding this method is optional, and speeds up the access check.
 
         Args:
             command: The encoded command.
 
         Returns:
-            The key, if the command requires only write permission for that key and `claim` would not modify the command. Otherwise None.
+            The key, or None if the full access check is needed. Return a key only if write permission for that key is sufficient and the
+            `claim` method would not modify the command.
         """
         return None
 
@@ -314,7 +316,7 @@ class Service:
 
     @staticmethod
     def redacted(group: str, result: bytes, caller: Caller) -> bytes:
-        """Returns the result of a command with all keys removed that the caller is not allowed to read.
+        """Removes the keys that the caller is not allowed to read from a command's result, and returns the filtered result.
 
         Args:
             group: The name of the group.
@@ -324,7 +326,7 @@ class Service:
         return result
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
-        """Adds the calling user's tag to a command that creates an owned resource, for example a lease.
+        """Marks the calling user as the owner in a command that creates a resource, for example a lease.
 
         Args:
             replica: The replica of the group.
@@ -412,6 +414,6 @@ def make_machine(name: str) -> StateMachine:
     alone = {point.name: point for point in entry_points(group=MACHINES)}
     if name not in alone:
         known = {*alone, *(each for each, service in services.items() if service.machine() is not None)}
-        raise BadRequest(f"machine: unknown state machine {name!r}; known: {', '.join(sorted(known))}")
+        raise BadRequest(f"machine: unknown state machine {name!r}; available state machines: {', '.join(sorted(known))}")
     make: Callable[[], StateMachine] = alone[name].load()
     return make()

@@ -90,4 +90,7 @@ class Upgrade:
             if name != self._node.name and (name not in hellos or hellos[name].protocol < PROTOCOL_VERSION)
         ]
         if obstacles:
-            raise ChangeRefused(f"{', '.join(obstacles)}: start every member with this release, or remove it with `quorate member remove`")
+            raise ChangeRefused(
+                f"cannot finish the upgrade: {', '.join(obstacles)}; start each listed member with this release, or remove the "
+                "member with `quorate member remove`"
+            )

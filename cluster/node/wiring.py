@@ -154,8 +154,8 @@ class WiredNode(ServingNode):
             methods |= own
         if unguarded := [name for name, method in methods.items() if method.needs is None]:
             raise BadRequest(
-                f"the method {unguarded[0]!r} does not specify who may call it; pass `needs` to its Method "
-                "(docs/internals/writing-a-service.md)"
+                f"the method {unguarded[0]!r} does not specify who may call it; pass the `needs` argument when creating the "
+                "Method (see docs/internals/writing-a-service.md)"
             )
         return methods
 
@@ -176,7 +176,7 @@ class WiredNode(ServingNode):
 
     @property
     def cluster_id(self) -> str:
-        """The id that distinguishes this cluster from others with the same name. It is empty until this node knows it."""
+        """The id that distinguishes this cluster from other clusters with the same name. It is empty until this node has learned the id."""
         return self.opened.directory.cluster_id
 
     @property
@@ -255,6 +255,6 @@ class WiredNode(ServingNode):
 
 
 def describe_cluster(identity: PeerIdentity, directory: DataDirectory) -> None:
-    """Copies the data directory's information about the cluster into the identity that is sent to peers."""
+    """Copies the cluster information from the data directory into the identity that this node presents to its peers."""
     identity.bootstrap = directory.bootstrap.encode() if directory.bootstrap is not None else b""
     identity.cluster_id, identity.is_upgraded = directory.cluster_id, directory.is_upgraded

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeStatus
 
 LAG_MAX = 1_000
-"""The maximum lag in entries at which a voter counts as caught up. It applies only to voters that do not report this state themselves."""
+"""The maximum lag, in entries, at which a voter counts as caught up. The limit is used only if a voter does not report whether it has
+caught up.
+"""
 
 
 @dataclass(slots=True)
@@ -86,7 +88,9 @@ class View:
 
     @property
     def behind(self) -> dict[str, int]:
-        """The number of missing entries of each voter that responds but has not caught up. Such voters do not count towards a quorum."""
+        """Maps each voter that is reachable but has not caught up to the number of entries it is missing. Such voters do not count towards
+        a quorum.
+        """
         voters = {name: member for name, member in self.members.items() if member.voter}
         behind: dict[str, int] = {}
         for node in self.nodes:

@@ -118,8 +118,8 @@ class Bootstrapper:
     async def _query(self, name: str) -> tuple[str, Configuration | Welcome | str]:
         """Queries one member, and returns a pair: the member's name and the outcome.
 
-        The outcome is the initial configuration if the response determines it. Otherwise it is the member's `Welcome` message, or a string
-        that describes the failure.
+        If the response is enough to determine the initial configuration, the outcome is that configuration. Otherwise the outcome is the
+        member's `Welcome` message, or a string that describes the failure.
         """
         address = self._config.members[name].peer
         try:

@@ -50,7 +50,7 @@ class PeerOutbound(Stream):
             case [1, 0, error, None]:
                 self._fail(from_wire(error))
             case _:
-                raise ProtocolError(f"expected a response to hello, got {frame!r:.100}")
+                raise ProtocolError(f"expected a response to the 'hello' request, got {frame!r:.100}")
 
     def _on_closed(self, error: Exception | None) -> None:
         if not self.welcomed.done():

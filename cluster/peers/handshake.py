@@ -36,7 +36,7 @@ class PeerIdentity:
         self.bootstrap = b""
         self.member = False
         self.client_address = ""
-        """The advertised client address. It is empty if this node's addresses must not be recorded."""
+        """The advertised client address. It is empty if the cluster should not record this node's addresses, for example behind a proxy."""
         self.quota_bytes = 0
         self.is_upgraded = False
         """True if the cluster has finished its upgrade to this release."""
@@ -83,7 +83,7 @@ class PeerIdentity:
                 f"{hello.source} belongs to cluster {hello.cluster!r}, but {self.node} belongs to {self.cluster!r}; check the addresses"
             )
         if hello.destination not in (self.node, ANY_NODE):
-            raise BadRequest(f"{hello.source} expected {hello.destination} at this address, but this is {self.node}; check the addresses")
+            raise BadRequest(f"{hello.source} expected {hello.destination} at this address, but reached {self.node}; check the addresses")
         if hello.engine != self.engine:
             raise BadRequest(
                 f"{hello.source} runs the engine {hello.engine}, but {self.node} runs {self.engine}: all nodes of a cluster "
@@ -111,7 +111,9 @@ class PeerIdentity:
         raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
 
     def check_hello(self, hello: Hello) -> None:
-        """Checks the conditions on a peer's `Hello` that must hold for as long as the peer's connection is open."""
+        """Checks a peer's protocol version, cluster id and storage id. These checks must keep passing for as long as the peer's connection
+        is open.
+        """
         self.common_protocol(hello.source, hello.protocols)
         self._check_cluster_id(hello.source, hello.storage, hello.cluster_id)
         self.check_storage(hello.source, hello.storage, hello.claim)
@@ -119,7 +121,10 @@ class PeerIdentity:
         if is_anonymous_member and self.is_upgraded and not self._is_member(hello.source, hello.storage):
             # All members know the cluster id by the end of an upgrade, so this peer must have joined another cluster under the older
             # release.
-            raise BadRequest(f"{hello.source} is a member of a cluster whose id it does not know. {_leftover_advice(hello.source)}")
+            raise BadRequest(
+                f"{hello.source} appears to belong to another cluster: it reports being a cluster member, but has no cluster id and "
+                f"is not a member of this cluster. {_leftover_advice(hello.source)}"
+            )
 
     def check_welcome(self, peer: NodeId, welcome: Welcome) -> None:
         """Validates a peer's `Welcome` message before anything else is sent to that peer."""
@@ -138,8 +143,8 @@ class PeerIdentity:
         if self.cluster_id:
             raise BadRequest(
                 f"{peer} and {self.node} belong to different clusters named {self.cluster!r}, with the ids {cluster_id} and "
-                f"{self.cluster_id}: one was restored from a backup, or they were bootstrapped with different members. "
-                f"{_leftover_advice(peer)}"
+                f"{self.cluster_id}. Either one cluster was restored from a backup, or the clusters were bootstrapped with "
+                f"different members. {_leftover_advice(peer)}"
             )
         if self._is_member(peer, storage):
             with suppress(OSError):  # The next handshake provides the id again.
@@ -163,9 +168,9 @@ class PeerIdentity:
         ours, theirs = (Configuration.decode(data, 0) for data in (self.bootstrap, bootstrap))
         if {(member.name, member.number) for member in ours.members} != {(member.name, member.number) for member in theirs.members}:
             raise BadRequest(
-                f"{peer} bootstrapped its cluster with {', '.join(theirs.names)}, but {self.node} with {', '.join(ours.names)}: "
-                "their configuration files listed different members. Correct the members in the files, and wipe the nodes that "
-                "have bootstrapped a separate cluster"
+                f"{peer} bootstrapped its cluster with {', '.join(theirs.names)}, but {self.node} used {', '.join(ours.names)}, "
+                "because their configuration files listed different members. Correct the members in the files, and wipe the "
+                "nodes that have bootstrapped a separate cluster"
             )
 
     def unrecognized_in(self, hello: Hello) -> set[str]:
@@ -173,11 +178,12 @@ class PeerIdentity:
         return {group for group, configuration in self._groups().items() if self.is_unrecognized(configuration, group, hello)}
 
     def is_unrecognized(self, configuration: Configuration, group: str, hello: Hello) -> bool:
-        """Returns True if the group lists this peer with a different storage id, and the peer reports no newer configuration that includes
-        it.
+        """Returns True if the group lists this peer with a different storage id.
 
-        Membership changes are made one group at a time. Without this check, a replacement disk that the default group has already admitted
-        could vote in place of the lost disk in another group, without knowing what the lost disk had promised.
+        The result is False if the peer reports a newer configuration that includes its current storage id.
+
+        Membership changes are made one group at a time, so the default group can admit a replacement disk before the other groups do.
+        Without this check, the new disk could vote in those groups without knowing the votes that were stored on the lost disk.
         """
         known = configuration.get(hello.source)
         return known is not None and known.storage != hello.storage and tuple(hello.group_claims.get(group, ())) <= configuration.place
@@ -187,9 +193,9 @@ class PeerIdentity:
 
         A peer with a replaced disk must not vote under its old name.
 
-        The configuration that a peer reported when it last connected to this node is also taken into account when this node dials that
-        peer. This matters for a joining node that replays old configurations, which can list its leader's previous disk. The joining node
-        must still respond to that leader, or it would never receive the newer configuration.
+        When this node dials a peer, the check uses the configuration that the peer reported in its last `Hello`. This matters while a
+        joining node replays old configurations, because those can list the leader's previous disk. The joining node must still respond to
+        the leader, or it would never receive the newer configuration.
         """
         configuration = self.configuration()
         disk, claimed = self._claims.get(peer, ("", ()))
@@ -198,8 +204,9 @@ class PeerIdentity:
         if known is None or known.storage == storage or newest > configuration.place:
             return
         raise BadRequest(
-            f"{peer} presents storage {storage}, but the cluster expects {known.storage}: its disk was wiped or replaced. Its "
-            f"votes and acknowledgements do not count; run `quorate member replace {peer}` to bring it back as a learner",
+            f"{peer} presents storage id {storage}, but the cluster expects {known.storage}, so the node's disk was wiped or "
+            f"replaced. The node's votes and acknowledgements do not count; run `quorate member replace {peer}` to bring it "
+            "back as a learner",
             replaced=peer,
         )
 

@@ -24,7 +24,7 @@ from quorate.protocols.core import TAGS, Message
 ROWS_MAX = 4096
 """The maximum number of heartbeats in one frame.
 
-A full frame is about 100 kB, and delays later frames by less than a millisecond on a slow network.
+A full frame is about 100 kB, so it delays later frames by less than a millisecond even on a slow network.
 """
 
 _pack_rows: Callable[[object], bytes] = Packer(autoreset=True).pack
@@ -72,11 +72,11 @@ def unpack_heartbeats(tag: int, payload: bytes) -> Iterator[tuple[str, Message]]
     try:
         rows = unpackb(payload, use_list=False, raw=False)
     except ValueError as problem:
-        raise ValueError(f"the rows are not valid msgpack: {problem or type(problem).__name__}") from None
+        raise ValueError(f"the heartbeats in the frame are not valid msgpack: {problem or type(problem).__name__}") from None
     if type(rows) is not tuple:
-        raise ValueError(f"expected rows of [group, *fields], got {type(rows).__name__}")
+        raise ValueError(f"expected a list of heartbeats in the form [group, *fields], got {type(rows).__name__}")
     build = schema_of(kind).build
     for row in rows:
         if type(row) is not tuple or not row or type(row[0]) is not str:
-            raise ValueError(f"expected a row of [group, *fields], got {row!r:.100}")
+            raise ValueError(f"expected a heartbeat in the form [group, *fields], got {row!r:.100}")
         yield row[0], build(row[1:])

@@ -39,17 +39,16 @@ class Hello:
     """
 
     protocol: int
-    """The newest protocol version that the source supports."""
+    """The newest protocol version that the sender supports."""
     cluster: str
     source: NodeId
     destination: NodeId
     incarnation: int
     storage: str
     claim: list[int]
-    """The (term, index) of the sender's newest configuration, provided that this configuration lists the sender with its current storage
-    id.
+    """The (term, index) of the sender's newest configuration.
 
-    Otherwise the list is empty.
+    The list is empty unless that configuration lists the sender with its current storage id.
     """
     address: str
     """The peer address of the sender. Responses are sent to this address, even by a node that does not know the sender yet."""
@@ -60,9 +59,9 @@ class Hello:
     group_claims: dict[str, list[int]]
     """The equivalent of `claim` for each group other than the default group. Groups with an empty value are omitted."""
     oldest_protocol: int = 0
-    """The oldest protocol version that the source supports, or 0 if it supports only `protocol`."""
+    """The oldest protocol version that the sender supports, or 0 if the sender supports only the version in `protocol`."""
     cluster_id: str = ""
-    """The cluster id, or an empty string if the source does not know it yet."""
+    """The cluster id, or an empty string if the sender does not know it yet."""
     client_address: str = ""
     """The client address of the sender. If it is set, the sender's addresses replace those recorded in the membership (addresses.py)."""
     quota_bytes: int = 0
@@ -119,7 +118,7 @@ def from_row(kind: type[T], row: list[object]) -> T:
     fields = dataclasses.fields(kind)
     is_whole = not any(map(_is_required, fields[len(row) :]))
     if not is_whole or any(type(value) is not (get_origin(field.type) or field.type) for field, value in zip(fields, row)):
-        raise ProtocolError(f"not a {kind.__name__.lower()}: {row!r:.100}")
+        raise ProtocolError(f"not a valid {kind.__name__} message: {row!r:.100}")
     return kind(*row[: len(fields)])  # type: ignore[arg-type]  # the types were checked above
 
 
@@ -128,5 +127,8 @@ def _is_required(field: dataclasses.Field[object]) -> bool:
 
 
 def requires_older_protocol(refusal: QuorateError) -> bool:
-    """Returns True if this error is a version 5 node's rejection of a newer `Hello`. The error can be recognized only by its text."""
+    """Returns True if this error comes from a node that speaks protocol version 5 and has rejected a newer `Hello`.
+
+    The error can be recognized only by its text.
+    """
     return re.match(rf"the caller speaks peer protocol \d+, \S+ speaks {OLDER_PROTOCOL_VERSION}:", refusal.message) is not None

@@ -60,7 +60,7 @@ class MemberDiscovery:
     async def keep_discovering(self, network: PeerNetwork) -> None:
         """Repeats discovery periodically while any peer link is down.
 
-        If all members changed their addresses at the same time, this is the only way for them to find each other.
+        If all members change their addresses at the same time, discovery is the only way for them to find each other.
         """
         while True:
             await asyncio.sleep(REDISCOVERY_INTERVAL_S)

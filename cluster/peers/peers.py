@@ -42,7 +42,7 @@ FRAME_TIMEOUT_S = 4.0
 LOW_DISK_PROTOCOL = 6
 """The protocol version that introduced the "low_disk" notification."""
 NONMEMBERS_MAX = 64
-"""The maximum number of links to nodes that have connected but are not yet in any configuration that this node knows."""
+"""The maximum number of links to non-members. A non-member is a node that has connected but is not listed in any known configuration."""
 
 
 class PeerInbound(Stream):
@@ -111,7 +111,7 @@ class PeerInbound(Stream):
                     self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
                     self.close(refusal.message)
             case _:
-                raise ProtocolError(f"a peer connection must start with hello, got {frame!r:.100}")
+                raise ProtocolError(f"a peer connection must start with a 'hello' request, got {frame!r:.100}")
 
     def _read_hello(self, version: int, row: list[object]) -> Hello:
         try:
@@ -121,7 +121,8 @@ class PeerInbound(Stream):
             raise
         if not hello.has_valid_claims:
             raise ProtocolError(
-                f"the claims in a hello must be (term, index) pairs, got {hello.claim!r:.50} and {hello.group_claims!r:.100}"
+                f"the configuration positions in a Hello message must be (term, index) pairs, got claim={hello.claim!r:.50} and "
+                f"group_claims={hello.group_claims!r:.100}"
             )
         return hello
 
@@ -319,7 +320,7 @@ class PeerNetwork:
             connection.close("this node is shutting down")
 
     def connect(self, peers: Mapping[NodeId, str]) -> None:
-        """Sets the peers that this node keeps links to. `peers` maps names to addresses.
+        """Sets the peers that this node stays connected to. `peers` maps names to addresses.
 
         A link to any other node is kept only while that node has an inbound connection to this node.
         """
@@ -412,7 +413,7 @@ class PeerNetwork:
                 connection.unrecognized_in.discard(group)
 
     def configuration_changed(self) -> None:
-        """Closes the inbound connections that the default group's new configuration does not accept.
+        """Closes the inbound connections from peers that are no longer allowed by the default group's new configuration.
 
         Links whose handshake was rejected are retried immediately.
         """

@@ -96,10 +96,12 @@ class Applier:
         self._on_failed = on_failed
         self._wake = wake
         self._holds = 0
-        """The number of snapshot restores and pauses in progress. While it is nonzero, committed entries are queued instead of applied."""
+        """The number of snapshot restores and pauses in progress. While this count is nonzero, committed entries are queued instead of
+        applied.
+        """
         self._released = asyncio.Event()
         self._expected: Snapshot | None = None
-        """The newest snapshot that the state is being restored from."""
+        """The snapshot that is being restored. If several restores are pending, this is the newest snapshot."""
         self._stopped = False
 
     @property
@@ -117,7 +119,7 @@ class Applier:
         self._queued_index = entries[-1].index
 
     def read(self, index: int, reads: list[Read]) -> None:
-        """Serves the reads once `index` has been applied."""
+        """Serves the given reads once the log entry at `index` has been applied."""
         self._reads.append((index, reads))
         self.waiting_reads += len(reads)
 
@@ -194,7 +196,7 @@ class Applier:
             read.responder.fail(read.request_id, BadRequest(f"the query failed: {error!r}"))
 
     def needs(self, snapshot: Snapshot) -> bool:
-        """Returns True if the snapshot's index is higher than that of every entry known to be committed on this node."""
+        """Returns True if the snapshot is ahead of all entries that this node knows to be committed."""
         return snapshot.index > max(self.index, self._queued_index)
 
     def roll_back(self, snapshot: Snapshot) -> None:
@@ -276,7 +278,7 @@ class Applier:
             responder.fail(request_id, error)
 
     def fail_proposals_until(self, token: Token, reason: str) -> None:
-        """Fails all pending proposals up to and including `token`.
+        """Fails all pending proposals up to and including the proposal with the given request token.
 
         The error is `Uncertain`, because the proposals have timed out but might still commit.
         """

@@ -20,7 +20,7 @@ from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Messag
 
 
 class EffectHandler(Protocol):
-    """Handles those effects of a protocol core that concern the state machine and client requests."""
+    """Handles the protocol core's effects on the state machine and on client requests."""
 
     def start_reads(self) -> None:
         """Asks the core for read barriers that cover all reads received since the last call."""
@@ -44,7 +44,10 @@ class EffectHandler(Protocol):
 
 
 class _HeldSends(NamedTuple):
-    """The messages of the effect batch numbered `serial`. They are sent once the log write with the serial number `after` is durable."""
+    """The outgoing messages from one batch of effects, which are waiting for a log write.
+
+    `serial` is the number of the batch. The messages are sent once the log write with the serial number in the `after` field is durable.
+    """
 
     after: int
     serial: int
@@ -122,9 +125,9 @@ class Driver:
         self.feed(lambda: self.core.unreachable(peer))
 
     def feed(self, event: Callable[[], None]) -> None:
-        """Calls `event`, a function that passes an input other than a peer message to the core.
+        """Passes an input other than a peer message to the core, by calling the given function (`event`).
 
-        An exception from `event` stops the replica, and does not propagate to the calling task.
+        An exception from the function stops the replica, and does not propagate to the calling task.
         """
         if self._stopped:
             return

@@ -110,13 +110,14 @@ class GroupMachine(Sessions):
         if required_version is None or required_version > versioned.newest_version:
             raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE_ADVICE}")
         if self.version and not self.is_upgraded():
-            raise BadRequest(f"the command is new in this release, and {UNFINISHED_UPGRADE}")
-        raise Unavailable("the log does not accept the commands of this release yet; retry shortly")
+            raise BadRequest(f"the command is new in this release and cannot be used yet, because {UNFINISHED_UPGRADE}")
+        raise Unavailable("the leader has not yet enabled this release's commands in the log; retry shortly")
 
     def opening(self, now_ms: int, term: int) -> Iterable[bytes]:
-        """Returns the version marker that a new leader proposes if its engine does not append an entry at the start of a term.
+        """Returns a version marker for a new leader to propose as the first entry of its term.
 
-        Until an entry of the new term has been applied, the leader's state might be out of date.
+        This is needed for engines that do not append such an entry themselves. Until an entry of the new term has been applied, the
+        leader's state might be out of date.
         """
         return self._once(self.mark(self._allowed_version), now_ms, term)
 
@@ -182,14 +183,15 @@ class GroupMachine(Sessions):
     def _check_version(self, version: int, machine_version: int) -> None:
         if version > COMMANDS_VERSION:
             raise UnknownCommands(
-                f"the log contains commands of version {version}, but this release supports only up to {COMMANDS_VERSION}; {UPGRADE_ADVICE}"
+                f"the log contains commands of version {version}, but this release supports only versions up to "
+                f"{COMMANDS_VERSION}; {UPGRADE_ADVICE}"
             )
         newest = self._newest_machine_version
         if machine_version > newest:
             raise UnknownCommands(
                 f"the log contains commands of version {machine_version} for {type(self.inner).__name__}, but this node "
-                f"supports only up to {newest}; stop all nodes, install the same version of the service on each, and start them "
-                "again"
+                f"supports only versions up to {newest}; stop all nodes, install the same version of the service on every node, "
+                "and start the nodes again"
             )
 
     def _begin_version(self, version: int, machine_version: int) -> None:
@@ -265,8 +267,8 @@ def _read_created_groups(reader: ChunkReader, count: int) -> dict[str, Configura
 
 
 def version_mark(version: int, machine_version: int) -> bytes:
-    """Returns an encoded version marker, which allows commands up to the given release version and state machine version in
-    later entries.
+    """Returns an encoded version marker. Later log entries can contain commands up to the given release version and state
+    machine version.
     """
     return _VERSION.pack(VERSION, version, machine_version)
 

@@ -1,7 +1,7 @@
 """Assigns unique tokens to this node's requests in one group, and detects requests that have waited too long.
 
-The token is stored in the request's log entry as `Entry.origin`. A token is never reused, and tokens increase over time. One token can
-therefore stand for all requests up to that token, so tracking deadlines adds no cost per request.
+The token is stored in the request's log entry as `Entry.origin`. A token is never reused, and tokens increase over time. A single token can
+therefore represent a request and all earlier requests, so deadlines do not have to be tracked for each request.
 """
 
 from collections import deque
@@ -85,7 +85,7 @@ class Deadlines:
             self._newest.append((self.passed_ms, newest))
 
     def depose(self, newest: Token) -> None:
-        """Records that this node has lost leadership. All requests up to the token `newest` were proposed while the node was the leader."""
+        """Records that this node has lost leadership. `newest` is the token of the last request that the node proposed as the leader."""
         self._deposed = self.passed_ms + DEPOSED_MS, newest
 
     def take_overdue(self) -> Token | None:
@@ -99,7 +99,7 @@ class Deadlines:
         return overdue
 
     def take_deposed(self) -> Token | None:
-        """Returns the token of the last proposal made before this node lost leadership, once `DEPOSED_MS` has passed.
+        """Returns the token of the last proposal that this node made as the leader, if the node lost leadership at least `DEPOSED_MS` ago.
 
         The token is returned only once. All other calls return None.
         """

@@ -94,11 +94,13 @@ class AdmissionControl:
     """
 
     in_flight_bytes = 0
-    """The memory size of the node's unapplied proposals. It is measured periodically, and replicas add the size of each new proposal in
-    between.
+    """The memory size of the node's unapplied proposals. The size is measured periodically. Between measurements, replicas add the size of
+    each new proposal.
     """
     in_flight_bytes_max = float("inf")
-    """The limit for `in_flight_bytes` below which replicas accept proposals without calling `admit`."""
+    """The threshold for admission checks. While `in_flight_bytes` is below this value, replicas accept proposals without
+    calling `admit`.
+    """
 
     def admit(self, group: str, command: bytes, size: int) -> None:
         """Raises `Overloaded` if there is currently no room for a command that adds data. `size` is the command's memory size in bytes."""
@@ -168,7 +170,7 @@ class RequestHandler:
         self._reads: list[Read] = []
         self._lease_reads: list[Read] = []
         self._reading: dict[Token, list[Read]] = {}
-        """The reads whose barrier has been requested from the core."""
+        """The reads that are waiting for the core to confirm their read barrier."""
         self._read_count = 0
         self._changing: dict[Token, tuple[Responder, int]] = {}
         """The pending membership changes and leadership transfers."""
@@ -245,7 +247,8 @@ class RequestHandler:
         self.driver.wake()
 
     def command_that_adds_data(self, envelope: bytes) -> bytes | None:
-        """Returns the command without its session header if the command should be refused when space is low. Returns None otherwise.
+        """Returns the command without its session header if the command adds data, and None otherwise. Such commands are refused when space
+        is low.
 
         Opening and closing sessions is never refused, because deleting data requires a session. On a follower, the result is always None,
         because a follower redirects the client to the leader instead.

@@ -48,7 +48,8 @@ class ReplicaSnapshots:
         """The index of the last entry that was in the log at startup."""
         self._taking = False
         self._offered_bytes = self._offered_ms = 0
-        """The number of log bytes covered by the last snapshot that was passed to the core, and the time at which it was passed.
+        """Two facts about the last snapshot that was passed to the core: the number of log bytes that it covers, and the time at which it
+        was passed.
 
         The byte count is reset to 0 once the core has compacted the log.
         """
@@ -109,7 +110,7 @@ class ReplicaSnapshots:
             self.take_soon()
 
     def take_soon(self) -> None:
-        """Starts a snapshot in the background, unless one is in progress or has just failed."""
+        """Starts a snapshot in the background, unless a snapshot is in progress or the last attempt failed recently."""
         # While the recovered log is being replayed, a snapshot would cover only part of it but still reset the byte count.
         is_replayed = self._replica.applier.index >= self._replayed_index
         if is_replayed and not self._taking and not self._taking_bytes and self._failed_ms is None:
@@ -147,7 +148,7 @@ class ReplicaSnapshots:
     async def free_space(self, free_bytes: int) -> None:
         """Frees disk space by removing the second-newest snapshot, which would otherwise be kept until the next snapshot is taken.
 
-        Then takes a new snapshot if `free_bytes` leaves room for it.
+        The method then takes a new snapshot if there is enough free space (`free_bytes`).
         """
         await asyncio.to_thread(self._store.prune)
         if self.newest is None or self.newest.size < free_bytes:
@@ -168,7 +169,9 @@ class ReplicaSnapshots:
             index, term, configuration = applier.index, applier.term, applier.configuration
             if not configuration.members:
                 # This node has not applied the entry that added it. A replica restored from such a snapshot would have no members.
-                raise ChangeRefused("this node has not yet applied the entry that added it to the group; try again later")
+                raise ChangeRefused(
+                    "cannot take a snapshot, because this node has not yet applied the entry that added it to the group; try again later"
+                )
             encode, rollback_count = applier.machine.freeze(), self._rollback_count
         with self._store.create(index, term, configuration) as writing:
             for chunk in encode():
@@ -210,7 +213,7 @@ class ReplicaSnapshots:
         self._start(self._install(snapshot))
 
     def roll_back(self, to: Snapshot) -> None:
-        """Resets the state to the snapshot `to` after the core has discarded committed entries.
+        """Resets the state to the given snapshot (`to`) after the core has discarded committed entries.
 
         The snapshot can be older than the current state. `core.NOTHING` stands for the empty state.
         """

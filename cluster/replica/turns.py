@@ -1,7 +1,7 @@
-"""Schedules all groups of a node with one timer, and runs all groups that have work in a single scheduler pass, called a turn.
+"""Schedules all groups of a node with one timer. All groups with pending work run together in one scheduler pass, called a turn.
 
 A turn reads the clock once, runs every driver that has been woken, and only then flushes the messages that the drivers sent. All groups
-therefore count the same ticks, the messages of one tick are sent together, and a thousand groups need no more socket writes than one group.
+therefore count the same ticks, and the messages of one tick are sent together. A thousand groups need no more socket writes than one group.
 A driver is not woken until its core has work to do, so an idle group costs one comparison per tick.
 """
 

@@ -114,9 +114,9 @@ class BackupWriter:
 
 
 class BackupReader:
-    """Reads a backup by calling the function `read`.
+    """Reads a backup through a callback (`read`).
 
-    `read` must return the requested number of bytes, except at the end of the data. `name` identifies the backup in error messages.
+    The callback must return the requested number of bytes, except at the end of the data. `name` identifies the backup in error messages.
     """
 
     def __init__(self, read: Callable[[int], bytes], name: str) -> None:
@@ -124,7 +124,7 @@ class BackupReader:
         self._name = name
         self._checksum = 0
         self.ended = GroupEnd(0, "")
-        """The size and digest of the group whose state was read last."""
+        """The size and digest of the most recently read group."""
         start = read(START.size)
         if not start:
             raise self.damaged("the file is empty")
@@ -196,7 +196,7 @@ class BackupReader:
             raise self.damaged("the file is truncated")
         length, kind, checksum = FRAME.unpack(head)
         if length > FRAME_BYTES_MAX:
-            raise self.damaged(f"a frame of {length} bytes exceeds the maximum frame size")
+            raise self.damaged(f"a frame of {length} bytes exceeds the maximum frame size of {FRAME_BYTES_MAX} bytes")
         body = self._read(length)
         if len(body) < length:
             raise self.damaged("the file is truncated")

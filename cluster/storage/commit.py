@@ -34,7 +34,7 @@ SYNC_NS_BOUNDS = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
 """The upper bounds of the sync duration buckets. They range from a good SSD to a disk that is about to fail."""
 
 DurableSerials = dict[str, tuple[int, Callable[[int], None]]]
-"""Maps each group to a pair: the serial number of its last durable record, and the callback that is notified of that number."""
+"""Maps each group to a pair: the serial number of the group's last durable record, and the callback that receives this number."""
 
 
 @dataclass(slots=True)
@@ -92,9 +92,9 @@ class Counters:
 
 
 def rewritten(kept: GroupRetention, blob: bytes, first: int, last: int) -> QueuedRecord:
-    """Returns a record that repeats a group's persistent voting state and snapshot reference, so that older segments can be freed.
+    """Returns a new record that contains a copy of a group's voting state and snapshot reference, so that older segments can be freed.
 
-    `blob` contains the group's live entries, from index `first` to index `last`. It can be empty.
+    `blob` contains the group's live entries, and can be empty. `first` and `last` are the indexes of the first and last of these entries.
     """
     truncate = kept.mark_index if blob else None
     head = pack_head(kept.name.encode(), 0, kept.mark, truncate, kept.promise, first, last, len(blob))
@@ -248,9 +248,10 @@ class GroupCommit:
         self._counters.merged_count += max(0, len(written) - 1)
 
     def _rolled(self) -> None:
-        """Rewrites the records that idle groups still need from the oldest segments. This is called after a new segment has been started.
+        """Copies the records of idle groups from the oldest segments to the end of the log. This is called after a new segment has been
+        started.
 
-        Without rewriting, the log would grow without bound. A copy of an active group's records is usually outdated before it can be
+        Without copying, the old segments could never be freed. A copy of an active group's records is usually outdated before it can be
         written, so an active group is asked to take a snapshot instead.
         """
         held_back: dict[str, int] = {}
@@ -283,7 +284,9 @@ class GroupCommit:
             return  # There is no space for a spare segment. The log reports the error when it needs one.
 
     def _release(self, oldest: int) -> None:
-        """Frees the segments numbered below `oldest`. The control record that marks these segments as unneeded must already be durable."""
+        """Frees the segments whose numbers are less than `oldest`. A control record must already have durably marked these segments as
+        unneeded.
+        """
         self._counters.released_count += oldest - self.retention.oldest
         self.retention.oldest = oldest
         self._background(lambda: self._segments.recycle(oldest))

@@ -87,7 +87,7 @@ class DataDirectory:
 
     @property
     def cluster_id(self) -> str:
-        """The id that distinguishes this cluster from others with the same name. It is empty until this node knows it."""
+        """The id that distinguishes this cluster from other clusters with the same name. It is empty until this node has learned the id."""
         return cluster_id_of(self.bootstrap) if self.bootstrap is not None else str(self._identity.get("cluster_id", ""))
 
     @property
@@ -148,7 +148,7 @@ class DataDirectory:
 
     @staticmethod
     def was_started(path: str | os.PathLike[str]) -> bool:
-        """Returns whether a node has ever run with this directory."""
+        """Returns True if a node has ever been started with this directory."""
         return os.path.exists(os.path.join(path, "state.json"))
 
     @staticmethod
@@ -175,8 +175,8 @@ class DataDirectory:
             self._release = None
 
     def next_incarnation(self) -> int:
-        """Increments the incarnation durably without a restart, for example when the request tokens of the current incarnation are
-        exhausted.
+        """Increments the incarnation durably without restarting the node. This is needed, for example, when an incarnation has used up its
+        request tokens.
         """
         if self.incarnation >= INCARNATION_MAX:
             raise StorageError(
@@ -296,7 +296,7 @@ class DataDirectory:
                 raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
             if self.files.exists(self.restored_path) or self.files.exists(f"{self.restored_path}.partial"):
                 raise WrongDirectory(
-                    f"{self.path}: `quorate restore` was interrupted; empty the directory and run it again", path=self.path
+                    f"{self.path}: `quorate restore` was interrupted; empty the directory and run the command again", path=self.path
                 )
             self._sync_parent()
             self.storage = self._rng.randbytes(16).hex()
@@ -320,7 +320,7 @@ class DataDirectory:
             self._amend_identity(format=OLDER_FORMAT)
 
     def _sync_parent(self) -> None:
-        """Syncs the parent directory, because an earlier start may have created this directory and failed to sync its name."""
+        """Syncs the parent directory. An earlier start might have created the data directory without making its directory entry durable."""
         try:
             self.files.sync_directory(os.path.dirname(self.path))
         except OSError as problem:
@@ -383,7 +383,9 @@ class DataDirectory:
 
 
 def first_start_unix_ms(storage: str) -> int | None:
-    """Returns the time at which the restored disk with this storage id was first started, or None if the id contains no time."""
+    """Returns the time at which a restored node was first started, as recorded in its storage id. Returns None if the id
+    contains no time.
+    """
     unix_ms = storage.partition(BACKUP_SEPARATOR)[0].partition(START_TIME_SEPARATOR)[2]
     return int(unix_ms) if unix_ms.isdecimal() else None
 

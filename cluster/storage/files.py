@@ -1,7 +1,7 @@
 """File operations. The storage layer accesses the disk only through `Files`, so that tests can inject faults.
 
-Data is durable only after `sync` or `write_synced`, and a file name only after `sync_directory` on its directory. Paths are absolute, and
-errors are raised as OSError.
+Data becomes durable when `sync` or `write_synced` is called. A file's name becomes durable when `sync_directory` is called on the parent
+directory. Paths are absolute, and errors are raised as OSError.
 """
 
 import fcntl
@@ -96,7 +96,7 @@ class Files(ABC):
 
     @abstractmethod
     def sync_method(self, directory: str) -> str:
-        """Returns a description, for the node's log, of how `write_synced` makes data durable in this directory."""
+        """Returns a description of how `write_synced` makes data durable in this directory. The description is meant for log messages."""
 
     @abstractmethod
     def claim(self, path: str) -> Callable[[], None]:

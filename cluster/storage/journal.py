@@ -64,7 +64,7 @@ class GroupLog:
         self._barriers: deque[tuple[int, int, Callable[[int], None]]] = deque()
         self._marks: deque[tuple[int, Snapshot]] = deque()
         self.marked = None if fold.mark is None else unpack_value(Snapshot, fold.mark)
-        """The snapshot after which the durable log starts. This snapshot and all newer snapshots must be kept."""
+        """The snapshot that precedes the first entry of the durable log. This snapshot and all newer snapshots must be kept."""
 
     def load(self) -> Recovered:
         """Returns the recovered state, and drops this object's reference to it. This method must be called at most once, before the first
@@ -104,9 +104,9 @@ class GroupLog:
         self._journal.put(write)
 
     def durable(self, serial: int, synced: Callable[[int], None]) -> None:
-        """Reports that all writes up to the serial number `serial` are durable.
+        """Reports that all writes up to the given serial number are durable.
 
-        This also completes any later batches that had nothing to write and were only waiting for these writes.
+        Later batches that have nothing to write become durable at the same time, because they were waiting only for these writes.
         """
         self._durable = serial
         while self._marks and self._marks[0][0] <= serial:
@@ -153,9 +153,7 @@ class Journal:
         together.
         """
         self.on_held_back: Callable[[dict[str, int]], None] = lambda sizes: None
-        """Called with the active groups that pin old segments. The argument maps each such group to the number of log bytes that it keeps
-        on disk.
-        """
+        """Called when active groups pin old segments. The argument maps each such group to the number of log bytes that it pins."""
         self._is_forked_child = False
         self._on_put = options.on_put
         self._segments = segments
@@ -314,7 +312,9 @@ class Journal:
         self.on_failed(problem)
 
     def _rewrite(self, kept: GroupRetention, segments: dict[int, int]) -> None:
-        """Collects an idle group's entries from `segments`, and queues them again as one record. The log thread calls this."""
+        """Reads an idle group's entries from the given segments, and queues them to be written again as one record. It runs on the log
+        thread.
+        """
         held = replace(kept)  # If the group writes in the meantime, `kept.version` will no longer match the version in this copy.
 
         def rewrite() -> None:
@@ -338,7 +338,7 @@ class Journal:
 
 
 class _Reader:
-    """Distributes the records that recovery reads to their groups."""
+    """Passes each recovered record to the group that wrote it."""
 
     def __init__(self, segments: Segments, folds: dict[str, Fold], retention: Retention) -> None:
         self.oldest = 1

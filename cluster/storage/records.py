@@ -1,8 +1,9 @@
 """Encodes log records, and replays a group's records to rebuild its persistent state.
 
-A record is one group's part of a batch. It consists of a header, the group's name, the mark, the promise, and the entries as the engine
-encoded them. The mark is a reference to the snapshot after which the group's log starts. The promise is the engine's persistent voting
-state, for example Raft's term and vote. A control record belongs to no group, and identifies the oldest segment that is still needed.
+A record is one group's part of a batch. It consists of a header, the group's name, a snapshot reference (`mark`), the voting state
+(`promise`), and the entries as the engine encoded them. The snapshot reference identifies the snapshot after which the group's log starts.
+The voting state is specific to the engine, for example Raft's term and vote. A control record belongs to no group, and identifies the
+oldest segment that is still needed.
 """
 
 from collections.abc import Iterator
@@ -94,7 +95,7 @@ def read_records(body: memoryview) -> Iterator[Record]:
 
 @dataclass(slots=True)
 class Run:
-    """The encoded entries of one record. Only the entries up to the index `last` are still valid."""
+    """The encoded entries of one record. The `last` field is the index of the last entry that is still valid."""
 
     first: int
     last: int
@@ -104,8 +105,8 @@ class Run:
 class Fold:
     """Rebuilds one group's persistent state from its records, which must be added oldest first.
 
-    Entries are decoded only at the end, and only if they are still valid. A snapshot reference with index 0 (`core.NOTHING`) cancels the
-    previous snapshot reference.
+    Decoding is deferred until all records have been added, so that entries that are no longer valid can be skipped. A snapshot reference
+    with index 0 (`core.NOTHING`) cancels the previous snapshot reference.
     """
 
     def __init__(self) -> None:

@@ -73,7 +73,7 @@ def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: L
     for position, number in enumerate(numbers):
         path = segments.path(number)
         if number != numbers[0] + position:
-            raise DamagedLog(segments.path(numbers[0] + position), 0, f"this segment is missing, but {path} exists")
+            raise DamagedLog(segments.path(numbers[0] + position), 0, f"this segment is missing, but the later segment {path} exists")
         data = _read(segments, number)
         chain = _check_header(SegmentHeader.decode(data[:HEADER_BYTES], path), number, path, chain)
         end = _read_batches(data, number, chain, replay)
@@ -119,7 +119,7 @@ def _next_header(segments: Segments, number: int) -> SegmentHeader:
 
 def _check_number(header: SegmentHeader, number: int, path: str) -> SegmentHeader:
     if header.number != number:
-        raise DamagedLog(path, 0, f"the header identifies this file as segment {header.number}")
+        raise DamagedLog(path, 0, f"the file name does not match the header, which identifies this file as segment {header.number}")
     return header
 
 
@@ -131,7 +131,10 @@ def _check_header(header: SegmentHeader, number: int, path: str, chain: _Chain |
         raise DamagedLog(path, 0, "this segment belongs to another log")
     if (header.first, header.seed) != (chain.sequence + 1, chain.checksum):
         raise DamagedLog(
-            path, 0, f"this segment begins with batch {header.first}, expected batch {chain.sequence + 1} with a matching checksum chain"
+            path,
+            0,
+            f"this segment does not continue the previous segment: expected batch {chain.sequence + 1} with a matching "
+            f"checksum, found batch {header.first}",
         )
     return chain
 
@@ -166,7 +169,9 @@ def _check_tail(data: bytes, path: str, end: int, chain: _Chain, clean: LogPosit
     if later is not None:
         raise DamagedLog(path, end, f"batch {chain.sequence + 1} is corrupt, but there is a valid later batch at offset {later}")
     if clean is not None and (clean.salt, clean.sequence, clean.checksum) != (chain.salt, chain.sequence, chain.checksum):
-        raise DamagedLog(path, end, f"the log ends with batch {chain.sequence}, but a clean shutdown recorded batch {clean.sequence}")
+        raise DamagedLog(
+            path, end, f"the log ends with batch {chain.sequence}, but it ended with batch {clean.sequence} at the last clean shutdown"
+        )
     if end + BATCH_HEADER.size > len(data):
         return None
     marker, _, sequence, _, _ = BATCH_HEADER.unpack_from(data, end)
@@ -177,10 +182,10 @@ def _check_tail(data: bytes, path: str, end: int, chain: _Chain, clean: LogPosit
 
 
 def _later_batch(data: bytes, end: int, chain: _Chain) -> int | None:
-    """Searches beyond offset `end` for a valid batch that is newer than the last verified batch. Returns its offset, or None if there is
-    none.
+    """Searches the rest of the segment for a valid batch that is newer than the last verified batch, and returns the batch's offset.
 
-    Batches left over in a recycled segment have lower sequence numbers and are ignored.
+    The search starts after the offset given by `end`. The result is None if there is no such batch. Batches left over in a recycled segment
+    have lower sequence numbers and are ignored.
     """
     view = memoryview(data)
     offset = data.find(MARKER, end)

@@ -1,10 +1,10 @@
 """Tracks which log segments each group still needs, so that older segments can be freed.
 
 A group needs the segments that contain its newest voting state (`promise`), its newest snapshot reference (`mark`), or entries after that
-snapshot. Truncated entries do not count. Segments are freed oldest first, so the record that truncates entries is never freed before those
-entries.
+snapshot. Truncated entries are not needed. Segments are freed oldest first, so truncated entries cannot outlive the record that truncated
+them.
 
-Only the log thread uses this module, except during recovery before that thread starts.
+Before the log thread starts, recovery uses this module. From then on, only the log thread uses it.
 """
 
 from dataclasses import dataclass, field
@@ -49,7 +49,9 @@ class GroupRetention:
         return next(iter(self.last_in), None)
 
     def oldest(self, current: int) -> int:
-        """Returns the number of the oldest segment that this group needs, or `current` if the group needs no segment."""
+        """Returns the number of the oldest segment that this group needs. If the group needs no segment, returns the current segment's
+        number (`current`).
+        """
         oldest = current if self.mark is None else min(current, self.mark_segment)
         if self.promise is not None:
             oldest = min(oldest, self.promise_segment)
@@ -78,5 +80,5 @@ class Retention:
         return min((kept.oldest(current) for kept in self.groups.values()), default=current)
 
     def blockers(self, current: int, below: int) -> list[GroupRetention]:
-        """Returns the groups that need a segment older than `below`."""
+        """Returns the groups that still need a segment whose number is less than the given limit (`below`)."""
         return [kept for kept in self.groups.values() if kept.oldest(current) < below]

@@ -106,7 +106,9 @@ class Segments:
         return self.files.open(self.path(number))
 
     def activate(self, header: SegmentHeader, needed: int) -> File:
-        """Durably creates the segment file for `header`, with room for at least `needed` bytes after the header."""
+        """Durably creates a segment file with the given header. The `needed` argument is the minimum number of bytes to allocate after the
+        header.
+        """
         size = max(self.segment_bytes if header.number > 1 else min(FIRST_SEGMENT_BYTES, self.segment_bytes), needed + HEADER_BYTES)
         if self._spares and size <= self.segment_bytes and header.number > 1:
             path = self._spares.pop(0)
@@ -127,10 +129,10 @@ class Segments:
             self._spares.append(self._make(self._spare_name(), self.segment_bytes, zeros=True))
 
     def recycle(self, below: int) -> None:
-        """Recycles or removes the segments whose numbers are less than `below`. These segments are no longer needed.
+        """Recycles or removes all segments whose numbers are less than the given limit (`below`).
 
-        Segments are freed durably and in ascending order, starting with any that an earlier call failed to free, because recovery would
-        treat a gap as damage.
+        Recovery would treat a gap between segments as damage. Segments are therefore freed durably and in ascending order, starting with
+        any segments that an earlier call failed to free.
         """
         for number in self._named():
             if number < below:

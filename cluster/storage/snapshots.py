@@ -253,7 +253,10 @@ class SnapshotReceiver:
     def write(self, chunk: bytes) -> None:
         """Writes a chunk at the current `offset`. Raises `ValueError` if the chunk extends beyond the end of the snapshot."""
         if self.offset + len(chunk) > self.snapshot.size:
-            raise ValueError(f"snapshot {self.snapshot.id} has {self.snapshot.size} bytes, got {len(chunk)} bytes at offset {self.offset}")
+            raise ValueError(
+                f"a chunk of {len(chunk)} bytes at offset {self.offset} extends beyond the end of snapshot {self.snapshot.id}, "
+                f"which has {self.snapshot.size} bytes"
+            )
         self._file.write((chunk,), self.offset)
         self.offset += len(chunk)
         self._early.wrote(len(chunk))
@@ -338,7 +341,8 @@ def _pieces(file: File, size: int) -> Iterator[bytes]:
 def rewrite_prefix(file: File, size: int) -> None:
     """Rewrites the first `size` bytes unchanged, so that the next sync covers them.
 
-    Otherwise the sync would skip pages that an earlier sync failed to write, in this process or another (see recovery.py).
+    If an earlier sync failed, even in another process, the kernel has marked the unwritten pages clean. Without the rewrite, the next sync
+    would skip those pages (see recovery.py).
     """
     for offset in range(0, size, READ_BYTES):
         file.write((file.read(offset, min(READ_BYTES, size - offset)),), offset)
@@ -381,5 +385,5 @@ def check_contents(file: File, snapshot: Snapshot) -> None:
         checksum.update(file.read(offset, min(READ_BYTES, snapshot.size - offset)))
     if checksum.intdigest() != snapshot.checksum:
         raise DamagedSnapshot(
-            file.path, f"the checksum of its {snapshot.size} bytes is {checksum.intdigest():x}, expected {snapshot.checksum:x}"
+            file.path, f"the checksum of the data ({snapshot.size} bytes) is {checksum.intdigest():x}, expected {snapshot.checksum:x}"
         )

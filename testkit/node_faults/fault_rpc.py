@@ -42,8 +42,8 @@ class _Expiry:
         """The ID of the most recently injected fault."""
 
     def after(self, ttl_ms: int, end: Callable[[], None], fault_id: str = "") -> None:
-        """Schedules `end` to run after `ttl_ms`, and cancels any callback that was scheduled earlier. A TTL of 0 means that the fault never
-        expires.
+        """Schedules the callback (`end`) to run after `ttl_ms`, and cancels any callback that was scheduled earlier. A TTL of 0 means that
+        the fault never expires.
         """
         if not 0 <= ttl_ms <= TTL_MS_MAX:
             raise BadRequest(f"ttl_ms must be from 0 (no expiry) to {TTL_MS_MAX}, got {ttl_ms}")
@@ -90,7 +90,9 @@ class FaultService:
         return files
 
     def _disk(self, connection: ServerConnection, id: int, requested: dict[str, object], ttl_ms: int, fault_id: str) -> None:
-        """Replaces the active disk faults with `requested`, whose keys are fields of `Faults`. Faults that are not named are turned off."""
+        """Replaces the active disk faults with the requested faults. The keys of `requested` are field names of `Faults`, and omitted
+        faults are turned off.
+        """
         files = self._files
         known = {field.name for field in fields(Faults)}
         for name, value in requested.items():
@@ -107,8 +109,10 @@ class FaultService:
             self._faulty_files.faults = Faults()
 
     def _clock(self, connection: ServerConnection, id: int, offset_ms: int, drift_ppm: int, ttl_ms: int, fault_id: str) -> None:
-        """Sets the clock `offset_ms` ahead of the true time, and makes it run fast (positive) or slow (negative) by `drift_ppm` parts per
-        million.
+        """Skews the clock. `offset_ms` sets the clock ahead of the true time.
+
+        `drift_ppm` changes the clock's rate, in parts per million. A positive value makes the clock run fast, and a negative value makes it
+        run slow.
         """
         clock = self._skewed_clock
         self._clock_expiry.after(ttl_ms, clock.skew, fault_id)

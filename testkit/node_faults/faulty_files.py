@@ -114,7 +114,9 @@ class _Contents:
         self.unsynced.clear()
 
     def _replace_lost(self, change: _Write | _Resize) -> None:
-        """Removes the byte range that `change` overwrites from `lost`, the list of changes whose sync failed."""
+        """Updates the list of changes whose sync failed (`lost`) after a new change. Any bytes that the new change overwrites are dropped
+        from the list.
+        """
         kept: list[_Write | _Resize] = []
         for lost in self.lost:
             if isinstance(lost, _Resize):
@@ -264,12 +266,12 @@ class FaultyFile(File):
 
     def _alive(self) -> _Contents:
         if self._life != self._files.life:
-            raise OSError(EIO, "the file was opened before the crash", self.path)
+            raise OSError(EIO, "this file was opened before the simulated crash and can no longer be used", self.path)
         return self._node
 
 
 class FaultyFiles(Files):
-    """A file system with a cache that is lost in a crash. Durable data is written to `files`."""
+    """A file system whose cache is lost in a crash. Durable data is written to the underlying file system (`files`)."""
 
     def __init__(
         self, files: Files, faults: Faults | None = None, *, sync_below: bool = True, sleep: Callable[[float], None] = sleep_blocking
@@ -278,12 +280,14 @@ class FaultyFiles(Files):
         self.fault_counts = FaultCounts()
         self.lock = RLock()
         self.sync_below = sync_below
-        """True if a sync also syncs the underlying file. Tests can turn this off if they never cut the real machine's power."""
+        """True if a sync also syncs the underlying file. Tests can turn this off, because only a real power failure would reveal the
+        difference.
+        """
         self.sleep = sleep
         self.life = 1
         self.step_count = 0
         self.crash_at: int | None = None
-        """The index of the disk operation, counted from 0, at which the process crashes instead of executing the operation. None means no
+        """The index of the disk operation that crashes the process, counted from 0. That operation is not executed. None disables the
         crash.
         """
         self.trace: Callable[[str], None] | None = None
@@ -293,8 +297,9 @@ class FaultyFiles(Files):
         self._unsynced: dict[str, list[_Link | _Rename | _Remove]] = {}
 
     def step(self, what: str) -> None:
-        """Counts a disk operation, or raises Crash if the count has reached `crash_at`. Every modifying operation calls this method, so
-        none succeeds after the crash.
+        """Counts a disk operation, or raises Crash if the count has reached `crash_at`.
+
+        Every operation that modifies the disk calls this method, so no modification succeeds after the crash.
         """
         if self.trace is not None:
             self.trace(what)

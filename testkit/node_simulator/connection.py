@@ -55,7 +55,7 @@ class Kernel(Protocol):
     def now(self) -> int: ...
 
     def cut(self, size: int) -> int:
-        """Returns how many of `size` pending bytes go into the next segment."""
+        """Returns the number of bytes to put in the next segment, given the number of pending bytes (`size`)."""
 
     def send(self, source: NodeId, destination: NodeId, segment: Segment) -> None: ...
 
@@ -182,8 +182,10 @@ class StreamEnd(asyncio.Transport):
         return self._is_reading
 
     def set_keepalive(self, after_ns: int) -> None:
-        """Enables TCP keepalive. The connection is closed if data stays unacknowledged for `after_ns`, and a peer that is silent for that
-        long is probed.
+        """Enables TCP keepalive with a timeout of `after_ns`.
+
+        The connection is closed if data stays unacknowledged for longer than the timeout. A probe is sent if the peer is silent for longer
+        than the timeout.
         """
         if not self._timeout_ns:
             self._last_received_ns = self._kernel.now
@@ -311,7 +313,7 @@ class StreamEnd(asyncio.Transport):
         self._kernel.after(max(self._timeout_ns // 3, self._timeout_ns - quiet), self._check_silence)
 
     def lose(self, error: OSError) -> None:
-        """Terminates the connection and reports the error to this end."""
+        """Terminates the connection and reports the error to the local application."""
         if self._lost:
             return
         if self.connected is not None:

@@ -115,7 +115,7 @@ class SimulatedDisk(FaultyFiles):
             raise
 
     def crash_within(self, steps: int) -> None:
-        """Schedules a power loss after this many more disk operations."""
+        """Schedules a power loss after the given number of further disk operations."""
         self.crash_at = self.step_count + steps
 
     def freeze(self) -> None:

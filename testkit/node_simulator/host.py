@@ -48,7 +48,7 @@ class HostClock:
 
 
 class WorkClock:
-    """The clock that a node uses to limit the duration of its work slices. It advances each time it is read, independently of
+    """The clock that a node uses to divide long-running work into time slices. The clock advances each time it is read, independently of
     virtual time.
     """
 

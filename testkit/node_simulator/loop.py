@@ -56,7 +56,9 @@ class Process:
         self.backlog: list[Call] = []
         """The callbacks that became due while the process was paused."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """The process's tasks. They are kept after the process is killed, because garbage collection would run their cleanup code."""
+        """The process's tasks. References to them are kept after the process is killed, so that garbage collection does not run their
+        cleanup code.
+        """
         self.work_ns: Callable[[], int] | None = None
         """A function that returns the simulated duration of the next executor call, or None if the process has no executor."""
         self.busy_until = 0
@@ -246,7 +248,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             _set_running_loop(None)
 
     def close(self) -> None:
-        """Kills all processes. Their cleanup code has no further effect."""
+        """Kills all processes. Any cleanup code that they run afterwards cannot affect the simulation."""
         self._is_closed = True
         self.ready.clear()
         for process in self.processes:
@@ -281,7 +283,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return SimulatedTask(coro, loop=self, name=name, context=context)
 
     def run_in_executor(self, executor: None, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
-        """Runs `func` without interruption after a simulated delay. The calls of one process run sequentially."""
+        """Runs the function without interruption after a simulated delay. Executor calls from the same process run one after another."""
         process = self.current
         if executor is not None or process.work_ns is None:
             raise NotSimulated(f"{process.name} has no executor in which to run {func!r}")

@@ -27,11 +27,12 @@ from quorate.testkit.node_simulator.settings import RunSettings, swarm
 from quorate.testkit.node_simulator.workload import GROUP_KEY, LEASE_TTL_S, ClientBehavior, Workload
 
 PROGRESS_NS_MAX = 10 * SECOND
-"""How long the cluster has to acknowledge a write after the faults are healed. It allows for partitioned connections, which take five
-seconds to time out.
+"""The time within which the cluster must acknowledge a write after the faults are healed.
+
+The limit includes five seconds for partitioned connections to time out.
 """
 AGREEMENT_NS_MAX = 20 * SECOND
-"""How long the nodes have to reach the same state after the last request. This includes the time for leases to expire."""
+"""The time within which the nodes must reach the same state after the last request. This includes the time for leases to expire."""
 
 Check = Callable[[History], Verdict]
 
@@ -132,7 +133,10 @@ def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> 
     cluster.run_for(round(3 * LEASE_TTL_S * SECOND))
     if not cluster.run_until(lambda: cluster.has_converged() and _caught_up(workload), AGREEMENT_NS_MAX):
         lengths = [len(seen) for seen in workload.seen]
-        raise _Violation(f"agreement: {[replica.core.status for replica in cluster.replicas()]}; the watches saw {lengths} changes")
+        raise _Violation(
+            "agreement: the replicas or watches did not converge; replica states: "
+            f"{[replica.core.status for replica in cluster.replicas()]}; changes seen by each watch: {lengths}"
+        )
     _final_reads(cluster, workload)
     _raise_failures(cluster)
     if len(set((states := cluster.states()).values())) > 1:
@@ -170,7 +174,7 @@ def _final_reads(cluster: SimulatedCluster, workload: Workload) -> None:
     if not cluster.run_until(reading.done, PROGRESS_NS_MAX):
         raise _Violation("progress: the final reads did not complete")
     if left := reading.result():
-        raise _Violation(f"lease: {left} still exist long after their leases ended")
+        raise _Violation(f"lease: these keys still exist long after their leases ended: {left}")
 
 
 def _caught_up(workload: Workload) -> bool:
@@ -188,6 +192,9 @@ def _check_watches(workload: Workload) -> None:
         changes = {(revision, key): value for revision, key, value in seen}
         for position, value in workload.written.items():
             if changes.get(position) != value:
-                raise _Violation(f"watch: {position} = {value!r} was acknowledged, but client {number} saw {changes.get(position)!r}")
+                raise _Violation(
+                    f"watch: the write of {value!r} at (revision, key) {position} was acknowledged, but client {number} saw "
+                    f"{changes.get(position)!r}"
+                )
     if any(seen != workload.seen[0] for seen in workload.seen):
         raise _Violation("watch: two clients saw different changes")

@@ -144,7 +144,7 @@ class Workload:
         self.written[put.revision, key.encode()] = value.encode()
 
     async def _swap(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
-        """Reads a key and then runs a compare-and-swap that expects the result of the read."""
+        """Reads a key and then runs a compare-and-swap, using the result of the read as the expected value."""
         item = await recorded.get(key)
         expected = None if item is None else item.mod_revision if rng.random() < 0.5 else item.text
         swap = await recorded.compare_and_swap(key, expected=expected, value=value)
@@ -155,7 +155,7 @@ class Workload:
         await recorded.delete(key)
 
     async def _two_key_transaction(self, recorded: RecordedClient, key: str, value: str, rng: Random) -> None:
-        """Runs a transaction on two keys that depends on whether the first key exists."""
+        """Runs a conditional transaction on two keys. The condition is whether the first key exists."""
         other = f"k{rng.randrange(self._settings.keys)}"
         await recorded.transaction([txn.exists(key)], [txn.put(other, value), txn.get(key)], [txn.put(key, value), txn.get(other)])
 
@@ -171,7 +171,9 @@ class Workload:
                 await sleep(self._timing, RETRY_DELAY_MS)
 
     async def _lease(self, client: Client, name: str) -> None:
-        """Grants leases in a loop, alternately revoking a lease and letting one expire. In both cases, the lease's keys must be deleted."""
+        """Grants leases in a loop. Every other lease is revoked, and the rest are left to expire. In both cases, the lease's keys must be
+        deleted.
+        """
         for number in count(1):
             if not self.on:
                 break

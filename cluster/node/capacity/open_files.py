@@ -17,7 +17,7 @@ One more descriptor per group is reserved for snapshot files. The total reserve 
 """
 BACKLOG_MAX = 100
 RESERVED_PARTS = {"client": 1.0, "http": 0.75, "peer": 0.5}
-"""The fraction of the reserved file descriptors that the connections on each port must leave free.
+"""For each port, the fraction of the reserved file descriptors that must stay free when the port accepts a connection.
 
 The fractions differ so that /health still responds after clients have exhausted their share of descriptors, and peers can still connect
 after HTTP clients have exhausted their share.
@@ -44,8 +44,8 @@ class ConnectionLimit:
         self.backlog = max(1, min(BACKLOG_MAX, self._reserved // 4))
         """The listen backlog of each port.
 
-        The backlog must fit into the reserved descriptors, because the event loop accepts all pending connections in one iteration and
-        cannot refuse them until the next iteration.
+        The backlog must not exceed the number of reserved descriptors. The event loop accepts all pending connections at once, and each
+        connection holds a descriptor until it can be refused in the next loop iteration.
         """
         self._warned_at = -WARNING_INTERVAL_S
         self.refused_count = 0

@@ -47,8 +47,10 @@ TRIMMED_SHARE = 3 / 4
 """History is trimmed to this fraction of its budget, so that the next trim is not due immediately."""
 
 IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 1 / 4, 1 / 8
-"""The shares of the working memory, in this order: proposals in flight, the log size that triggers a snapshot, the log that is retained
-after a snapshot, and one log segment.
+"""The fractions of the working memory that are allotted to four uses.
+
+In order, these are proposals in flight, the log growth that triggers a snapshot, the log that is retained after a snapshot, and one log
+segment.
 """
 WORKING_BYTES_MIN = 32 * MIB
 """The minimum working memory, which is the budget for proposals in flight and the log.
@@ -59,9 +61,9 @@ The working memory normally equals the quota. This minimum keeps a tiny quota fr
 CHECK_S = 1.0
 """The interval between quota checks when the write rate is low."""
 UNMEASURED_SNAPSHOT_S = 10.0
-"""The interval between snapshots that are taken to measure a state machine that cannot report its own size.
+"""The interval between snapshots whose purpose is to measure the size of a state machine.
 
-These snapshots are taken only while the quota is exceeded.
+Such snapshots are taken only while the quota is exceeded, and only for state machines that cannot report their own size.
 """
 
 
@@ -94,7 +96,8 @@ def _machine(address: str) -> str:
 def with_bounded_log(config: NodeConfig, limit: QuotaLimit) -> NodeConfig:
     """Returns the configuration with its log sizes reduced to fit a small quota.
 
-    The segment size matters because whole segments are read into memory during recovery and when the records of idle groups are rewritten.
+    The segment size matters because whole segments are read into memory. This happens during recovery, and when the records of idle groups
+    are rewritten.
     """
     if not limit.size_bytes:
         return config
@@ -147,9 +150,10 @@ class Quota(AdmissionControl):
         self._unchecked_bytes = 0
         self._was_exceeded = False
         self._reserve_start_bytes: int | None = None
-        """The baseline to which the reserve for coordination commands is added.
+        """The data size from which the reserve for coordination commands is counted.
 
-        It is the smallest data size measured for any coordination command since the quota was exceeded.
+        The data size is measured whenever a coordination command arrives. This value is the smallest measurement since the quota was
+        exceeded.
         """
         self._next_unmeasured_snapshot_ms = 0
 
@@ -306,9 +310,9 @@ async def _trim(group: _GroupUsage, keep_bytes: int) -> None:
 
 
 def fair_share(sizes: Iterable[int], budget: int) -> int:
-    """Returns the largest per-group cap that makes the sum of the capped `sizes` fit into `budget`.
+    """Returns the largest per-group size limit that keeps the total size of all groups within the budget.
 
-    A common cap keeps a busy group from evicting the history of quiet groups.
+    Using one limit for all groups keeps a busy group from evicting the history of quiet groups.
     """
     ordered = sorted(sizes)
     for index, size in enumerate(ordered):

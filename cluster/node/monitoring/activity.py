@@ -49,7 +49,8 @@ class Readings(NamedTuple):
 
 
 class Point(NamedTuple):
-    """The activity of one node during the `duration_ms` milliseconds before the time slot `slot` began.
+    """The activity of one node during one interval. The interval lasts `duration_ms` milliseconds, and ends when the time slot numbered
+    `slot` begins.
 
     For compatibility, later releases must add new fields only at the end.
     """

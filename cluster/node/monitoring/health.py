@@ -43,8 +43,8 @@ def ready(node: WiredNode) -> tuple[bool, str]:
 def is_ignored(node: WiredNode, replica: Replica) -> bool:
     """Returns True if the readiness check should ignore the replica's group.
 
-    A third-party service group is ignored if it has stopped, or if too few nodes host it so far to elect a leader. A faulty service must
-    not make all nodes unready, and the rolling restart that installs a service must be able to continue.
+    A third-party service group is ignored if it has stopped, or if it cannot elect a leader because too few nodes host it yet. Otherwise a
+    faulty service would make all nodes unready, and a rolling restart that installs a new service could not continue.
     """
     if replica.group not in node.service_groups or replica.group in BUILT_IN_GROUPS:
         return False

@@ -1,13 +1,13 @@
 """Tracks whether this node has caught up with the leader of each group. `/ready`, systemd's READY=1 and `quorate status` rely on this.
 
-A node cannot tell from its own commit index whether it has caught up, because that index never exceeds the entries that the node has
+A node cannot tell from its own commit index whether it has caught up, because that index covers only the entries that the node has
 received. The node therefore regularly runs a read barrier (ReadIndex, Ongaro's thesis 6.4). A barrier completes once the node has applied
 everything that the leader had committed when the barrier began.
 
 Lag is measured in time, because under load even a healthy follower is always many entries behind. A group counts as caught up when a
 barrier completes within a time limit, called the tolerance. The group falls behind when a barrier takes twice the tolerance, when no leader
-is known, or when the process has been paused. A group that has caught up runs further barriers only while its log advances or its readiness
-is being queried, so an idle group costs nothing beyond its heartbeats.
+is known, or when the process has been paused. Once a group has caught up, it runs a new barrier only if its log has advanced or someone has
+queried its readiness. An idle group therefore costs nothing beyond its heartbeats.
 """
 
 import asyncio
@@ -22,16 +22,17 @@ from quorate.errors import QuorateError
 from quorate.protocols.core import HearsPrimary
 
 TOLERANCE_MS_MIN = 1_000
-"""The lower bound of the tolerance, which is the time within which a read barrier must complete for a group to count as caught up.
+"""The minimum time that a read barrier is allowed to take before its group no longer counts as caught up.
 
-The tolerance is the longest of this value, the election timeout and `TOLERANCE_HEARTBEATS` heartbeat intervals.
+The actual limit is the maximum of three values: this constant, the election timeout, and `TOLERANCE_HEARTBEATS` times the heartbeat
+interval.
 """
 TOLERANCE_HEARTBEATS = 8
 """The minimum time that a read barrier is allowed to take, in heartbeat intervals. It must exceed `SETTLING_HEARTBEATS`."""
 SETTLING_HEARTBEATS = 3
-"""The number of heartbeats that a log shipping replica waits for before it relies on the commit index that the primary announces.
+"""The number of heartbeats that a log shipping replica must receive before it trusts the primary's commit index.
 
-A primary needs the responses to two heartbeats to notice that a replica lacks entries, and only then ships those entries.
+The primary needs the responses to two heartbeats to notice that a replica lacks entries, and only then ships those entries.
 """
 BARRIER_INTERVAL_MS = 500
 BARRIER_INTERVAL_MS_PER_GROUP = 20
@@ -45,7 +46,7 @@ BARRIERS_MAX = 100
 Without a limit, the barriers of 1,000 groups would delay each other on a busy node and would have to be retried.
 """
 POLL_S, CATCHING_UP_POLL_S = 0.25, 0.02
-"""The normal polling interval, and the shorter interval that is used while a group with a leader is catching up."""
+"""Two polling intervals. The first is the default. The second is shorter, and applies while a group is catching up with its leader."""
 POLL_S_PER_GROUP = 0.0001
 """The polling interval per hosted group while groups are catching up.
 
@@ -102,7 +103,9 @@ class Readiness:
 
 
 class _Lag:
-    """Tracks the lag of one group by running one read barrier at a time. It receives the barriers' results as a `Responder`."""
+    """Tracks the lag of one group by running one read barrier at a time. It implements `Responder` in order to receive the barriers'
+    results.
+    """
 
     takes_more = True
 
@@ -121,9 +124,7 @@ class _Lag:
         """The time at which the latest barrier began."""
         self._is_pending = False
         self._waiting_since_ms: int | None = None
-        """The start time of the first read barrier since the last completed barrier. Retrying a refused barrier does not reset
-        this time.
-        """
+        """The time at which the group began waiting for a read barrier to complete. Retrying a refused barrier does not reset this time."""
         self._steps: Iterator[None] = iter(())
 
     def check(self) -> bool:
@@ -224,4 +225,4 @@ class _Lag:
         self._is_pending = False
 
     def defer(self, work: object) -> None:
-        raise AssertionError("a barrier never defers its response")
+        raise AssertionError("defer() must not be called for a read barrier, because a barrier has no response to defer")

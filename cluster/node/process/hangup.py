@@ -16,7 +16,7 @@ LOG_MODE = 0o640
 """The permissions of a new log file. Audit records contain user names and keys, so the file is not world-readable."""
 
 _log_path: str | None = None
-"""The original path of the file that standard error is written to, before any log rotation.
+"""The path of the file that receives standard error, as it was before any log rotation.
 
 The value is an empty string if standard error is not a file, and None if the path has not been determined yet.
 """
@@ -32,7 +32,7 @@ def block_signal() -> None:
 
 
 def log_to(path: "os.PathLike[str]") -> None:
-    """Redirects standard error to the file at `path`, which `reopen_log` reopens from then on.
+    """Redirects standard error to the file at `path`. Later calls to `reopen_log` reopen this file.
 
     Raises `OSError` if the file cannot be opened.
     """

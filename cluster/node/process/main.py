@@ -84,7 +84,7 @@ def check_log_file(config: NodeConfig) -> None:
     if (file := config.logging.file) is None:
         return
     if file.is_dir() or not (os.access(file, os.W_OK) if file.exists() else file.parent.is_dir() and os.access(file.parent, os.W_OK)):
-        raise ConfigError(f"logging.file = {file} cannot be written; choose a file in an existing directory that this user can write to")
+        raise ConfigError(f"logging.file = {file} cannot be written; choose a file in a directory that exists and is writable by this user")
 
 
 def run(

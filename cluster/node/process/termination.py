@@ -35,7 +35,7 @@ def kill_self() -> None:
 def exit_when_stdin_closes() -> None:
     """Stops this process when standard input is closed.
 
-    Only the parent process holds the other end of the pipe, so this happens when the parent exits.
+    The parent process is the only holder of the other end of the pipe, so standard input closes when the parent exits.
     """
 
     def watch() -> None:

@@ -26,7 +26,8 @@ READERS_MAX = 4
 BUSY_ENTRIES = 16
 """A node is considered busy if it has applied this many entries since it sent the previous chunk of a backup."""
 THROTTLE_FACTOR = 30
-"""Between chunks, a busy node waits for the last chunk's encoding time multiplied by this factor.
+"""The factor that throttles a backup on a busy node. After each chunk, the node waits this many times as long as it took to encode the
+chunk.
 
 A backup therefore uses about a thirtieth of a busy node's time.
 """
@@ -118,7 +119,8 @@ class BackupService:
         others = [other.peer_name for other, state in self._reading.items() if state is not None and other is not connection]
         if len(others) >= READERS_MAX:
             raise Overloaded(
-                f"{self._node.name} is already sending backups to {', '.join(others)}; wait for them to finish, or use another node"
+                f"{self._node.name} is already sending backups to {', '.join(others)}; wait for those backups to finish, or use "
+                "another node"
             )
         async with replica.applier.paused():
             index, term, encode = replica.applier.index, replica.applier.term, replica.applier.machine.freeze()

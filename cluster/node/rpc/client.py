@@ -125,7 +125,9 @@ def decode_change(row: list[object]) -> MembershipChange:
         case ["promote_by_hand", str(name)]:
             return ForcePrimary(name)
         case _:
-            raise BadRequest(f"invalid membership change {row!r:.200}; the valid kinds are add, promote, remove, move and promote_by_hand")
+            raise BadRequest(
+                f"invalid membership change {row!r:.200}; the valid kinds are 'add', 'promote', 'remove', 'move' and 'promote_by_hand'"
+            )
 
 
 def _check_addresses(name: str, addresses: dict[str, str]) -> None:
@@ -146,7 +148,7 @@ def _check_member(member: Member) -> None:
     if len(member.storage) > STORAGE_LENGTH_MAX:
         raise BadRequest(f"member {member.name}: a storage id must be at most {STORAGE_LENGTH_MAX} characters, got {len(member.storage)}")
     if not member.storage:
-        raise BadRequest(f"member {member.name}: a storage id is required; `quorate status` shows the id of the node")
+        raise BadRequest(f"member {member.name}: a storage id is required; `quorate status` shows the node's storage id")
 
 
 async def digest(replica: Replica) -> dict[str, object]:

@@ -100,9 +100,9 @@ class LogPermissions:
 
 
 class _RedactingResponder:
-    """Filters the result of a command through `Service.redacted` before it is sent.
+    """Filters the result of a command through `Service.redacted` before the result is sent.
 
-    This also applies to cached results that a session returns for a retried command.
+    Cached results for retried commands are filtered too.
     """
 
     __slots__ = ("_caller", "_connection", "_group", "_service")

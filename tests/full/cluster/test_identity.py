@@ -147,7 +147,7 @@ async def test_a_directory_of_another_cluster_is_refused_and_says_whose_it_is(cl
     [
         ([99, "{cluster}", "n2", "n1", 1, "disk", 0, "127.0.0.1:1"], ["protocol 99", f"speaks {SPOKEN}"]),
         ([SPOKEN, "elsewhere", "n2", "n1", 1, "disk", [], "127.0.0.1:1", "{engine}", {}], ["elsewhere", "{cluster}"]),
-        ([SPOKEN, "{cluster}", "n2", "n3", 1, "disk", [], "127.0.0.1:1", "{engine}", {}], ["n3", "this is n1"]),
+        ([SPOKEN, "{cluster}", "n2", "n3", 1, "disk", [], "127.0.0.1:1", "{engine}", {}], ["n3", "but reached n1"]),
         (
             [SPOKEN, "{cluster}", "n2", "n1", 1, "another disk", [], "127.0.0.1:1", "{engine}", {}],
             ["another disk", "quorate member replace n2"],

@@ -70,7 +70,7 @@ def test_a_backup_waits_for_a_leader_as_long_as_the_timeout_allows() -> None:
 
 
 def test_a_backup_waits_for_a_leader_no_longer_than_the_timeout() -> None:
-    with pytest.raises(Unavailable, match=r"no leader of group \S+ confirmed within 1 s that n\d is up to date"):
+    with pytest.raises(Unavailable, match=r"timed out after 1 s waiting for a leader of group \S+ to confirm that n\d is up to date"):
         backup_without_a_leader(leaderless_s=3, timeout=1)
 
 

@@ -110,7 +110,7 @@ def test_a_node_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"node": "n 1"}, ["node", "letters, digits"]),
         ({"timing": {"heartbeat_ms": 600}}, ["timing", "election_timeout_ms must be at least"]),
         ({"timing": {"lease_ms": 2_000}}, ["timing", "lease_ms must be greater than heartbeat_ms"]),
-        ({"node": "n9"}, ["n9 is not listed (n1, n2)", "join = true"]),
+        ({"node": "n9"}, ["n9 is not listed (listed members: n1, n2)", "join = true"]),
         ({"members": {"n2": {"number": 1}}}, ["every member must have a unique number"]),
         ({"members": {"n2": {"number": 256}}}, ["members.n2.number", "255"]),
     ],
@@ -267,4 +267,6 @@ def test_a_wrong_group_is_named_with_what_is_accepted(path: Path, groups: object
 
 
 def test_priorities_of_a_group_are_refused_where_the_engine_knows_none(path: Path) -> None:
-    assert "groups.orders.priority: zab elects" in refused(path, engine="zab", groups={"orders": {"priority": 1, "target_priority": 1}})
+    assert "groups.orders.priority: not supported, because zab elects" in refused(
+        path, engine="zab", groups={"orders": {"priority": 1, "target_priority": 1}}
+    )

@@ -63,14 +63,14 @@ def test_the_modes_of_log_shipping_are_checked() -> None:
         mode(acks=2)
     with pytest.raises(ValueError, match="greater than or equal to 1"):
         mode(mode="semisync", acks=0)
-    with pytest.raises(ValueError, match='logship: these settings require engine = "logship", got raft; remove the section'):
+    with pytest.raises(ValueError, match=r'logship: these settings require engine = "logship", got "raft"; remove the \[logship\] section'):
         mode("raft", mode="semisync")
 
 
 def test_priorities_are_refused_where_they_would_do_nothing() -> None:
     with pytest.raises(ValueError, match="zab elects the node with the longest history, then the one with the highest number"):
         config("zab", priority=3, target_priority=3)
-    with pytest.raises(ValueError, match="logship has no elections, and primaries are promoted manually; remove priority"):
+    with pytest.raises(ValueError, match="logship has no elections, and primaries are promoted manually; remove `priority`"):
         config("logship", priority=3, target_priority=3)
-    with pytest.raises(ValueError, match="multipaxos elects the first node to complete the prepare phase; remove priority"):
+    with pytest.raises(ValueError, match="multipaxos elects the first node to complete the prepare phase; remove `priority`"):
         config("multipaxos", priority=3, target_priority=3)

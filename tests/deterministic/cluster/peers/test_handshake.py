@@ -40,7 +40,7 @@ def test_a_known_member_with_its_own_disk_is_let_in() -> None:
         ({"protocol": 9}, ["protocol 9", f"speaks 5 to {PROTOCOL_VERSION}"]),
         ({"cluster": "other"}, ["'other'", "'demo'"]),
         ({"engine": "zab"}, ["n2 runs the engine zab", "n1 runs raft"]),
-        ({"destination": "n3"}, ["n3", "this is n1"]),
+        ({"destination": "n3"}, ["n3", "but reached n1"]),
         ({"storage": "disk-9"}, ["disk-9", "disk-2", "quorate member replace n2"]),
     ],
 )

@@ -64,10 +64,13 @@ def test_after_the_mark_an_unknown_command_stops_the_replica() -> None:
 @pytest.mark.parametrize(
     ("mark", "complaint"),
     [
-        (version_mark(COMMANDS_VERSION + 1, 0), f"commands of version {COMMANDS_VERSION + 1}, but this release supports only up to"),
+        (
+            version_mark(COMMANDS_VERSION + 1, 0),
+            f"commands of version {COMMANDS_VERSION + 1}, but this release supports only versions up to",
+        ),
         (
             version_mark(COMMANDS_VERSION, 7),
-            "commands of version 7 for KeyValueMachine, but this node supports only up to 2; stop all nodes",
+            "commands of version 7 for KeyValueMachine, but this node supports only versions up to 2; stop all nodes",
         ),
     ],
 )
@@ -124,7 +127,7 @@ def test_what_the_check_lets_through_never_stops_a_replica() -> None:
 def test_a_command_of_this_release_waits_for_its_mark() -> None:
     machine = GroupMachine(NextRelease())
     machine.apply(entry(1, MARK))
-    with pytest.raises(Unavailable, match="does not accept the commands of this release yet"):
+    with pytest.raises(Unavailable, match="has not yet enabled this release's commands"):
         machine.check(plain(UNKNOWN))
     [mark] = machine.due(0, 1)
     machine.apply(entry(2, mark))

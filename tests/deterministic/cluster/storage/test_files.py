@@ -199,5 +199,5 @@ def test_after_the_crash_point_nothing_more_happens(tmp_path: Path) -> None:
         with pytest.raises(Crash):
             file.sync()
     files.crash()
-    with pytest.raises(OSError, match="before the crash"):
+    with pytest.raises(OSError, match="before the simulated crash"):
         file.read(0, 1)

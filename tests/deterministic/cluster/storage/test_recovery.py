@@ -77,7 +77,7 @@ def test_after_a_clean_shutdown_nothing_can_be_torn(tmp_path: Path) -> None:
     files.flip(path, position.offset - 100)
 
     assert 9 == len(reopened(world)[1])  # without the mark it looks like a torn tail ...
-    with pytest.raises(DamagedLog, match="a clean shutdown recorded batch 10") as caught:
+    with pytest.raises(DamagedLog, match="ended with batch 10 at the last clean shutdown") as caught:
         reopened(world, position)  # ... with it, it is damage
     assert path == caught.value.path
 

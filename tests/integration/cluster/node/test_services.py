@@ -108,7 +108,7 @@ def test_a_group_gets_the_machine_of_the_service_that_it_names(install_tally: In
 
     assert isinstance(make_machine("keyvalue"), KeyValueMachine)
     assert ["Tally", "Tally"] == [type(make_machine(name)).__name__ for name in ("tally", "alone")]
-    with pytest.raises(BadRequest, match="unknown state machine 'talley'; known: access, alone, keyvalue, tally"):
+    with pytest.raises(BadRequest, match="unknown state machine 'talley'; available state machines: access, alone, keyvalue, tally"):
         make_machine("talley")
 
 

@@ -122,7 +122,7 @@ async def test_a_file_is_waited_for_until_it_is_whole(tmp_path: Path) -> None:
         ({"expect": 3}, "exactly one of discover.dns and discover.file"),
         ({"dns": SERVICE, "file": "f", "expect": 3}, "exactly one of discover.dns and discover.file"),
         ({"dns": SERVICE, "expect": 3, "server": "a-name:53"}, "IPv4 or IPv6 address"),
-        ({"file": "f"}, "cannot be combined with members"),
+        ({"file": "f"}, "`discover` and `members` cannot both be set"),
     ],
 )
 def test_settings_that_contradict_each_other_are_refused(tmp_path: Path, discover: dict[str, object], words: str) -> None:
