@@ -19,12 +19,14 @@ Delay = TypeVar("Delay", int, float)
 
 @dataclass(frozen=True, slots=True)
 class Backoff(Generic[Delay]):
-    """A sequence of delays that double from `first` up to `longest`. All delays are in the same unit as these two fields."""
+    """A sequence of delays, each twice as long as the previous one. `first` is the initial delay and `longest` is the maximum. All delays
+    are in the same unit as these two fields.
+    """
 
     first: Delay
     longest: Delay
     jitter: float = 0.0
-    """The largest fraction of a delay that `jittered` subtracts. 0.5 is "equal jitter", and 1 is "full jitter"."""
+    """The largest fraction by which the method `jittered` shortens a delay. 0.5 is "equal jitter", and 1 is "full jitter"."""
 
     def delay(self, retry_index: int) -> Delay:
         """Returns the delay before a retry, without jitter. The first retry has index 0."""
@@ -32,11 +34,11 @@ class Backoff(Generic[Delay]):
         return min(doubled, self.longest)
 
     def after(self, delay: Delay) -> Delay:
-        """Returns the delay that follows `delay`, for a loop that does not count its retries."""
+        """Returns the next delay, given the previous one. Use it in a loop that does not count its retries."""
         return min(2 * delay, self.longest)
 
     def jittered(self, delay: Delay, rng: Random) -> float:
-        """Shortens a delay by a random amount, so that callers that failed together do not retry together. Uses exactly one value from
-        `rng`.
+        """Shortens a delay by a random amount, so that callers do not all retry at once after a shared failure. It draws exactly one random
+        number from `rng`.
         """
         return delay * rng.uniform(1 - self.jitter, 1)

@@ -47,7 +47,7 @@ class QuorateError(Exception):
         if known is not None and (known.__module__, known.__qualname__) != (cls.__module__, cls.__qualname__):
             # Errors are decoded by class name. If two classes shared a name, one would be decoded as the other.
             raise TypeError(
-                f"{cls.__module__}.{cls.__qualname__}: an error class with this name already exists: "
+                f"cannot define {cls.__module__}.{cls.__qualname__}, because an error class with this name already exists: "
                 f"{known.__module__}.{known.__qualname__}"
             )
         cls.code = cls.__name__
@@ -161,7 +161,9 @@ class ProtocolError(QuorateError):
 
 
 BASE_CODE_DETAIL = "nearest"
-"""The key of the detail that holds the code of the error's nearest base class in this module."""
+"""The key in an error's `details` under which the code of its nearest base class is stored. Only the classes of this module count as base
+classes.
+"""
 
 
 def to_wire(error: QuorateError) -> list[object]:

@@ -111,7 +111,9 @@ def parse_whole_number(value: object) -> int:
 
 
 def parse_duration(value: object, unit: str = "s", *, signed: bool = False, years_max: int = YEARS_MAX) -> float:
-    """Parses a duration such as `30s`, `1.5h` or `1m30s`, and returns it in `unit`. A plain number is also interpreted in `unit`."""
+    """Parses a duration such as `30s`, `1.5h` or `1m30s`, and converts it to the given unit. A number without a unit is taken to be in that
+    unit already.
+    """
     expected = f"a duration such as 500ms, 30s or 1m30s, or a number of {'seconds' if unit == 's' else unit}"
     seconds = parse_quantity(value, {**SECONDS, "": SECONDS[unit]}, expected=expected, signed=signed, summed=True)
     if re.fullmatch(r"[^a-zA-Z]*M\s*", str(value)):
@@ -122,12 +124,14 @@ def parse_duration(value: object, unit: str = "s", *, signed: bool = False, year
 
 
 def parse_whole_duration(value: object, unit: str) -> int:
-    """Parses a duration such as `30s` or `1m30s`, and returns it in `unit`, rounded to an integer."""
+    """Parses a duration such as `30s` or `1m30s`, converts it to the given unit, and rounds it to an integer."""
     return _rounded(parse_duration(value, unit), value, unit)
 
 
 def parse_size(value: object, unit: str = "B") -> int:
-    """Parses a size such as `1GiB`, `512 MB` or `2Gi`, and returns it in `unit`, rounded. A plain number is also interpreted in `unit`."""
+    """Parses a size such as `1GiB`, `512 MB` or `2Gi`, converts it to the given unit, and rounds it. A number without a unit is taken to be
+    in that unit already.
+    """
     expected = f"a size such as 512MiB or 1GB, or an integer number of {'bytes' if unit == 'B' else unit}"
     found = parse_quantity(value, {**BYTES, "": BYTES[unit.lower()]}, expected=expected)
     _reject_ambiguous_separator(str(value), ".")
@@ -184,7 +188,7 @@ def _reject_ambiguous_separator(text: str, separator: str) -> None:
 
 
 def _rounded(amount: float | Fraction, value: object, unit: str) -> int:
-    """Rounds `amount` to an integer if the input `value` had a unit. An input without a unit must already be an integer.
+    """Rounds a converted amount to an integer. If the original input (`value`) had no unit, it must already be an integer.
 
     Raises ValueError if a non-zero amount would round to 0, because 0 disables many settings.
     """

@@ -21,7 +21,9 @@ from quorate.cluster.local import LocalCluster
 
 QUORATE = Path(sys.executable).with_name("quorate")
 BEFORE_S, AFTER_S = 1.5, 1.5
-"""How long the client writes before the kill, and after the first write that the new leader acknowledges."""
+"""`BEFORE_S` is how long the client writes before the leader is killed. `AFTER_S` is how long it continues after the new leader has
+acknowledged a write.
+"""
 DEADLINE_S = 30.0
 """The time limit for the failover, after which the demo fails. A healthy failover takes far less time."""
 COMMAND_TIMEOUT_S = 120.0
@@ -49,7 +51,7 @@ class Demo:
     def expect(self, expected: str, *words: str) -> None:
         output = self.run_command(*words)
         if output.strip() != expected:
-            raise SystemExit(f"quickstart: expected {expected!r}")
+            raise SystemExit(f"quickstart: expected the command to print {expected!r}, got {output.strip()!r}")
 
     def run(self) -> None:
         narrate("Start three nodes. Each is a separate process with its own data directory and ports.")

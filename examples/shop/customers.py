@@ -1,7 +1,7 @@
-"""Places orders in every transaction mode, some for more than is in stock, and then compares the accounts of the three services.
+"""Places orders in every transaction mode, and then compares the totals that the three services report.
 
-The exit code is 0 if every order took effect in all services or in none, consistent with the response that the customer received. Otherwise
-it is 1.
+Some of the orders exceed the stock. The exit code is 0 if every order took effect in all services or in none, and that outcome matches the
+response that the customer received. Otherwise the exit code is 1.
 """
 
 import argparse
@@ -28,7 +28,7 @@ BY_MESSAGE = ("messages", "outbox")
 
 
 class Customer:
-    """Places orders one at a time in one mode, and records the responses."""
+    """Places orders one at a time, all with the same transaction mode, and records the responses."""
 
     def __init__(self, mode: str) -> None:
         self.mode = mode
@@ -68,9 +68,10 @@ class Accounts(NamedTuple):
 
 
 async def settled_accounts(http: httpx.AsyncClient, timeout: float) -> Accounts:
-    """Returns the accounts once they agree or the timeout has expired.
+    """Polls the totals of the three services, and returns them once they agree or the timeout has expired.
 
-    Messages take time to arrive, and other processes have to finish the branches of a process that has died.
+    The totals can differ for a while. Messages take time to arrive, and if a process has died, other processes have to finish its
+    transaction branches.
     """
     deadline = time.monotonic() + timeout
     while True:

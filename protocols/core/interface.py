@@ -65,7 +65,7 @@ class RequestRefused:
     reason: Reason
     """The reason for the refusal."""
     leader: NodeId | None = None
-    """The node at which the request should be retried, or None if it is unknown."""
+    """The node to which the request should be resent, or None if that node is unknown."""
     detail: str = ""
     """A human-readable explanation, which may be empty."""
 
@@ -136,7 +136,7 @@ class Effects:
     transfers: list[Transfer] = field(default_factory=list)
     """The snapshots to stream to peers."""
     notes: list[Note] = field(default_factory=list)
-    """The events to log or count."""
+    """The events to record in logs or metrics."""
 
     @property
     def writes(self) -> bool:
@@ -313,9 +313,7 @@ class Core(Protocol):
 
 @runtime_checkable
 class Idling(Core, Protocol):
-    """A core that does not need to be ticked while none of its timers is due. Cores that do not implement this protocol are called on every
-    tick.
-    """
+    """A core that can skip ticks while none of its timers is due. Cores that do not implement this protocol are called on every tick."""
 
     @property
     def due_ticks(self) -> int:
@@ -347,7 +345,9 @@ class PrimaryReport:
 
 @runtime_checkable
 class HearsPrimary(Core, Protocol):
-    """A core whose followers refuse read barriers. The runtime uses `primary_report` to decide whether a follower has caught up."""
+    """A core whose followers do not serve read barriers. The runtime cannot use a barrier to check that such a follower has caught up, so
+    it uses `primary_report` instead.
+    """
 
     @property
     def primary_report(self) -> PrimaryReport:

@@ -96,7 +96,7 @@ class VersionedMachine(StateMachine, Protocol):
 
 @runtime_checkable
 class RenumberedMachine(StateMachine, Protocol):
-    """A state machine that issues numbers which clients store, such as revisions."""
+    """A state machine that issues increasing numbers to clients, such as revisions. Clients may store these numbers."""
 
     def begin_anew(self, index: int) -> None:
         """Advances the machine's numbering after its state has been restored from a backup.
@@ -111,7 +111,9 @@ class RenumberedMachine(StateMachine, Protocol):
 
 @runtime_checkable
 class ShrinkingMachine(StateMachine, Protocol):
-    """A state machine with commands that are accepted even while the cluster is low on disk space or over its storage quota."""
+    """A state machine that has commands which add no data, such as deletes. These commands are accepted even while the cluster is low on
+    disk space or over its storage quota.
+    """
 
     def adds_data(self, command: bytes) -> bool:
         """Returns True if a command may increase the size of the state.
@@ -130,12 +132,16 @@ class MemoryUse(NamedTuple):
     data_bytes: int
     """The size of the data that users have stored and can delete, in bytes."""
     history_bytes: int = 0
-    """The size of the history that the machine's service can drop without losing data, in bytes. See `Service.trim_history`."""
+    """The size of the stored history, in bytes. The machine's service can drop this history without losing data. See
+    `Service.trim_history`.
+    """
 
 
 @runtime_checkable
 class MeasuredMachine(StateMachine, Protocol):
-    """A state machine that reports its size to the storage quota. Other machines are measured by their newest snapshot."""
+    """A state machine that reports its own size for the storage quota. For any other machine, the quota uses the size of the newest
+    snapshot.
+    """
 
     def memory_use(self) -> MemoryUse:
         """Returns the current size of the state. The quota calls this method often, so it must not iterate over all items."""

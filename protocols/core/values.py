@@ -288,11 +288,13 @@ class Configuration:
             former = rows.pop()["former"] if rows and isinstance(rows[-1], dict) else ()
             configuration = Configuration(tuple(Member(*row) for row in rows), index, tuple(former))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as problem:
-            raise ValueError(f"invalid configuration: {problem}") from None
+            raise ValueError(f"cannot decode the membership configuration: {problem}") from None
         for member in configuration.members:
             types = tuple(type(getattr(member, name)) for name in Member.__slots__)
             if types != _MEMBER_TYPES or not 0 <= member.number <= NUMBER_MAX:
-                raise ValueError(f"invalid member: {member!r:.200}")
+                raise ValueError(
+                    f"a member in the configuration has a field of the wrong type or an ID outside 0 to {NUMBER_MAX}: {member!r:.200}"
+                )
         return configuration
 
 
@@ -363,6 +365,6 @@ class Snapshot:
 
 
 NOTHING = Snapshot("", 0, 0, Configuration())
-"""The empty snapshot. Recording it in a log cancels the previous snapshot, so the log starts again at index 1 with an empty
+"""The empty snapshot. Writing it to a log discards the previous snapshot, so the log starts again at index 1 with an empty
 state machine.
 """

@@ -35,8 +35,8 @@ class LoserDetector:
     def remain(self, stage: Stage, *, is_idle: bool) -> bool:
         """Returns True if the fast round should end because a value has received votes but won no slot.
 
-        If all slots are decided (`is_idle`), nothing will change, so one such value is enough. Otherwise the value must also have been
-        without a slot at the previous check.
+        If `is_idle` is True, all slots are already decided, so the value cannot win a slot later and the result is True at once. Otherwise
+        the value must have been without a slot at two consecutive checks.
         """
         state = self.state
         if not stage.data or not (is_idle or state.timer >= self._next_check_at):
@@ -99,28 +99,28 @@ class Coordinator:
         self.message: Any | None = None
         """The most recent `Any` message that this coordinator sent."""
         self.open = False
-        """True during a fast round, in which the acceptors assign the slots above `Leader.opened`."""
+        """True during a fast round. The acceptors, rather than the leader, then assign the slots above `Leader.opened`."""
         self.closing: ClosingRound | None = None
         self.tails: dict[NodeId, int] = {}
         """The highest slot in which each acceptor has reported a vote in the current fast round."""
         self.since: int | None = None
-        """The timer tick at which the next slot was first seen to have votes but no chosen value, or None."""
+        """The timer tick since which the next slot has had votes but no chosen value, or None."""
         self.fast_at = 0
-        """The timer tick before which no fast round starts."""
+        """The earliest timer tick at which the next fast round may start."""
         self.losses = self.collisions = self.steady = 0
         """`losses` counts consecutive fast rounds that lost votes or collided too often.
 
-        `collisions` and `steady` count the current round's collisions, and the slots that it has chosen without a collision.
+        `collisions` counts the collisions in the current round. `steady` counts the slots that the round has chosen without a collision.
         """
         self.losers = LoserDetector(self.state)
         self.recovered = 0
-        """The last slot that was decided by a classic vote after a fast one."""
+        """The last slot that received fast votes but had to be decided by a classic round."""
         self.adopted: dict[int, set[NodeId]] = {}
-        """The acceptors whose votes chose each slot in the fast round."""
+        """For each slot that the fast round decided, the acceptors that voted for the chosen value."""
         self.proposals.blocked = False
 
     def stop(self) -> None:
-        """Refuses the waiting changes and resets the state after this node has stepped down."""
+        """Refuses the pending membership changes and resets the coordinator after this node has stepped down."""
         for _, token in self.waiting_changes:
             self.state.refuse(token, Reason.NOT_LEADER, self.state.leader)
         self.waiting_changes.clear()
@@ -156,7 +156,7 @@ class Coordinator:
     # Choosing between fast and classic rounds
 
     def _should_use_fast_round(self, me: Leader) -> bool:
-        """Returns True if a fast round is appropriate, which requires a stable configuration and a live fast quorum."""
+        """Returns True if a fast round should be used. This requires a stable configuration and enough live acceptors for a fast quorum."""
         state, configuration = self.state, self.state.configuration
         if not state.fast_options.fast or self.waiting_changes or self.handover.running is not None:
             return False
@@ -222,7 +222,7 @@ class Coordinator:
             self._request_reports(self.closing)
 
     def _queue_own(self, me: Leader) -> None:
-        """Queues this node's own values that won no slot in a fast round, so that they get a slot in a classic round."""
+        """Queues the values that this node proposed but that won no slot in a fast round. They get a slot in a classic round."""
         stage = self.voting.stage
         if stage is None or stage.is_fast or not self.proposer.pending:
             return
@@ -287,7 +287,9 @@ class Coordinator:
         self.fast_at = self.state.timer + (self.state.fast_options.pause_ticks << (self.losses - 1))
 
     def _chosen(self, slot: int) -> tuple[int, set[NodeId]] | None:
-        """Returns the ID of the value that a fast quorum chose for the slot, paired with the acceptors that voted for it, or None."""
+        """Returns a pair: the ID of the value that a fast quorum chose for the slot, and the acceptors that voted for it. Returns None if
+        no value is known to be chosen.
+        """
         stage, voters = self.voting.stage, self.state.governing(slot).voters
         assert stage is not None, self.state
         found = stage.chosen_at(slot, voters, self.state.fast_rules)
@@ -318,7 +320,7 @@ class Coordinator:
         return True
 
     def _note_acknowledged(self, me: Leader) -> None:
-        """Treats each vote for a value that the fast round chose as an acknowledgement of that slot."""
+        """Counts each fast vote for a chosen value as the voter's acknowledgement of that slot."""
         for name, peer in me.peers.items():
             while name in self.adopted.get(peer.match + 1, ()):
                 peer.acked(peer.match + 1)
@@ -389,7 +391,7 @@ class Coordinator:
             closing.complete.add(sender)
 
     def _finish(self, me: Leader, closing: ClosingRound) -> None:
-        """Decides every reported slot once a quorum has reported, and then resumes proposing."""
+        """Decides all slots that have a reported vote, and then resumes proposing. This happens once a quorum has reported its votes."""
         state = self.state
         node, voters = state.node, state.governing(closing.first).voters
         if state.promise_durable and node not in closing.complete:

@@ -103,8 +103,8 @@ class FastPaxos(MultiPaxos):
     def _is_report_wanted(self, me: Leader, sender: NodeId) -> bool:
         """Returns True if a late phase 1 report is still useful.
 
-        A report is useful only for the slots of a configuration in which no quorum has promised yet. Neither phase 1 nor any fast round has
-        covered those slots.
+        A report is useful only if the next slots belong to a configuration that does not have a quorum of promises yet. Neither phase 1 nor
+        any fast round has covered those slots.
         """
         state = self.state
         if not state.rules.may_open(me.opened + 1, state.commit, state.options.alpha):
@@ -170,7 +170,7 @@ class FastPaxos(MultiPaxos):
         self._drop_covered()
 
     def _drop_covered(self) -> None:
-        """Compacts the slots that a snapshot covers, once no node can need to know which values were chosen in them."""
+        """Compacts the slots that a snapshot covers. Compaction is postponed while any node might still need the values of those slots."""
         state, stage, (ballot, announced_commit) = self.fast_state, self.voting.stage, self.announced_commit
         if isinstance(state.role, Leader):
             known = state.commit

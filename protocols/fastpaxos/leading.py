@@ -70,7 +70,7 @@ class FastLeaderHandler(PaxosLeaderHandler):
 
 
 class FastReads(Reads[Leader]):
-    """The pending reads of one node, which also wait for the slots that a fast round may have chosen."""
+    """The pending reads of one node. In Fast Paxos, a read also waits for every slot that a fast round might have decided."""
 
     coordinator: Coordinator
 

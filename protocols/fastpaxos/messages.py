@@ -1,5 +1,5 @@
-"""The hard state of Fast Paxos, and its messages in addition to those of Multi-Paxos. Fast Paxos uses the wire tags 200 to 249. A tag is
-never reused.
+"""The hard state of Fast Paxos, and the messages that it adds to Multi-Paxos. Fast Paxos uses the wire tags 200 to 249. A tag is never
+reused.
 
 See Lamport, "Fast Paxos" (2006), section 2. A fast round is identified by its `ballot` and its `stage`, which is the number of the round
 within the ballot.
@@ -37,7 +37,9 @@ class Any(Message):
 
 @message(202)
 class Values(Message):
-    """A proposer's packed values for a fast round. The values have no slots yet, and the other fields repeat the round's `Any` message."""
+    """The packed values that a proposer submits in a fast round. The values have no slots yet. The other fields are copied from the `Any`
+    message that started the round.
+    """
 
     ballot: int
     stage: int
@@ -48,7 +50,7 @@ class Values(Message):
 
 @message(203)
 class Voted(Message):
-    """Phase 2b of a fast round: the IDs of the values that the sender has durably voted for in the slots from `first` on.
+    """Phase 2b of a fast round. It lists the sender's durable votes as one value ID per slot, starting at slot `first`.
 
     An ID of 0 means that the sender has not voted in that slot, and will not do so in this round.
     """

@@ -1,4 +1,4 @@
-"""Determines from a quorum's reports which values a coordinator may propose, or an acceptor may vote for in uncoordinated recovery.
+"""Picks the safe value for each slot from a quorum's reports. Coordinators use this, and so do acceptors in uncoordinated recovery.
 
 Fast Paxos, section 2.2, rule O4 ("Observation 4"): let k be the highest round in which any member of the quorum Q has voted in the slot. A
 value v may have been chosen in k only if there is a k-quorum R such that every acceptor in both Q and R voted for v in k. At most one value
@@ -9,9 +9,9 @@ value once per fast round, which leads to two further rules:
 
 - If a value has votes in several slots, only the votes of the highest round may have chosen it (see "One slot per value" in the package
   docstring).
-- When any value is safe, a value is picked only if so many acceptors have voted for it in the slots being decided that the rest cannot form
-  a fast quorum. It then cannot be chosen anywhere else. Otherwise the slot gets a no-op, and the values that had votes in it are proposed
-  again.
+- If rule O4 leaves a free choice, a value is picked only if it cannot be chosen in any other slot. To check this, count the acceptors that
+  voted for the value in the slots being decided. The remaining acceptors must be too few to form a fast quorum. If no value qualifies, the
+  slot gets a no-op, and the values that had votes in it are proposed again.
 """
 
 from collections import Counter

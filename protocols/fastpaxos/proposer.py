@@ -1,7 +1,7 @@
 """The proposer: sends this node's values directly to the acceptors, and resends each value until it is chosen.
 
-A value is sent for one fast round at a time. It has lost when all slots below the first slot of a later round are known to be chosen and
-none of them contains it. No earlier vote can then choose the value, so it is safe to send it again (`may_propose_again` in rules.py).
+A value is sent for one fast round at a time. When a later round starts, the proposer waits until all slots before that round are decided.
+If none of them contains the value, no earlier vote can choose it, so it is safe to resend (`may_propose_again` in rules.py).
 """
 
 from collections.abc import Iterable
@@ -30,7 +30,9 @@ class PendingValue:
 
 
 class Proposer:
-    """Tracks the values that this node accepted for fast rounds. A leader's own proposals in classic rounds are handled by Multi-Paxos."""
+    """Tracks the client proposals that this node submits in fast rounds. The proposals of a leader in classic rounds are handled by
+    Multi-Paxos.
+    """
 
     def __init__(self, state: FastState, voting: FastVoting) -> None:
         self.state = state
@@ -73,7 +75,7 @@ class Proposer:
     def due(self, stage: Stage) -> list[Token]:
         """Returns the tokens of the values to send now.
 
-        New values are always included. Values that are overdue, or that were sent for an earlier round, are included periodically.
+        New values are always included. A value is also resent periodically if it is overdue or was last sent for an earlier round.
         """
         state, current = self.state, (stage.ballot, stage.number)
         fresh, self._fresh = self._fresh, []

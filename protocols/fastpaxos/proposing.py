@@ -44,14 +44,14 @@ class FastProposals(Proposals):
         self.blocked = False
         """True while a fast round is running or its votes are being collected. The leader assigns no slots during that time."""
         self.picked_to = 0
-        """The slot up to which the values of reported slots have been picked."""
+        """The highest reported slot for which a value has been picked."""
         self.sent_before: set[Token] = set()
-        """The IDs of the resent values that have been queued for a slot since the last fast round. They are kept to detect duplicates."""
+        """The IDs of resent values that have been queued for a slot since the last fast round. They are kept to detect duplicates."""
         self.never_sent_fast: set[Token] = set()
         """This node's own proposals that were never sent for a fast round. Each gets at most one slot."""
 
         self.fast_chosen: set[int] = set()
-        """The slots above the commit index that a fast round has chosen."""
+        """The slots above the commit index that a fast round has already decided."""
 
     @staticmethod
     def size(data: bytes) -> int:
@@ -77,7 +77,9 @@ class FastProposals(Proposals):
             super().open_all(me)
 
     def _pick_reported(self, me: Leader) -> None:
-        """Picks a value by rule O4 for each slot that phase 1 reported. It stops where another configuration begins to govern."""
+        """Uses rule O4 to pick a value for each slot that has a vote in the phase 1 reports. It stops at the first slot that belongs to a
+        different configuration.
+        """
         state, phase = self.fast_state, me.phase
         low = max(me.opened, self.picked_to) + 1
         if low > phase.end or not self.is_within_reach(me, low):

@@ -22,7 +22,7 @@ class FastRules(Rules):
         return fast_quorum_size(count)
 
     def recovery_quorum(self, count: int) -> int:
-        """Returns the number of acceptors whose votes are needed to resolve a collision or end a fast round: a classic quorum
+        """Returns the size of a classic quorum. The votes of that many acceptors are needed to resolve a collision or to end a fast round
         (2.2, 2.3).
         """
         return classic_quorum_size(count)
@@ -30,8 +30,9 @@ class FastRules(Rules):
     # Voting in a fast round
 
     def stage_to_persist(self, stage: int) -> int:
-        """Returns the fast round number to store, so that an acceptor has durably stopped voting in a round before any node relies on that
-        (2.2).
+        """Returns the fast round number to store in the hard state.
+
+        Other nodes may rely on an acceptor having left a round only after this number is durable (2.2).
         """
         return stage
 
@@ -44,8 +45,8 @@ class FastRules(Rules):
         return stage > promised
 
     def next_slot(self, following: int, known: int) -> int:
-        """Returns the slot for the acceptor's next fast vote. The slot is above its last vote, so it votes once per slot and
-        round (2.2).
+        """Returns the slot for the acceptor's next fast vote. The slot is above that of its last vote, so the acceptor never votes twice in
+        the same slot and round (2.2).
         """
         return max(following, known + 1)
 
@@ -62,7 +63,8 @@ class FastRules(Rules):
     # Starting and ending a fast round
 
     def may_begin(self, opened: int, end: int) -> bool:
-        """Returns True if a fast round may start, which requires every slot reported in phase 1 to have a proposal in this ballot.
+        """Returns True if a fast round may start. The leader must first have proposed a value, in this ballot, for every slot reported in
+        phase 1.
 
         The `Any` message may cover only slots in which every value is safe (2.2, phase 2a).
         """
@@ -79,8 +81,8 @@ class FastRules(Rules):
     def may_be_chosen(self, counts: Mapping[Value, int], reported: int, count: int) -> Value | None:
         """Returns the value that a fast quorum might have chosen, or None if there is no such value (rule O4).
 
-        `counts` holds the votes of the `reported` acceptors that responded, out of `count` in total. At most one value qualifies, because
-        quorums intersect.
+        `counts` holds the number of votes for each value. `reported` is the number of acceptors that responded, and `count` is the total
+        number of acceptors. At most one value qualifies, because quorums intersect.
         """
         unknown = count - reported
         able = [value for value, votes in counts.items() if votes + unknown >= self.fast_quorum(count)]
@@ -105,7 +107,7 @@ class FastRules(Rules):
     # Reads
 
     def read_floor(self, commit: int, tail: int) -> int:
-        """Returns the slot that a read must wait for. This covers every slot that a fast round might have chosen without the leader's
+        """Returns the slot that a read must wait for. It is the highest slot that a fast round might have decided without the leader's
         knowledge.
         """
         return max(commit, tail)

@@ -14,7 +14,9 @@ NO_VOTES: Mapping[NodeId, int] = {}
 
 @dataclass(slots=True)
 class Stage:
-    """The state of the fast round `number` within `ballot`, and of its recovery round, which is numbered `number` + 1."""
+    """The state of one fast round and of its recovery round. The fast round is identified by `ballot` and `number`, and the recovery round
+    has the next higher number.
+    """
 
     ballot: int
     number: int
@@ -39,7 +41,7 @@ class Stage:
     chosen: set[int] = field(default_factory=set)
     """The IDs of the values that were chosen in a slot from `first` on."""
     proposed: set[int] = field(default_factory=set)
-    """The IDs of the values that this node has seen the coordinator propose after a collision."""
+    """The IDs of the values that the coordinator has proposed after a collision, as far as this node knows."""
     votes: VoteTable = field(default_factory=dict)
     recovery_votes: VoteTable = field(default_factory=dict)
     """The votes of the recovery round."""
@@ -53,7 +55,9 @@ class Stage:
         return self.through >= self.first
 
     def record(self, acceptor: NodeId, stage: int, first: int, origins: Sequence[int], above: int) -> None:
-        """Records the durable votes that an acceptor has announced. Votes in slots up to and including `above` are ignored."""
+        """Records the durable votes that an acceptor has announced. The argument `above` is a slot number, and only votes in higher slots
+        are recorded.
+        """
         first_round = stage == self.number
         table = self.votes if first_round else self.recovery_votes
         if first_round:
@@ -70,7 +74,9 @@ class Stage:
                     self.highest = slot
 
     def chosen_at(self, slot: int, voters: Collection[NodeId], rules: FastRules) -> tuple[int, Mapping[NodeId, int]] | None:
-        """Returns the ID of the value that a fast quorum chose for the slot, paired with the slot's votes in that round, or None."""
+        """Returns a pair: the ID of the value that a fast quorum chose for the slot, and the slot's votes in that round. Returns None if no
+        value is known to be chosen.
+        """
         needed = rules.fast_quorum(len(voters))
         for table in (self.votes, self.recovery_votes):
             row = table.get(slot, NO_VOTES)
@@ -93,8 +99,9 @@ class Stage:
         return max([len(silent), *able]) < rules.fast_quorum(len(voters))
 
     def complete_prefix(self, low: int, voters: Collection[NodeId], needed: int) -> tuple[int, list[NodeId]]:
-        """Returns a pair: the highest slot up to which `needed` acceptors have announced every vote from slot `low` on, and those
-        acceptors.
+        """Finds the longest run of slots, starting at slot `low`, for which enough acceptors have announced all their votes.
+
+        `needed` is the required number of acceptors. Returns a pair: the last slot of the run, and those acceptors.
         """
         ends: dict[NodeId, int] = {}
         for name in voters:

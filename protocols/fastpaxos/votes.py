@@ -45,20 +45,22 @@ def vote_of(entry: Entry) -> Vote:
 
 
 def classic_quorum_size(count: int) -> int:
-    """Returns how many of `count` acceptors are needed to decide a classic round or to take part in a recovery."""
+    """Returns the size of a classic quorum in a group of `count` acceptors. Such a quorum is needed to decide a classic round or to recover
+    from a collision.
+    """
     return majority(count)
 
 
 @cache
 def fast_quorum_size(count: int) -> int:
-    """Returns how many of `count` acceptors are needed to decide a fast round: 3 of 3, 4 of 5, or 6 of 7."""
+    """Returns the size of a fast quorum in a group of `count` acceptors, for example 3 of 3, 4 of 5, or 6 of 7."""
     needed = -(-3 * count // 4)
     assert intersect(count, classic_quorum_size(count), needed), count
     return needed
 
 
 def intersect(count: int, classic: int, fast: int) -> bool:
-    """Returns True if all quorums of these sizes among `count` acceptors intersect as required."""
+    """Returns True if the given quorum sizes satisfy the Fast Quorum Requirement in a group of `count` acceptors."""
     two_classic = 2 * classic > count
     classic_and_fast = classic + fast > count
     classic_and_two_fast = classic + 2 * fast > 2 * count

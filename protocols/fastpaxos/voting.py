@@ -52,7 +52,7 @@ class FastVoting:
 
     @property
     def tail(self) -> tuple[int, int]:
-        """A pair of the last fast round in which the local acceptor voted and the highest slot in which it voted in that round."""
+        """A pair: the last fast round in which the local acceptor voted, and its highest slot with a vote in that round."""
         stage = self.stage
         kept = self._last_vote_before_restart[1:] if self._last_vote_before_restart[0] == self.state.ballot else (0, 0)
         if stage is None or stage.number == kept[0]:
@@ -61,7 +61,7 @@ class FastVoting:
 
     @property
     def is_full(self) -> bool:
-        """True if values are waiting because all slots within `fast_window` of the commit index are taken."""
+        """True if values are waiting for a slot. This happens when the `fast_window` slots above the commit index are all taken."""
         stage = self.stage
         return stage is not None and bool(stage.waiting)
 
@@ -133,9 +133,10 @@ class FastVoting:
             stage.following = max(stage.following, slot + 1)
 
     def note_proposed(self, last: int) -> None:
-        """Records that the values which the coordinator proposed up to slot `last` need no fast vote.
+        """Marks the values that the coordinator has proposed, up to slot `last`, so that this acceptor casts no fast vote for them.
 
-        If such a value arrived late and got a slot, this acceptor would assign different slots from the other acceptors from then on.
+        Otherwise such a value could arrive late and take up a slot. This acceptor's later slot assignments would then differ from those of
+        the other acceptors.
         """
         stage, log = self.stage, self.state.log
         if stage is not None and stage.votes_here:
@@ -163,7 +164,10 @@ class FastVoting:
         return entry if entry is not None and entry.term == self.state.ballot and stage_of(entry) >= stage else None
 
     def on_close(self, sender: NodeId, message: Close) -> None:
-        """Reports the local votes in the round, in several parts if there are many. The reply is sent once the end of voting is durable."""
+        """Reports this node's votes in the round that is being closed, in several parts if there are many.
+
+        The reply is sent once the node has recorded on disk that it no longer votes in the round.
+        """
         state, log = self.state, self.state.log
         if not self.close(message) or not state.rules.can_report(message.first, log.base):
             return
@@ -246,7 +250,7 @@ class FastVoting:
         return NO_ORIGIN if found is None else found[0]
 
     def value(self, slot: int, origin: int) -> Entry | None:
-        """Returns an entry that places the value with ID `origin` in the slot, or None if the value's data has not arrived.
+        """Returns an entry for the slot that contains the value with the given ID (`origin`), or None if the value's data has not arrived.
 
         If the local log already has that value in the slot, the existing entry is returned.
         """
@@ -297,7 +301,9 @@ class FastVoting:
             self._pruned = state.commit
 
     def on_snapshot_installed(self) -> None:
-        """Stops voting in this fast round, because an installed snapshot has replaced slots whose values are now unknown."""
+        """Stops voting in this fast round after a snapshot was installed. The node does not know which values were chosen in the slots that
+        the snapshot covers.
+        """
         if self._stage is not None:
             self._stage.votes_here = False
             self._stage.waiting.clear()
@@ -327,7 +333,9 @@ class FastVoting:
         return pick(slots, reports, len(state.governing(slots[0]).voters), self.origins_below(slots[0]), state.fast_rules)
 
     def origins_below(self, slot: int) -> set[int]:
-        """Returns the IDs of the values that were chosen, or proposed in this ballot, for a slot below `slot`."""
+        """Returns the IDs of the values that already occupy a slot below the given one. These values were either chosen or proposed in this
+        ballot.
+        """
         log = self.state.log
         low = max(log.base, slot - 1 - 2 * self.state.options.alpha)
         return {entry.origin for at in range(low + 1, slot) if (entry := log.get(at)) is not None and entry.origin}

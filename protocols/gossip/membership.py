@@ -12,7 +12,7 @@ from quorate.protocols.gossip.suspicion import Awareness, Suspicion, suspicion_m
 BOOT_BITS = 62
 """The size of a random boot ID, which is large enough to make collisions between processes negligible."""
 MEMBERS_MAX = 10_000
-"""The maximum number of members, since every node tracks all of them and a `Sync` lists them all.
+"""The maximum number of members. A limit is needed because every node tracks all members, and each `Sync` lists them all.
 
 At the limit, a new member replaces one that is down. If none is down, the new member is ignored.
 """
@@ -45,12 +45,13 @@ class GossipOptions:
     suspicion_ms_min: int = 6_000
     """The lower bound of the suspicion timeout, in milliseconds.
 
-    A suspicion spreads through a small group immediately, but a process that is paused for a few seconds should not be declared dead.
+    In a small group, the computed timeout is very short. This bound keeps a process from being declared dead after a pause of a few
+    seconds.
     """
     suspicion_multiplier: int = 3
     """The minimum suspicion timeout, in probe intervals. The value is multiplied by log10 of the member count."""
     suspicion_factor_max: int = 6
-    """The factor by which the suspicion timeout exceeds its minimum when no other member confirms the suspicion."""
+    """The ratio of the maximum suspicion timeout to the minimum. The maximum applies when no other member confirms the suspicion."""
     confirmations: int = 3
     """The number of independent confirmations that reduce the suspicion timeout to its minimum."""
     sync_ms: int = 30_000
@@ -61,18 +62,20 @@ class GossipOptions:
     These attempts reunite the group after a partition.
     """
     kept_ms: int = 86_400_000
-    """How long a node remembers a member that is down, and tries to reconnect to it if it died, in milliseconds."""
+    """How long a node remembers a member that is down, in milliseconds. If the member was declared dead, the node keeps trying to reconnect
+    to it during this time.
+    """
     phi: float = 0
     """The threshold of the phi accrual failure detector, or 0 to disable the detector. A typical value is 8.
 
-    If the threshold is above 0, members gossip heartbeats. A member is then suspected when its phi value exceeds the threshold, rather than
-    when a probe fails.
+    If the threshold is above 0, members spread heartbeats by gossip. A member is then suspected when its phi value exceeds the threshold,
+    rather than when a probe fails.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class PeerJoined:
-    """An event that reports a new member, or a member that has returned after it left or was declared dead."""
+    """Reports a new member, or a member that has returned after it left or was declared dead."""
 
     peer: Peer
     """The member that joined."""
@@ -80,7 +83,7 @@ class PeerJoined:
 
 @dataclass(frozen=True, slots=True)
 class PeerLeft:
-    """An event that reports that a member has left the group gracefully."""
+    """Reports that a member has left the group gracefully."""
 
     peer: Peer
     """The member that left."""
@@ -88,7 +91,7 @@ class PeerLeft:
 
 @dataclass(frozen=True, slots=True)
 class PeerDied:
-    """An event that reports that a member was suspected and did not refute the suspicion in time.
+    """Reports that a member was declared dead, because it was suspected and did not refute the suspicion in time.
 
     If the member is in fact still running, it joins again.
     """
@@ -99,7 +102,7 @@ class PeerDied:
 
 @dataclass(frozen=True, slots=True)
 class PeerChanged:
-    """An event that reports that a member has new tags or a new address, or that it restarted before its failure was detected."""
+    """Reports that a member has new tags or a new address, or that it restarted before its failure was detected."""
 
     peer: Peer
     """The new state of the member."""
@@ -107,7 +110,7 @@ class PeerChanged:
 
 @dataclass(frozen=True, slots=True)
 class NameTaken:
-    """An event that reports that another running process uses the same name as this one.
+    """Reports that another running process uses the same member name as this process.
 
     Both processes receive this event. The other members see only one of them.
     """
@@ -264,7 +267,8 @@ class Membership:
 
 
 def _fingerprint(claim: Claim) -> int:
-    """Returns a hash of a member's name, boot ID and incarnation. It is 0 for a member that is down, which some nodes may have
-    forgotten.
+    """Returns a hash of a member's name, boot ID and incarnation.
+
+    The hash is 0 for a member that is down, because some nodes may already have forgotten that member.
     """
     return hash_of(f"{claim.name}/{claim.boot}/{claim.incarnation}".encode()) if claim.is_live else 0

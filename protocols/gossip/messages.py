@@ -49,7 +49,7 @@ class Claim(Message):
     by: str
     """The node that made this statement. It is recorded so that each node's suspicion is counted only once."""
     replaces: int = 0
-    """The boot ID of an earlier process with the same name that this incarnation overrides, or 0 if there is none."""
+    """The boot ID of an earlier process that had the same name and that this process replaces, or 0 if there is none."""
 
     @property
     def order(self) -> tuple[int, int, int]:

@@ -1,7 +1,7 @@
 """A gossip member: it probes other members, disseminates updates, and periodically exchanges its full state with a random member.
 
-The node counts only the time in which it was running, so a long gap between two ticks counts as `TICK_MS_MAX`. A process that was paused
-therefore reads the pending responses before it suspects any member.
+A long gap between two ticks counts as only `TICK_MS_MAX`, so timeouts do not expire while the process is paused. When the process resumes,
+it can read the pending responses before it suspects any member.
 """
 
 from collections.abc import Sequence
@@ -41,7 +41,7 @@ The value is low enough for the `Nack` to arrive before the requester gives up.
 """
 REPAIR_MS = 1_000
 REPAIR_MS_PER_MEMBER = 10
-"""The minimum interval between two full state exchanges that a hash mismatch triggers. It is multiplied by the member count.
+"""The minimum interval, in milliseconds per member, between full state exchanges that are triggered by a hash mismatch.
 
 Hashes always differ while an update is spreading, and an exchange is expensive because it lists all members.
 """
@@ -52,7 +52,7 @@ Each exchange lists all members, so the longer interval keeps each member's traf
 """
 COLLECT_MS = 60_000
 LEAVE_SYNC_COUNT = 2
-"""The number of members to which a leaving node sends its state. It is more than one because a recipient may be dead."""
+"""The number of members to which a node sends its state when it leaves. Several recipients are used because some might be dead."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Relay:
-    """A ping that was sent on behalf of `requester`. `number` is the sequence number of the original request."""
+    """A ping that this node sent on behalf of another member (`requester`). `number` is the sequence number of that member's request."""
 
     requester: str
     number: int
@@ -152,7 +152,9 @@ class GossipNode(Membership):
 
     @property
     def has_left(self) -> bool:
-        """True once a remaining member has received this node's state, or no other member is alive."""
+        """True once this node has finished leaving, which means that another member has received its final state or that no other member is
+        alive.
+        """
         return self.is_leaving and (self._is_leave_synced or not self.live())
 
     def tick(self, now_ms: int) -> None:
@@ -181,7 +183,7 @@ class GossipNode(Membership):
             self.store.collect(self.now_ms // 1000)
 
     def receive(self, sender: str, packet: Packet, *, is_stream: bool = False) -> None:
-        """Handles a packet and responds to the address `sender`.
+        """Handles a packet, and sends any response to the address in `sender`.
 
         The source address of a datagram may be forged, so large responses are sent only to requests that arrived over a stream.
         """
@@ -270,7 +272,7 @@ class GossipNode(Membership):
             self._round.append(name)
 
     def _probe_indirectly(self, probe: Probe) -> None:
-        """Requests indirect probes, and also pings over a stream in case only datagrams are being lost."""
+        """Requests indirect probes. It also repeats the ping over a stream, in case datagrams are being lost while streams still work."""
         target = self.members[probe.name]
         helpers = self._sample_live(self.options.helpers, other_than=probe.name)
         probe.is_indirect, probe.helpers = True, len(helpers)

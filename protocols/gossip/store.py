@@ -15,8 +15,8 @@ used.
 
 Two stores are compared in two ways. A digest lists, for each writer, the timestamp up to which a store has all of that writer's writes, so
 the other store sends only newer writes (Scuttlebutt). A two-level Merkle tree with `LEAVES` leaves shows whether and where the stores
-differ. The hashes also find what digests miss: for example, a replica might never forward a write because a second write has overwritten
-it, and then be lost together with that second write.
+differ. The hashes also find differences that digests miss. For example, a replica does not forward a write that it has overwritten. If that
+replica is then lost before it forwards the newer write, a peer can lack both writes although its digest is up to date.
 
 A cell without a value is a tombstone. It is kept for `TOMBSTONE_TTL_S`, during which every replica should receive it.
 """
@@ -37,10 +37,10 @@ DELTA_BYTES_MAX = 1 << 20
 COUNT_MAX = 1 << 62
 """The maximum absolute total that one writer may add to one counter. The total has to fit in 64 bits."""
 UPDATES_MAX = 10_000
-"""The maximum number of changes that wait to be broadcast. Further changes spread when two stores are next compared."""
+"""The maximum number of changes that are queued for broadcast. Any further changes are replicated later, when two stores are compared."""
 
 Digest = tuple[tuple[int, int], ...]
-"""Sorted pairs of a writer and the Lamport timestamp up to which the store has all of that writer's writes."""
+"""A summary of a store, as sorted (writer, Lamport timestamp) pairs. The store has all writes that the writer made up to that timestamp."""
 
 
 class Kind(IntEnum):
@@ -208,7 +208,9 @@ class GossipStore:
         return tuple((writer, min(stamp, cells[count].stamp - 1)) for writer, stamp in self.digest()), self._with_ages(cells[:count])
 
     def reach(self, reached: Digest) -> None:
-        """Records that this store has merged each listed writer's writes up to the listed timestamp."""
+        """Advances this store's digest. For each (writer, timestamp) pair, the store must have merged all writes that the writer made up to
+        that timestamp.
+        """
         for writer, stamp in reached:
             self._reached[writer] = max(stamp, self._reached.get(writer, 0))
 
@@ -268,7 +270,9 @@ def _version_hash(address: int, cell: Cell) -> int:
 
 
 def _count_within(cells: Sequence[Cell], bytes_max: int) -> int:
-    """Returns how many leading cells fit in `bytes_max`. The result is at least one, so that every exchange makes progress."""
+    """Returns how many cells from the start of the list fit in `bytes_max`. The result is at least one, so that every exchange makes
+    progress.
+    """
     total_bytes = 0
     for count, cell in enumerate(cells):
         total_bytes += _size(cell)

@@ -27,7 +27,9 @@ def transmissions_max(multiplier: int, members: int) -> int:
 
 
 class Suspicion:
-    """The suspicion timer for one incarnation of one member. `wanted` confirmations reduce the timeout to its minimum."""
+    """The suspicion timer for one incarnation of one member. `wanted` is the number of confirmations that reduce the timeout to its
+    minimum.
+    """
 
     def __init__(self, now_ms: int, by: str, *, wanted: int, min_ms: int, max_ms: int) -> None:
         self._began_ms = now_ms

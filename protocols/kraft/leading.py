@@ -72,7 +72,9 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     def _send_records(
         self, me: KRaftLeader, name: NodeId, fetch: Fetch, shared: dict[tuple[int, int], bytes], *, may_send_commit: bool
     ) -> bool:
-        """Responds to a fetch if there are new records, a new high watermark or a new heartbeat round. Returns True if it responded."""
+        """Responds to a fetch if there are new records, a new high watermark or a new heartbeat round. Returns True if a
+        response was sent.
+        """
         state, log = self.state, self.state.log
         records = b""
         if fetch.offset < log.last and fetch.room > 0:
@@ -151,9 +153,9 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     # Removal
 
     def _notify_removed(self, me: KRaftLeader, name: NodeId, fetch: Fetch) -> None:
-        """Sends a removed member the high watermark, capped at the end of that member's log, so that it can learn of its removal.
+        """Sends the high watermark to a removed member, so that the member can learn of its removal.
 
-        The member receives no further records.
+        The value is capped at the end of that member's log. The member receives no further records.
         """
         state = self.state
         if state.rules.meets(state.log, fetch.offset, fetch.last_epoch) and min(state.commit, fetch.offset) > fetch.high_watermark:

@@ -14,8 +14,9 @@ from quorate.protocols.core import Message, NodeId, message
 class Fetch(Message):
     """A request for the records after (`offset`, `last_epoch`).
 
-    The follower's log is on disk up to `durable`, and is known to be committed up to `high_watermark`. The follower has seen heartbeat
-    round `round` and can accept `room` bytes. A fetch that repeats an `id` requests no further records.
+    `durable` is the offset up to which the follower's log is on disk, and `high_watermark` is the latest commit index that the follower
+    knows. `round` is the latest heartbeat round that it has seen, and `room` is the number of bytes that it can accept. A fetch with the
+    same `id` as an earlier one requests no further records.
     """
 
     epoch: int
@@ -45,7 +46,7 @@ class Fetched(Message):
 class Diverging(Message):
     """Reports that the leader's log does not contain (`offset`, `last_epoch`).
 
-    The last position at which the logs may match is `end_offset`, where `diverging_epoch` ends in the leader's log.
+    `end_offset` is the last position at which the logs might match. It is the end of the epoch `diverging_epoch` in the leader's log.
     """
 
     epoch: int
@@ -70,7 +71,7 @@ class SnapshotId(Message):
 
 @message(104)
 class FetchSnapshot(Message):
-    """A request to transfer this snapshot, or the one that has replaced it."""
+    """A request to transfer the named snapshot. If a newer snapshot has replaced it, the leader sends the newer one."""
 
     epoch: int
     snapshot: str

@@ -21,7 +21,7 @@ class Rules(TermRules):
         return log.durable
 
     def counts_offset(self, *, meets: bool) -> bool:
-        """Returns True if a fetch counts as an acknowledgement, which requires its position to match the leader's log (KIP-595)."""
+        """Returns True if a fetch counts as an acknowledgement. It counts only if its position matches the leader's log (KIP-595)."""
         return meets
 
     def meets(self, log: Log, offset: int, epoch: int) -> bool:
@@ -32,7 +32,9 @@ class Rules(TermRules):
         return log.term_at(offset) == epoch
 
     def continues(self, log: Log, offset: int) -> bool:
-        """Returns True if records that follow `offset` belong at the end of the log. This is False for a late or duplicate response."""
+        """Returns True if the received records, which start after `offset`, continue the local log. Returns False for a late or duplicate
+        response.
+        """
         return offset == log.last
 
     def concerns(self, log: Log, offset: int, epoch: int) -> bool:

@@ -96,8 +96,8 @@ class ReplicaHandler:
     def on_heartbeat(self, me: Replica, sender: NodeId, message: Heartbeat) -> None:
         """Replies to a heartbeat without waiting for the disk, because the reply acknowledges no entries.
 
-        The heartbeat's commit index covers only entries that this replica has acknowledged, although the replica might have lost them
-        since.
+        The heartbeat's commit index covers only entries that this replica has acknowledged. The index is ignored if the replica has since
+        lost some of those entries.
         """
         state = self.state
         me.acknowledged = message.commit

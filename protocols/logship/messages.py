@@ -3,7 +3,7 @@
 from quorate.protocols.core import NUMBER_MAX, Message, NodeId, message
 
 GENERATION_STEP = 1000
-"""The factor that packs the number of promotions and the primary's member number into one readable integer.
+"""The multiplier in a generation number, which is the number of promotions * `GENERATION_STEP` + the primary's member ID.
 
 For example, 2003 is the second generation, with node 3 as its primary. If two operators promote two nodes at the same time, they create two
 different generations, and one of them is higher.
@@ -12,8 +12,8 @@ assert NUMBER_MAX < GENERATION_STEP
 
 
 def next_generation(known: int, number: int) -> int:
-    """Returns the generation that the member with ID `number` starts when it is promoted. `known` is the newest generation that it has
-    seen.
+    """Returns the generation that a member starts when it is promoted. `number` is the member's ID, and `known` is the newest generation
+    that it has seen.
     """
     return (known // GENERATION_STEP + 1) * GENERATION_STEP + number
 
@@ -91,8 +91,8 @@ class HeartbeatReply(Message):
 
 @message(256)
 class StartOver(Message):
-    """Tells a replica to discard its log and state. The replica's log begins after (`index`, `term`), an entry that the primary will never
-    have.
+    """Tells a replica to discard its log and state. The replica's snapshot ends at (`index`, `term`), and the primary's log will never
+    contain that entry.
     """
 
     generation: int

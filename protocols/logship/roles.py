@@ -15,7 +15,7 @@ class Replica:
 
     primary: NodeId | None = None
     aligned: int = UNALIGNED
-    """The index up to which the log is known to match that of this generation's primary."""
+    """The index up to which the local log is known to match the log of the current primary."""
     ack: int | None = None
     """The index that the next `Shipped` message will acknowledge. One message covers all entries received in a batch of inputs."""
     round: int = 0
@@ -61,10 +61,10 @@ class Switchover:
 
 @dataclass(slots=True)
 class Primary(LeaderRole):
-    """The primary role. Once `first_index` is committed, so are all inherited entries."""
+    """The primary role. The entries from earlier generations are all committed once the entry at `first_index` is committed."""
 
     semisync: bool
-    """True while the primary is waiting for acknowledgements before it commits."""
+    """True while commits require acknowledgements from replicas (semi-synchronous mode)."""
     heartbeat_at: int
     peers: dict[NodeId, Peer] = field(default_factory=dict)
     shipped_in: dict[NodeId, int] = field(default_factory=dict)
@@ -76,7 +76,7 @@ class Primary(LeaderRole):
     catch_up: CatchUp = field(default_factory=lambda: CatchUp(0, 0))
     """Tracks the replicas' lag during a fallback to the asynchronous mode. The fallback ends once the lag is shorter than the timeout."""
     waiting_since: int | None = None
-    """The timer tick since which a locally durable entry has been waiting for an acknowledgement."""
+    """The timer tick at which a locally durable entry started waiting for an acknowledgement."""
     reads: list[Token] = field(default_factory=list)
     switchover: Switchover | None = None
 

@@ -73,10 +73,10 @@ class Rules(ChangeRules):
         return log.durable
 
     def waits_for(self, matches: Sequence[int], acks: int) -> int:
-        """Returns the highest index that `acks` replicas have, which limits semi-synchronous commits
-        (rpl_semi_sync_source_wait_point=AFTER_SYNC).
+        """Returns the highest index that the required number of replicas (`acks`) have stored.
 
-        A read on the primary therefore never sees a write that no replica has.
+        A semi-synchronous commit cannot go beyond this index (rpl_semi_sync_source_wait_point=AFTER_SYNC). A read on the primary therefore
+        never sees a write that no replica has.
         """
         return sorted(matches)[-acks] if len(matches) >= acks else 0
 
@@ -87,7 +87,7 @@ class Rules(ChangeRules):
     # Reads and changes
 
     def may_read(self, commit: int, first_index: int) -> bool:
-        """Returns True if the primary may serve reads, which requires it to have committed all the entries that it inherited."""
+        """Returns True if the primary may serve reads. It must first commit all entries from earlier generations."""
         return commit >= first_index
 
     # Planned switchover

@@ -107,8 +107,8 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
     def _on_base_reported(self, peer: Peer, sender: NodeId, message: Mismatch) -> None:
         """Handles a replica whose log begins above the probed index, by probing at the start of the replica's log.
 
-        If the primary's log does not reach that index, the replica's history differs and can never match, because all future entries belong
-        to the current generation.
+        If the primary's log ends before that point, the replica has entries from an older generation that the primary lacks. The primary
+        adds only entries of the current generation, so the logs can never match, and the replica is told to start over.
         """
         state = self.state
         base = message.index - 1
@@ -162,8 +162,8 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
         """Sends each replica its missing entries, as far as flow control allows. `batch` holds the entries that are about to be written."""
         state, log = self.state, self.state.log
         shared: dict[int, tuple[Ship, int]] = {}
-        """A cache of the `Ship` messages built so far, each with its last index, keyed by first index. Most replicas need the
-        same message.
+        """A cache of the `Ship` messages built so far. It maps a first index to the message and its last index. Most replicas need the same
+        message.
         """
         if batch and len(packed) <= state.options.append_bytes_max:
             shared[batch[0].index] = self._ship(me, batch[0].index - 1, log.last, packed), log.last
@@ -193,9 +193,10 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
                 return
 
     def _ship(self, me: Primary, previous: int, end: int, packed: bytes) -> Ship:
-        """Builds the message for the entries after `previous`, up to `end`.
+        """Builds the `Ship` message for the entries above index `previous`, up to index `end`.
 
-        The message is sent once the entries are durable on the primary, which in the asynchronous mode is also when they commit.
+        The message is sent once the entries are durable on the primary. In the asynchronous mode, the entries are committed at the same
+        moment.
         """
         state = self.state
         previous_term = state.log.term_at(previous)

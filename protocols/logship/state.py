@@ -64,7 +64,7 @@ class LogshipState(LogState[Primary]):
 
     @property
     def number(self) -> int:
-        """This node's numeric member ID if the configuration lists the node, with its current disk, as a voter. Otherwise it is 0."""
+        """This node's numeric member ID. It is 0 unless the configuration lists the node as a voter with its current disk."""
         if not self.configuration.has_voter(self.node, self.options.storage):
             return 0
         member = self.configuration.get(self.node)
@@ -130,7 +130,9 @@ class LogshipState(LogState[Primary]):
             self._roll_back(self.snapshot)
 
     def start_over(self) -> None:
-        """Discards the log and the state, because even the snapshot is not part of the primary's history."""
+        """Discards the log, the snapshot and the state. This is needed when the snapshot includes entries that the primary does
+        not have.
+        """
         self.note("started_over", base=self.log.base, last=self.log.last, committed=self.commit)
         self._reset(0, 0, None)
         self.out.truncate = 0
@@ -156,8 +158,8 @@ class LogshipState(LogState[Primary]):
         self.read_configurations()
 
     def _roll_back(self, to: Snapshot | None) -> None:
-        """Rolls back a state machine that has applied discarded entries. It is restored from the snapshot `to`, and then reapplies later
-        entries.
+        """Rolls back a state machine that has applied discarded entries. The machine is restored from the given snapshot, and then
+        reapplies the later entries.
         """
         self.out.rollback = True
         self.out.snapshot = NOTHING if to is None else to

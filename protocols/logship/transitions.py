@@ -1,4 +1,4 @@
-"""Decides which node is the primary: at first the member with the lowest ID, and later the node that an operator names.
+"""Decides which node is the primary. The first primary is the member with the lowest ID, and an operator chooses each later one.
 
 Roles change only in this module, and a timeout never promotes a node.
 
@@ -78,7 +78,7 @@ class RoleTransitions:
         self.advance()
 
     def advance(self) -> None:
-        """Makes a pending primary the primary once its generation is durable. This is called after each sync and on each tick."""
+        """Completes a pending promotion once the new generation is durable. This is called after each sync and on each tick."""
         state, log = self.state, self.state.log
         heir = state.role
         if not isinstance(heir, PendingPrimary) or not state.rules.leads(durable=state.promise_durable):

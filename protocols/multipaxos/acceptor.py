@@ -44,7 +44,7 @@ class Acceptor:
         state.send_after_sync(to, Promise(message.ballot, message.first, through, last, state.commit, pack(votes)))
 
     def refuse(self, to: NodeId, ballot: int) -> None:
-        """Notifies the owner of `ballot` that it is rejected, and reports the ballot that this acceptor has promised."""
+        """Notifies the proposer that its ballot is rejected, and reports the ballot that this acceptor has promised."""
         self.state.send_after_sync(to, Preempted(self.state.ballot, ballot))
 
     def send_snapshot(self, to: NodeId) -> None:
@@ -69,7 +69,7 @@ class Acceptor:
         values = unpack_received(message.values, marked=True)
         first = values[0].index if values else 1
         if first < 1:
-            raise InvalidMessage(f"slots start at 1, got a value for slot {first}")
+            raise InvalidMessage(f"slot numbers must be at least 1, got a value for slot {first}")
         if first > log.last + 1 + state.options.gap_max:
             # A leader's first accept to a peer starts above the leader's commit index, however far behind the peer is. A vote there would
             # leave a gap that no promise can report. The accept is therefore treated as lost, and the next heartbeat reply shows the leader
@@ -77,7 +77,10 @@ class Acceptor:
             return
         for slot, entry in enumerate(values, first):
             if entry.index != slot or entry.term != ballot or entry.kind & FAST:
-                raise InvalidMessage(f"expected slot {slot} of ballot {ballot}, got slot {entry.index} of ballot {entry.term}")
+                raise InvalidMessage(
+                    f"expected a classic-round value for slot {slot} in ballot {ballot}, got an entry of kind {entry.kind} for slot "
+                    f"{entry.index} in ballot {entry.term}"
+                )
         votes, commit, slots = 0, state.commit, log.entries
         for entry in values:
             slot = entry.index
@@ -160,7 +163,9 @@ class Acceptor:
     # Learning
 
     def learn(self, entry: Entry) -> None:
-        """Records the chosen value of the next slot. It is stored as a vote in the current ballot, in which no other value is possible."""
+        """Records the chosen value of the next slot. The value is stored as a vote in the current ballot, which is safe because no later
+        ballot can propose a different value.
+        """
         state, log = self.state, self.state.log
         assert entry.index == state.commit + 1, (state, entry)
         known = log.get(entry.index)

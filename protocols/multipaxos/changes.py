@@ -1,4 +1,4 @@
-"""Membership changes in Multi-Paxos: the shared rules, applied to a window of `alpha` slots.
+"""Membership changes in Multi-Paxos. They follow protocols/shared/membership, but each change is delayed by `alpha` slots.
 
 A change takes effect when two conditions hold. First, its configuration governs every unchosen slot, which happens `alpha` slots after its
 own slot. Second, a quorum of that configuration has recorded on disk that all earlier slots are chosen, so the group can continue without
@@ -42,7 +42,7 @@ class WindowMembership(Membership[Leader]):
     def in_force(self) -> Configuration:
         """The latest configuration, except that a voter whose promotion has not taken effect yet is shown as a learner.
 
-        Until the promotion takes effect, no other node may be shut down on the assumption that the new voter counts.
+        Otherwise an operator might shut down another node in the belief that the new voter already counts towards the quorum.
         """
         known = self.state.configurations
         latest = known[-1]
@@ -52,9 +52,10 @@ class WindowMembership(Membership[Leader]):
         return replace(latest, members=tuple(replace(member, voter=False) if member.name in early else member for member in latest.members))
 
     def _is_known(self, me: Leader, configuration: Configuration) -> bool:
-        """Returns True if a quorum of the configuration has recorded on disk that all slots governed by earlier configurations are chosen.
+        """Returns True if the group no longer needs the members of earlier configurations.
 
-        The group can then continue without the members of those earlier configurations.
+        This is the case once a quorum of the given configuration has recorded on disk that the slots of all earlier configurations are
+        decided.
         """
         state = self.state
         if not configuration.index:

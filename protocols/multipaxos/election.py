@@ -28,10 +28,12 @@ class Elections(ElectionTimer):
         self.state: PaxosState = state
         self.acceptor = acceptor
         self.reported_at: int | None = None
-        """The timer tick at which a part of a multi-part phase 1 report was last sent or received."""
+        """The timer tick at which this node last sent or received part of a long phase 1 report."""
 
     def back_off(self) -> None:
-        """Gives the owner of a higher ballot time to win. Duelling proposers must not retry in lockstep."""
+        """Delays this node's next attempt, so that the owner of a higher ballot has time to win. Competing proposers must not retry in
+        lockstep.
+        """
         self.preemptions = min(self.preemptions + 1, BACKOFF_DOUBLINGS_MAX)
         self.restart_timer_quickly()
 
@@ -79,7 +81,7 @@ class Elections(ElectionTimer):
         return granted_count(me.votes, voters) >= majority(len(voters))
 
     def has_lost(self, refusals: set[NodeId]) -> bool:
-        """Returns True if a majority has refused, so that there is no point in waiting."""
+        """Returns True if a majority has refused the pre-vote, so this node need not wait for the remaining replies."""
         voters = self.state.present.voters
         return len(refusals & voters) >= majority(len(voters))
 
@@ -99,9 +101,10 @@ class Elections(ElectionTimer):
         return granted and self._yields_to(sender, message)
 
     def _yields_to(self, sender: NodeId, message: Ask) -> bool:
-        """Returns True if this pre-candidate should yield to another one, which avoids a duel.
+        """Returns True if this pre-candidate should yield to another one, so that the two do not compete.
 
-        The lower-ranked node yields, but never twice in a row, because the other node may be able to send but not to receive.
+        The lower-ranked node yields. It never yields twice in a row, because the other node might be unable to receive messages and would
+        then never win.
         """
         state = self.state
         if not isinstance(state.role, PreCandidate) or self.yielded:

@@ -147,7 +147,9 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 self.acceptor.on_chosen(me, message)
 
     def _follow(self, leader: NodeId, ballot: int) -> bool:
-        """Follows the leader of a ballot and returns True. If a higher ballot was promised, notifies that leader and returns False."""
+        """Follows the leader of a ballot and returns True. If this node has promised a higher ballot, it rejects the leader instead and
+        returns False.
+        """
         state = self.state
         if not state.rules.may_accept(ballot, state.ballot):
             self.acceptor.refuse(leader, ballot)
@@ -155,14 +157,17 @@ class MultiPaxos(LeaderBasedCore[Leader]):
         role = state.role
         if ballot != state.ballot or not isinstance(role, Follower) or role.leader != leader:
             if ballot == state.ballot and isinstance(role, Leader):
-                raise InvalidMessage(f"{leader} claims to be the leader of ballot {ballot}, but this node is its leader")
+                raise InvalidMessage(f"{leader} claims to be the leader of ballot {ballot}, but this node owns that ballot")
             check_term(ballot, state.ballot)
             self._become_follower(ballot, leader)
         self.elections.leader_heard()
         return True
 
     def _on_prepare(self, sender: NodeId, message: Prepare) -> None:
-        """Promises the ballot, unless a higher one was promised, a leader is active, or the requested slots have been compacted."""
+        """Handles a `Prepare` by promising its ballot.
+
+        No promise is made if this node has promised a higher ballot, if a leader is active, or if the requested slots have been compacted.
+        """
         state, ballot = self.state, message.ballot
         if not state.rules.may_promise(ballot, state.ballot):
             self.acceptor.refuse(sender, ballot)

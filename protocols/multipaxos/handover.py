@@ -33,8 +33,8 @@ class Handover(LeadershipTransfer):
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader, to: NodeId) -> None:
-        """Tells the node `to` to prepare a ballot immediately. That node does not wait for the lease to expire, so the leader drops its
-        lease.
+        """Tells the successor (`to`) to prepare a ballot immediately. The successor does not wait for the lease to expire, so the leader
+        drops its lease.
         """
         if self.state.rules.drops_lease_before_hand_over():
             me.lease_forfeited = True

@@ -43,7 +43,9 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
                     me.peers[member.name] = Peer(next=state.commit + 1, heard=state.timer, catch_up=CatchUp(last, state.timer))
 
     def on_changed(self, me: Leader) -> None:
-        """Starts tracking the members of a newly proposed configuration. They receive values before that configuration governs."""
+        """Starts tracking the members of a newly proposed configuration. They start receiving values before that configuration takes
+        effect.
+        """
         self.track_peers(me)
 
     def forget(self, me: Leader, name: NodeId) -> None:
@@ -59,10 +61,9 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         return f"{name} has replicated {peer.match} of {me.opened} slots"
 
     def follow_governing(self, me: Leader) -> None:
-        """Resets the lease when a new configuration begins to govern, because a quorum of that configuration must grant it again. It is
-        called once per batch of inputs.
+        """Resets the lease when a new configuration takes effect, because a quorum of that configuration must grant the lease again.
 
-        Reads wait as long as phase 1 has not been completed for the next slot.
+        This method is called once per batch of inputs. Reads wait until phase 1 is complete for the next slot.
         """
         state = self.state
         if state.configuration.index > me.tracked_configuration:
@@ -115,7 +116,9 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         me.count_rounds(self.state.present.voters, me.peers, self.state)
 
     def has_lease(self, me: Leader) -> bool:
-        """Returns True if the leader's lease is valid, so that no other ballot can have a quorum yet. This assumes bounded clock drift."""
+        """Returns True if the leader's lease is valid, which means that no other ballot can have a quorum yet. This assumes bounded clock
+        drift.
+        """
         present = self.state.present
         return present.index == me.governs_from and me.has_lease(present.voters, self.state)
 
@@ -152,8 +155,8 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         state = self.state
         commit = state.commit
         shared: dict[int, tuple[Accept, int]] = {}
-        """A cache of the `Accept` messages built so far, each with its last slot, keyed by first slot. Most followers need the same
-        message.
+        """A cache of the `Accept` messages built so far. It maps a first slot to the message and its last slot. Most followers need the
+        same message.
         """
         if batch and batch[-1].index == me.opened and len(packed) <= state.options.accept_bytes_max:
             shared[batch[0].index] = Accept(state.ballot, commit, me.round, packed), me.opened

@@ -12,7 +12,7 @@ NUMBER_BITS = NUMBER_MAX.bit_length()
 
 
 def next_ballot(seen: int, number: int) -> int:
-    """Returns a ballot for the node with ID `number`, in the round that follows the round of ballot `seen`."""
+    """Returns a ballot that is one round higher than the ballot in `seen`. `number` is the ID of the node that owns the new ballot."""
     return (((seen >> NUMBER_BITS) + 1) << NUMBER_BITS) | number
 
 
@@ -20,9 +20,9 @@ def next_ballot(seen: int, number: int) -> int:
 class Promised(Message):
     """The hard state, which must be durable before any response in this ballot is sent. The node never votes or promises below `ballot`.
 
-    All slots up to `chosen` were known to be chosen, so a restarted node does not depend on the acceptors of an obsolete configuration.
-    `number` is the node's own member number, or 0 while it is unknown. The node's name does not identify it, because the name might refer
-    to another disk in configurations that the node has not learned yet.
+    `chosen` is the saved commit index. With it, a restarted node does not depend on the acceptors of an obsolete configuration. `number` is
+    the node's own member ID, or 0 while it is unknown. The node's name is not enough to identify it, because a configuration that the node
+    has not seen yet might list that name with another disk.
     """
 
     ballot: int
@@ -78,7 +78,10 @@ class Promise(Message):
 
 @message(155)
 class Preempted(Message):
-    """Rejects ballot `asked`, because the sender has promised `ballot` or has compacted the slots that the proposer is missing."""
+    """Rejects a ballot, because the sender has promised a higher one or has compacted the slots that the proposer is missing.
+
+    `asked` is the rejected ballot, and `ballot` is the sender's promise.
+    """
 
     ballot: int
     asked: int
@@ -113,7 +116,7 @@ class Heartbeat(Message):
     """The leader's heartbeat. `commit` never exceeds what the receiver has acknowledged, so the receiver can adopt it without checking its
     log.
 
-    `number` is the receiver's member number in the configuration that lists the receiver's disk.
+    `number` is the receiver's member ID, taken from the configuration that lists the receiver with its current disk.
     """
 
     ballot: int

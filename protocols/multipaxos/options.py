@@ -27,7 +27,9 @@ class MultiPaxosOptions(LeaseOptions):
     Nodes that start at the same time then do not wait for a full election timeout.
     """
     quick_tries: int = 6
-    """The number of fast election retries before a node falls back to full timeouts, in case only this node has lost the leader."""
+    """The number of fast election retries before a node falls back to full timeouts. The retries are limited because the other nodes might
+    still be able to reach the leader.
+    """
     accept_bytes_max: int = 1 << 20
     """The maximum size of one accept or one part of a promise. A single value that is larger is still sent."""
     window_messages: int = 256
@@ -36,8 +38,8 @@ class MultiPaxosOptions(LeaseOptions):
 
     @property
     def gap_max(self) -> int:
-        """The maximum number of consecutive slots without a vote. It is the sum of the slots in flight to one follower and the
-        open slots.
+        """The maximum number of consecutive slots without a vote. It is `alpha` plus the number of slots that can be in flight to one
+        follower.
         """
         return self.alpha + (self.window_bytes + self.accept_bytes_max) // HEADER_SIZE
 

@@ -22,7 +22,7 @@ class Prepares:
         self.acceptor = acceptor
 
     def begin(self, me: Preparing) -> None:
-        """Starts phase 1. This node's own votes are the first report, which counts once its promise is durable."""
+        """Starts phase 1. This node first reports its own votes, and that report counts once the node's promise is durable."""
         state = self.state
         for slot in range(state.commit + 1, state.log.last + 1):
             entry = state.log.get(slot)

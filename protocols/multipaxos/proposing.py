@@ -123,7 +123,7 @@ class Proposals:
     # Counting votes
 
     def count_beyond(self, me: Leader, name: NodeId, first: int, last: int) -> None:
-        """Records a node's votes in this ballot for a range of slots that lies beyond a gap in its votes."""
+        """Records a node's votes in this ballot for a range of slots, when the node has not voted in some earlier slot."""
         bit = me.bits.get(name, 0)
         for slot in range(max(first, self.state.commit + 1), min(last, me.opened) + 1):
             me.beyond[slot] = me.beyond.get(slot, 0) | bit
@@ -143,7 +143,7 @@ class Proposals:
         me.committed(commit)
 
     def _chosen_upto(self, me: Leader, upto: dict[int, int]) -> int:
-        """Returns the slot up to which a quorum of the only governing configuration has voted.
+        """Returns the highest slot up to which a quorum has voted. It is used when all open slots belong to the same configuration.
 
         `upto` maps each acceptor's bit in the voter mask to the end of that acceptor's contiguous votes in this ballot.
         """
@@ -158,7 +158,10 @@ class Proposals:
         return state.commit
 
     def _chosen_one_by_one(self, me: Leader, upto: dict[int, int]) -> int:
-        """Returns the end of the chosen prefix when some votes lie beyond gaps or several configurations govern the open slots."""
+        """Returns the highest slot up to which all slots are decided, checking one slot at a time.
+
+        This is needed when some acceptors have gaps in their votes, or when the open slots belong to several configurations.
+        """
         state, rules = self.state, self.state.rules
         chosen = state.commit
         for slot in range(state.commit + 1, max(min(me.opened, max(upto.values())), *me.beyond, 0) + 1):

@@ -18,7 +18,7 @@ class Follower:
     answer_due: bool = False
     """True if an `Accepted` message has to be sent. One message covers all accepts in a batch of inputs."""
     beyond: list[tuple[int, int]] = field(default_factory=list)
-    """The slot ranges above a gap that were accepted in the current batch of inputs, as (first slot, last slot)."""
+    """The ranges of slots that were accepted out of order in the current batch of inputs, as (first slot, last slot)."""
     round: int = 0
 
 
@@ -36,7 +36,7 @@ class PhaseOne:
     """The acceptors' reports for this ballot."""
 
     expected: dict[NodeId, int] = field(default_factory=dict)
-    """For each acceptor that received a prepare, the first slot of the next part of its report."""
+    """Maps each acceptor that received a `Prepare` to the slot at which the next part of its report must start."""
     complete: dict[NodeId, int] = field(default_factory=dict)
     """The acceptors whose report is complete, each with the number of copies of the report that have arrived."""
     reported: dict[int, Entry] = field(default_factory=dict)
@@ -66,11 +66,11 @@ class Leader(Leadership):
     prepared: set[int] = field(default_factory=set)
     """The indexes of the configurations in which a quorum has promised this ballot."""
     extended_to: int = -1
-    """The index of the latest configuration to whose acceptors phase 1 was extended."""
+    """The index of the latest configuration whose acceptors have been included in phase 1."""
     voted: int = 0
     """The slot up to which this node's own votes in this ballot count towards a quorum."""
     beyond: dict[int, int] = field(default_factory=dict)
-    """For each slot above a gap in some acceptor's votes, a bit mask of the acceptors that voted for it in this ballot."""
+    """The votes that arrived out of order. For each such slot, a bit mask shows which acceptors voted in this ballot."""
     chosen: set[int] = field(default_factory=set)
     """The slots in `beyond` that are known to be chosen."""
     peers: dict[NodeId, Peer] = field(default_factory=dict)
@@ -82,7 +82,7 @@ class Leader(Leadership):
     tracked_configuration: int = -1
     """The index of the latest configuration whose members are tracked in `peers`."""
     governs_from: int = 0
-    """The index of the configuration that governed the first unchosen slot at the last check."""
+    """The index of the configuration that applied to the first undecided slot at the last check."""
 
 
 Role = Follower | PreCandidate | Preparing | Leader

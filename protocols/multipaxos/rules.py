@@ -72,14 +72,14 @@ class Rules(ElectionRules):
         return counted >= needed
 
     def prepares_each(self) -> bool:
-        """Returns True, because phase 1 needs a quorum in every configuration that governs a slot ("Reconfiguring a State
+        """Returns True, because phase 1 needs a quorum from each configuration that decides any of the slots ("Reconfiguring a State
         Machine", 2010).
         """
         return True
 
     def outvotes(self, vote: Entry, known: Entry) -> bool:
-        """Returns True if `vote` has a higher ballot than `known`. The reported vote with the highest ballot determines the
-        proposal (P2c).
+        """Returns True if a reported vote (`vote`) has a higher ballot than the best one so far (`known`). The vote with the highest ballot
+        determines the proposal (P2c).
         """
         return vote.term > known.term
 
@@ -125,13 +125,15 @@ class Rules(ElectionRules):
         return configurations[0]
 
     def may_open(self, slot: int, commit: int, alpha: int) -> bool:
-        """Returns True if `slot` is at most `alpha` above the commit index, so that the leader knows which configuration governs it."""
+        """Returns True if the slot is at most `alpha` slots above the commit index. Only then does the leader know which configuration
+        decides the slot.
+        """
         return slot <= commit + alpha
 
     # Changes
 
     def change_is_alone(self, latest: Configuration, governed: int) -> bool:
-        """Returns True if the latest configuration already governs, so that another change may start.
+        """Returns True if the latest configuration has taken effect, so that another membership change may start.
 
         This rule makes consecutive quorums overlap and keeps leases valid.
         """

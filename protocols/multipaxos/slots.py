@@ -18,12 +18,12 @@ from quorate.protocols.shared.log import packed_size
 
 
 def proposed_in(entry: Entry | None, ballot: int) -> bool:
-    """Returns True if the entry is a vote for a value that the owner of this ballot proposed."""
+    """Returns True if the entry is a vote for a value that was proposed by the leader of the given ballot."""
     return entry is not None and entry.term == ballot and not entry.kind & FAST
 
 
 BLOCK_BITS = 10
-"""A block has 1,024 slots, and freeing one takes about 0.1 ms."""
+"""The base-2 logarithm of the block size. A block has 1,024 slots, and freeing one takes about 0.1 ms."""
 
 
 class Votes:
@@ -58,7 +58,7 @@ class Votes:
         block[slot] = entry
 
     def slice(self, low: int, high: int) -> list[Entry]:
-        """Returns the entries in the slots from `low` to `high` inclusive. None of the slots may be empty."""
+        """Returns the entries from slot `low` to slot `high` inclusive. Every slot in that range must have an entry."""
         found: list[Entry] = []
         while low <= high:
             block, end = self._blocks[low >> BLOCK_BITS], min(high, low | ((1 << BLOCK_BITS) - 1)) + 1
@@ -130,7 +130,7 @@ class Slots:
         return None if entry is None else first_term(entry)
 
     def slice(self, low: int, high: int) -> list[Entry]:
-        """Returns the entries in the slots from `low` to `high` inclusive. None of the slots may be empty."""
+        """Returns the entries from slot `low` to slot `high` inclusive. Every slot in that range must have an entry."""
         assert self.base < low and high <= self.filled, (self, low, high)
         return self.entries.slice(low, high)
 
@@ -170,13 +170,13 @@ class Slots:
         return [fresh[slot] for slot in sorted(fresh)]
 
     def mark_written(self, serial: int, entries: list[Entry]) -> None:
-        """Records that the batch `serial` contains these votes, which are all of the unwritten ones."""
+        """Records that all unwritten votes have been added to the write batch with the given serial number."""
         if entries:
             self.pending.append((serial, entries[0].index, entries))
             self.fresh.clear()
 
     def synced(self, serial: int) -> list[Entry]:
-        """Records that all batches up to `serial` are durable, and returns the votes that have become durable."""
+        """Records that all write batches up to the given serial number are durable, and returns the votes that have become durable."""
         pending = self.pending
         durable: list[Entry] = []
         while pending and pending[0][0] <= serial:

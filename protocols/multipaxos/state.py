@@ -51,7 +51,7 @@ class PaxosState(ElectedState[Leader]):
         self.seen = self.ballot
         """The highest ballot that this node has seen."""
         self.known_due = False
-        """True if a new configuration has begun to govern, so the commit index must be written to disk."""
+        """True if the commit index must be written to disk because a new configuration has taken effect."""
         self.known_durable = base
         """The commit index that this node would still know after a crash."""
         self.known_pending: deque[tuple[int, int]] = deque()
@@ -83,7 +83,7 @@ class PaxosState(ElectedState[Leader]):
 
     @property
     def configuration(self) -> Configuration:
-        """The latest known configuration, which may not govern yet."""
+        """The latest known configuration, which might not have taken effect yet."""
         return self.configurations[-1]
 
     def governing(self, slot: int) -> Configuration:
@@ -107,7 +107,9 @@ class PaxosState(ElectedState[Leader]):
 
     @property
     def governed(self) -> int:
-        """The highest slot such that a configuration chosen in it would already govern every unchosen slot."""
+        """The commit index + 1 - `alpha`, or 0 if that is negative. A configuration that was chosen in this slot or earlier applies to all
+        undecided slots.
+        """
         return max(0, self.commit + 1 - self.options.alpha)
 
     def set_ballot(self, ballot: int) -> None:
@@ -125,12 +127,12 @@ class PaxosState(ElectedState[Leader]):
         return Promised(self.rules.ballot_to_persist(self.ballot), self.rules.chosen_to_persist(self.commit), self.number)
 
     def mark_known(self, serial: int) -> None:
-        """Records that the batch `serial` contains the current commit index."""
+        """Records that the current commit index is saved in the write batch with the given serial number."""
         self.known_due = False
         self.known_pending.append((serial, self.commit))
 
     def synced(self, serial: int) -> list[Entry]:
-        """Records that all batches up to `serial` are durable, and returns the votes that have become durable."""
+        """Records that all write batches up to the given serial number are durable, and returns the votes that have become durable."""
         self.synced_serial = max(self.synced_serial, serial)
         while self.known_pending and self.known_pending[0][0] <= serial:
             self.known_durable = self.known_pending.popleft()[1]

@@ -79,7 +79,9 @@ class Turn:
             state.out.packed = pack(entries) if packed is None else packed
 
     def _transfer_after_removal(self, me: Leader) -> None:
-        """Lets the most up-to-date acceptor take over without waiting for a timeout, after this leader's removal (thesis 3.10, 4.2.2)."""
+        """Hands leadership to the most up-to-date acceptor after this leader has been removed, which avoids an election timeout (thesis
+        3.10, 4.2.2).
+        """
         best = max(sorted(self.state.present.voters), key=lambda name: me.peers[name].match)
         self.handover.dismiss(me, best)
 
@@ -98,7 +100,9 @@ class Turn:
                 self._forget_removed(state.role)
 
     def _forget_removed(self, me: Leader) -> None:
-        """Stops tracking each removed member that is no longer an acceptor of any open slot, after sending it the commit index."""
+        """Stops tracking removed members once they are no longer acceptors of any open slot. Each of them is first sent the
+        commit index.
+        """
         state = self.state
         members = state.configuration.names
         for name, peer in list(me.peers.items()):

@@ -111,8 +111,8 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         state, log = self.state, self.state.log
         commit, last = state.commit, log.last
         shared: dict[int, tuple[Append, int]] = {}
-        """A cache of the `Append` messages built so far, each with its last index, keyed by first index. Most followers need the same
-        message.
+        """A cache of the `Append` messages built so far. It maps a first index to the message and its last index. Most followers need the
+        same message.
         """
         if batch and len(packed) <= state.options.append_bytes_max:
             first = batch[0].index
@@ -160,7 +160,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         return Append(self.state.term, previous, previous_term, self.state.commit, me.round, b"")
 
     def _append_from(self, me: RaftLeader, first: int) -> tuple[Append, int] | None:
-        """Returns a pair of the `Append` that starts at index `first` and its last index, or None if `first` has been compacted.
+        """Returns a pair: the `Append` that starts at index `first`, and its last index. Returns None if that entry has been compacted.
 
         The append is empty if `first` is past the end of the log.
         """
@@ -172,7 +172,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         return Append(state.term, first - 1, previous_term, state.commit, me.round, pack(entries)), first - 1 + len(entries)
 
     def is_busy(self, me: RaftLeader) -> bool:
-        """Returns True if a tick alone could make the leader send something before its next heartbeat.
+        """Returns True if the leader might have to send something before its next heartbeat, even if no message or request arrives.
 
         That is the case if a commit index is waiting to be sent, or if a snapshot transfer has to start or time out. Lost replies need no
         extra ticks, because the next heartbeat detects them.
@@ -190,7 +190,9 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
     # Removal
 
     def dismiss(self, me: RaftLeader, name: NodeId, peer: Peer) -> None:
-        """Sends a removed member the commit index that covers its removal. This is the last message that the member receives."""
+        """Sends a removed member the commit index, from which the member learns that its removal is committed. The member receives no
+        further messages.
+        """
         self.state.send(name, Commit(self.state.term, min(peer.match, self.state.commit)))
 
     def resign(self, me: RaftLeader) -> None:

@@ -19,11 +19,11 @@ QUICK_ATTEMPT_DELAYS = 4
 
 
 class LeasePromise:
-    """A voter's promise not to help elect a new leader while the current leader's lease might be valid. Each response renews it.
+    """A voter's promise not to help elect a new leader while the current leader's lease might be valid.
 
-    The promise counts from the tick after the response. It does not count from the arrival of the leader's message, because a message that
-    is read after a stall is more recent than the local clock suggests. A leadership transfer ends the promise, because the leader drops its
-    lease beforehand.
+    Each response to the leader renews the promise, starting at the next tick. The time at which the message was read is not used, because
+    the tick counter lags behind real time after the process has stalled. A leadership transfer ends the promise, because the leader drops
+    its lease beforehand.
     """
 
     def __init__(self, state: ElectedState[Leadership]) -> None:
@@ -31,8 +31,8 @@ class LeasePromise:
         self.until = state.rules.promised_at_start(state.restarted, state.options.promise_ticks)
         """The tick, on the clock `state.now`, at which the promise expires."""
         self.fresh = False
-        """True if this node has responded to a leader since the last tick. The promise is renewed at the next tick, when the
-        time is known.
+        """True if this node has responded to a leader since the last tick. The promise is then renewed at the next tick, when the tick
+        counter is up to date.
         """
 
     def give(self) -> None:
@@ -64,9 +64,10 @@ class ElectionTimer(ABC):
     def __init__(
         self, state: ElectedState[Leadership], rules: ElectionRules, quick_tries: int, quick_ticks_max: int, *, starts_quickly: bool
     ) -> None:
-        """Creates a timer that makes up to `quick_tries` election attempts after short delays, and then falls back to full timeouts.
+        """Creates the timer. The first election attempts use short delays, and later attempts wait for a full timeout.
 
-        `quick_ticks_max` is the maximum length of a short delay. If `starts_quickly` is True, the first attempt also uses a short delay.
+        `quick_tries` is the number of attempts with a short delay, and `quick_ticks_max` is the maximum length of such a delay. If
+        `starts_quickly` is True, the first attempt after startup also uses a short delay.
         """
         self.state = state
         self.rules = rules
@@ -112,7 +113,9 @@ class ElectionTimer(ABC):
         self.timeout = self.promises.remaining_ticks + self.quick_delay()
 
     def await_outcome(self) -> None:
-        """Gives an election in progress time to finish, whether this node is the candidate or a voter. The votes may still be syncing."""
+        """Gives an election in progress time to finish, whether this node is the candidate or a voter. The voters may still be writing
+        their votes to disk.
+        """
         self.restart_timer()
         if self.quick_tries:
             self.timeout = self.promises.remaining_ticks + QUICK_ATTEMPT_DELAYS * self.quick_ticks_max + self.quick_delay()

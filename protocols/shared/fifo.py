@@ -85,7 +85,7 @@ class Channel:
     def frame(self, now: int, size: int, after_sync: bool, make: Callable[[int, int, int, *Fields], M], *fields: *Fields) -> M:
         """Creates the next frame and keeps it until it is acknowledged.
 
-        `now` is in ticks. `size` is the number of bytes that the frame counts towards the limit on unacknowledged data.
+        `now` is the current time in ticks. `size` is the size of the frame in bytes, which counts towards the limit on unacknowledged data.
         """
         self.sent += 1
         self.acknowledged = self.received
@@ -102,7 +102,7 @@ class Channel:
         return len(self._unconfirmed) < frames_max and self.unconfirmed_bytes < bytes_max
 
     def confirm(self, received: int, now: int) -> None:
-        """Records that the other end has received all frames up to `received`."""
+        """Records the other end's acknowledgement of all frames up to the given sequence number."""
         waiting = self._unconfirmed
         if not waiting or waiting[0].sequence > received:
             return

@@ -41,8 +41,9 @@ class Leadership(LeaderRole):
     """The tick at which a message with only the commit index was last sent."""
 
     def open_round(self, round_: int, now: int, every: int) -> None:
-        """Records that a heartbeat round is being sent, and schedules the next one `every` ticks later. The current round may be sent
-        again.
+        """Records that a heartbeat round is being sent, and schedules the next one. `every` is the interval in ticks.
+
+        If `round_` is the number of the current round, that round is being resent.
         """
         if round_ > self.round:
             self.round = round_
@@ -74,8 +75,8 @@ class Leadership(LeaderRole):
             self.lease_from = state.rules.lease_start(sent.popleft()[1], state.now)
 
     def has_lease(self, voters: Set[NodeId], state: "ElectedState[Leadership]") -> bool:
-        """Returns True if the leader's lease is valid, so that these voters cannot have elected another leader. This assumes
-        bounded drift.
+        """Returns True if the leader's lease is valid, which means that these voters cannot have elected another leader. This assumes
+        bounded clock drift.
         """
         if self.lease_forfeited or not state.rules.may_read(state.commit, self.first_index):
             return False
@@ -96,4 +97,4 @@ class ElectedState(NodeState[Elected]):
     rng: Random
     incarnation: int
     restarted: bool
-    """True if the node might have granted a lease before a restart, and therefore does not remember it."""
+    """True if the node might have restarted, and so might have forgotten a lease that it granted."""

@@ -48,7 +48,7 @@ class FollowerTracker(ABC, Generic[Role]):
 
 @dataclass(slots=True)
 class PendingChange:
-    """A change that this node proposed, whose entry has been neither committed nor replaced."""
+    """A membership change that this node has proposed and whose outcome is not known yet."""
 
     index: int
     term: int
@@ -62,13 +62,13 @@ class Membership(ABC, Generic[Role]):
         self.state = state
         self.followers = followers
         self.pending: list[PendingChange] = []
-        """The pending changes, at most one for each term in which this node led. Each stays here until an entry is committed at
-        its index.
+        """The pending membership changes, at most one for each term in which this node was the leader. A change stays in the list until
+        some entry is committed at its index.
         """
 
     @property
     def in_effect(self) -> int:
-        """The log index up to which changes are complete."""
+        """The log index up to which all membership changes have taken effect."""
         return self.state.commit
 
     @abstractmethod

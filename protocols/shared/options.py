@@ -20,19 +20,23 @@ class LogOptions:
     entry_bytes_max: int = 1 << 20
     """The maximum size of the data of one proposal."""
     margin_entries: int = 10_000
-    """The number of entries that are kept after a snapshot covers them, for slow followers. `margin_bytes` limits their total size."""
+    """The number of log entries that are kept for slow followers, even though a snapshot covers them. `margin_bytes` limits their total
+    size.
+    """
     margin_bytes: int = 16 << 20
     transfer_retry_ticks: int = 100
     """The delay before a failed snapshot transfer is retried."""
     transfer_ticks_max: int = 60_000
-    """The time after which a snapshot transfer without a reported result counts as failed, so that no follower waits forever."""
+    """The timeout of a snapshot transfer. If no result is reported within this time, the transfer counts as failed, so that no follower
+    waits forever.
+    """
     waiting_reads_max: int = 100_000
     """The maximum number of pending reads. Further reads are refused as overloaded."""
     storage: str = ""
-    """The storage ID of the disk with which this node votes.
+    """The storage ID of this node's current disk.
 
-    The last configuration in the node's log might still name an earlier disk that was lost. The node cannot become the leader of such a
-    configuration, even as its only member.
+    The last configuration in the node's log might still list the node with an earlier disk that was lost. The node then cannot become the
+    leader, even if it is the only member.
     """
 
     def __post_init__(self) -> None:
@@ -51,7 +55,7 @@ class LogOptions:
 
 @dataclass(frozen=True, slots=True)
 class LeaseOptions(LogOptions):
-    """The options of engines that elect a leader, which can serve reads from a lease."""
+    """The options of engines that elect a leader. Such a leader can serve reads while it holds a lease."""
 
     election_ticks: int = 100
     """The election timeout, in ticks.
@@ -59,10 +63,11 @@ class LeaseOptions(LogOptions):
     A follower starts an election if it hears from no leader for this long. A leader steps down if it hears from no quorum for this long.
     """
     lease_ticks: int = 20
-    """How long a leader may serve reads after sending a heartbeat that a quorum confirms. The default is two heartbeat intervals.
+    """The duration of the leader's read lease, in ticks. The default is two heartbeat intervals.
 
-    After a crash, no node helps to elect a new leader before the lease has expired, so the lease accounts for most of the failover time.
-    Clocks may drift apart by 10% of the lease duration (see `promise_ticks`).
+    The lease starts when the leader sends a heartbeat, provided that a quorum confirms that heartbeat. After a crash, no node helps to
+    elect a new leader before the lease has expired, so the lease accounts for most of the failover time. Clocks may drift apart by 10% of
+    the lease duration (see `promise_ticks`).
     """
     commit_ticks: int = 0
     """The minimum interval between messages that carry only the commit index. If it is 0, such a message is sent whenever the index

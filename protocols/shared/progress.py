@@ -45,7 +45,7 @@ class CatchUp:
 
 
 class KnownPeer(Protocol):
-    """The information about a peer that the leader of every engine has."""
+    """The information that a leader keeps about each peer, in any engine."""
 
     match: int
     """The index up to which the peer's log is durable and matches the leader's log."""
@@ -62,7 +62,7 @@ class KnownPeer(Protocol):
 
 
 class HeardPeer(KnownPeer, Protocol):
-    """A peer whose `heard` time is never None, because it is initialized when the leader is elected."""
+    """A peer whose last-contact time (`heard`) is never None, because that time is initialized when the leader is elected."""
 
     heard: int
 
@@ -93,7 +93,7 @@ class SnapshotTransfer:
     index: int = 0
     """The last index of the snapshot in transit, or 0 if there is none."""
     retry_at: int = 0
-    """The timer tick before which no new transfer starts. The current transfer times out at this tick."""
+    """The earliest timer tick at which a new transfer may start. A transfer that is still running times out at this tick."""
 
     def begin(self, state: NodeState[LeaderRole], to: NodeId, snapshot: Snapshot, **fields: str) -> None:
         """Starts a transfer. The keyword arguments are added to the logged event."""
@@ -145,7 +145,9 @@ class Peer:
     mark_commit: int = 0
     """The commit index that was sent in heartbeat round `mark_round`. The follower had acknowledged all entries up to that index."""
     arrived: int = 0
-    """The last index that the follower had received, whether acknowledged or not, at the previous check for lost appends."""
+    """The last index that the follower had received at the time of the previous check for lost appends. The entry might not have been
+    acknowledged.
+    """
 
     def become_probe(self, next_index: int) -> None:
         assert next_index > self.match, self
@@ -187,7 +189,7 @@ class Peer:
             self.probe_round = round_
 
     def acked(self, match: int) -> bool:
-        """Records that the follower's log is durable up to `match`. Returns False if that was already known."""
+        """Records that the follower's log is durable up to the given index. Returns False if that was already known."""
         inflight = self.inflight
         while inflight and inflight[0][0] <= match:
             self.inflight_bytes -= inflight.popleft()[1]
@@ -219,7 +221,7 @@ class Peer:
         return True
 
     def shows_gap(self, round_: int, last: int) -> bool:
-        """Returns True if a heartbeat reply from a follower whose log ends at `last` shows that an earlier append was lost."""
+        """Returns True if a heartbeat reply shows that an earlier append was lost. `last` is the follower's last index in that reply."""
         if self.mark_round == 0 or round_ < self.mark_round:
             return False
         if self.state == REPLICATE:

@@ -65,8 +65,8 @@ class ReadBatch:
     """On a leader, the heartbeat round that confirms the reads."""
     index: int = 0
     confirmed: bool = False
-    """True once a quorum has confirmed the heartbeat round. It is set only by engines in which a confirmed read can still wait for its
-    index.
+    """True once a quorum has confirmed the heartbeat round. Only some engines set this flag, because their confirmed reads may still have
+    to wait for an index.
     """
     asked_at: int = 0
     """On a follower, the timer tick at which the request was last sent to the leader."""
@@ -182,7 +182,9 @@ class Reads(Generic[Role]):
     # On every node
 
     def tick(self) -> None:
-        """Repeats requests whose response is late, and refuses reads that have waited for an election timeout."""
+        """Repeats the read index requests that are overdue. It also refuses the reads that have been pending for a whole
+        election timeout.
+        """
         if not self.waiting_count:
             return
         state, options = self.state, self.state.options
@@ -201,7 +203,7 @@ class Reads(Generic[Role]):
             self.fresh = ReadBatch(state.timer)
 
     def become_leader(self) -> None:
-        """Reclaims the reads that were sent to the previous leader, because this node now confirms them itself."""
+        """Takes back the reads that this node forwarded to the previous leader. As the new leader, it confirms them itself."""
         for waiting in self.asked.values():
             self._touch_fresh()
             self.fresh.tokens.extend(waiting.tokens)

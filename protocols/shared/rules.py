@@ -33,7 +33,7 @@ class LeaseRules(ChangeRules):
         return commit >= first_index
 
     def read_round(self, last_round: int) -> int:
-        """Returns the heartbeat round that will confirm a new read. The round must be sent after the read arrives, so it is the next one
+        """Returns the number of the next heartbeat round. A read can be confirmed only by a round that is sent after the read arrives
         (6.4).
         """
         return last_round + 1

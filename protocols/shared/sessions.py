@@ -22,24 +22,27 @@ from typing import cast
 from quorate.protocols.core import Entry, StateMachine
 
 SESSIONS_MAX = 10_000
-"""The maximum number of sessions, since snapshots contain them all and the leader scans them all. A client process needs only
-one session.
+"""The maximum number of sessions. A limit is needed because snapshots contain all sessions and the leader scans them all. A client process
+needs only one session.
 """
 
 RESULTS_MAX = 4_096
 """The maximum number of results kept per session.
 
-The limit exceeds the number of requests that any client has in flight. It stops a client that never acknowledges its results.
+The limit is higher than the number of requests that any client has in flight. It protects against a client that never acknowledges its
+results.
 """
 
 RESULT_BYTES_MAX = 64 * 1_048_576
-"""The maximum total size of all kept results, including `RESULT_OVERHEAD` for each.
+"""The maximum total size of all stored results, including `RESULT_OVERHEAD` for each.
 
-The limit is checked before a command is applied, so one result may exceed it.
+The limit is checked before a command is applied, so the total can exceed the limit by one result.
 """
 
 RESULT_OVERHEAD = 100
-"""The approximate memory overhead of a kept result. Counting this overhead makes `RESULT_BYTES_MAX` limit the result count too."""
+"""The approximate memory overhead of a stored result, in bytes. Because this overhead is counted, `RESULT_BYTES_MAX` also limits the number
+of results.
+"""
 
 TTL_MS_MIN = 1_000
 """The minimum TTL. A TTL that is shorter than the leader's scan interval would be meaningless."""
@@ -51,7 +54,9 @@ SCAN_INTERVAL_MS = 1_000
 """The interval at which the leader scans all sessions. A TTL is a lower bound, so a session may expire somewhat late."""
 
 RETRY_MS = 5_000
-"""The time after which a proposed expiry that has had no effect is presumed lost or outdated, and the session is checked again."""
+"""How long the leader waits for a proposed expiry to take effect. After this time, the proposal is presumed lost or outdated, and the
+session is checked again.
+"""
 
 STEP_BYTES = 65_536
 """The number of bytes to encode or restore in one step, which takes well under 2 ms."""
@@ -64,7 +69,7 @@ CLOSE = 4
 EXPIRE = 5
 
 NONCE_BYTES = 16
-"""The size of the random nonce that a client chooses, so that a retried open finds the session of the first attempt."""
+"""The size of the random nonce in a request to open a session. The nonce lets a retry find the session that the first attempt opened."""
 
 _COMMAND = Struct("<BQQQ")
 COMMAND_OFFSET = _COMMAND.size
@@ -82,15 +87,15 @@ class Status(IntEnum):
     """The first byte of a result."""
 
     DONE = 0
-    """The command was applied, now or earlier. The payload is the inner machine's result."""
+    """The command was applied, either now or earlier. The payload is the result from the wrapped state machine."""
     OPENED = 1
-    """The session is open. Decode the result with `opened`."""
+    """The session is open. Use the function `opened` to decode the result."""
     EXPIRED = 2
     """The session does not exist. This copy of the command was not applied, but an earlier copy may have been."""
     STALE = 3
     """The command is a late duplicate. Its result was dropped because the client had already acknowledged it."""
     FULL = 4
-    """The command was not applied because there are too many sessions or kept results. A client frees results by acknowledging them."""
+    """The command was not applied because there are too many sessions or stored results. A client frees results by acknowledging them."""
     MALFORMED = 5
     """The data is not a valid session request. Nothing was applied."""
 
@@ -130,7 +135,9 @@ def close(session: int) -> bytes:
 
 
 def expire(session: int, last_index: int) -> bytes:
-    """Encodes a request to expire a session if `last_index` is still its last entry. Only `StateMachine.due` proposes it."""
+    """Encodes a request to expire a session. The request has no effect if the session has been used since the entry at `last_index`. Only
+    `StateMachine.due` proposes it.
+    """
     return _EXPIRE.pack(EXPIRE, session, last_index)
 
 
@@ -370,7 +377,7 @@ def _decode(stream: "ChunkReader", sessions: dict[int, Session]) -> Generator[No
 
 
 class ChunkReader:
-    """Reads fields from chunks of any size. The unread remainder is passed on to the inner machine."""
+    """Reads fields from a snapshot that arrives in chunks of any size. The remaining bytes are passed to the wrapped state machine."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = iter(chunks)

@@ -29,7 +29,7 @@ class TruncatedProposals:
         return bool(self._waiting)
 
     def add(self, dropped: Iterable[Entry], own_terms: Collection[int]) -> None:
-        """Starts tracking those truncated entries that this node has proposed since it last started."""
+        """Starts tracking the truncated entries, but only those that this node has proposed since it last started."""
         self._waiting += [(entry.index, entry.term, entry.origin) for entry in dropped if entry.origin and entry.term in own_terms]
 
     def on_snapshot_installed(self, index: int) -> None:
@@ -55,9 +55,9 @@ class Snapshots:
         self.orphans = TruncatedProposals()
 
     def truncate(self, index: int, own_terms: set[int]) -> None:
-        """Removes the entries above `index`, which conflict with the leader's log.
+        """Removes the entries above the given index, because they conflict with the leader's log.
 
-        Any of this node's proposals among those entries might still be committed by another leader, so they are tracked.
+        If this node proposed any of those entries, it keeps tracking them, because another leader might still commit them.
         """
         state, log = self.state, self.state.log
         state.note("truncated", index=index, last=log.last)

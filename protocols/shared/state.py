@@ -1,7 +1,7 @@
 """The node state that all engines share: clocks, the current batch of effects, the snapshot, and the durability of the hard state.
 
-The hard state, such as a term and a vote, is called the promise. These are base classes rather than components because every message
-handler reads their fields. Each engine adds its own hard state and its own log.
+The hard state, such as a term and a vote, is called the promise. Engines inherit this state instead of wrapping it, because every message
+handler reads its fields. Each engine adds its own hard state and its own log.
 """
 
 from abc import ABC, abstractmethod
@@ -38,7 +38,7 @@ This allows for many years of missed elections, even when the low bits of a term
 def check_term(heard: int, known: int) -> None:
     """Raises InvalidMessage if a term is too far ahead to be the result of elections."""
     if heard > known + TERM_STEP_MAX:
-        raise InvalidMessage(f"term {heard} is implausibly far ahead of the highest known term, {known}")
+        raise InvalidMessage(f"received term {heard}, which is implausibly far ahead of the highest known term, {known}")
 
 
 class CompactableLog(Protocol):
@@ -99,7 +99,7 @@ class NodeState(ABC, Generic[Role]):
         self.unsaved = False
         """True if the hard state has changed since the last batch."""
         self.promise_serial = 0
-        """The serial of the batch that contains the current hard state."""
+        """The serial number of the write batch that contains the current hard state."""
         self.synced_serial = 0
         self.now = 0
         """The total number of elapsed ticks. Leases use this clock."""
@@ -144,11 +144,11 @@ class NodeState(ABC, Generic[Role]):
         self.timer += min(turns, elapsed)
 
     def is_covered(self, snapshot: Snapshot) -> bool:
-        """Returns True if the current snapshot already covers as much as this one."""
+        """Returns True if the node already has a snapshot that is at least as recent as the given one."""
         return self.snapshot is not None and snapshot.index <= self.snapshot.index
 
     def compact(self, snapshot: Snapshot) -> None:
-        """Drops the entries that a durable local snapshot covers, except for a margin for slow followers."""
+        """Drops the entries that a durable local snapshot covers. The most recent of them are kept for slow followers."""
         log, options = self.log, self.options
         self.snapshot = self.out.snapshot = snapshot
         log.compact(log.keep_from(snapshot.index, options.margin_entries, options.margin_bytes))
@@ -185,7 +185,7 @@ class LogState(NodeState[Role]):
 
     @abstractmethod
     def own_term(self) -> int:
-        """Returns the term in which this node proposes if it is the leader."""
+        """Returns the term that this node uses for its proposals when it is the leader."""
 
     def adopt_configurations(self, entries: Iterable[Entry]) -> None:
         """Adopts the configurations among newly appended entries. They take effect immediately."""
@@ -206,7 +206,7 @@ class LogState(NodeState[Role]):
             self.log.add(term, token, 0, data)
 
     def write_own(self, me: LeaderRole) -> None:
-        """Packs the entries that the leader appended in the current batch of inputs, and adds them to the batch."""
+        """Packs the entries that the leader has appended since the last log write, and adds them to the next write."""
         log, out = self.log, self.out
         if log.last > log.written:
             out.entries = log.unwritten()
@@ -216,7 +216,7 @@ class LogState(NodeState[Role]):
                 me.batch_bytes = 0
 
     def write_received(self, blobs: ReceivedBlobs) -> None:
-        """Adds the entries that were received in the current batch of inputs to the batch, reusing the received bytes if possible."""
+        """Adds the newly received entries to the next log write, reusing the received bytes if possible."""
         log, out = self.log, self.out
         if log.last > log.written:
             out.entries = log.unwritten()

@@ -205,7 +205,9 @@ class Participant:
         world.after(COLLECT_MS, self._decide)
 
     def _decide(self) -> None:
-        """Decides the outcome for all participants that responded. Only the undecided participant whose name sorts first does this."""
+        """Decides the outcome for all participants that responded. Among the undecided participants, only the first one by name makes this
+        decision.
+        """
         world, collected, self._collected = self._world, self._collected or {}, None
         if self.state.is_final or self.name in world.crashed:
             return

@@ -104,11 +104,11 @@ BACKOFF_TICKS_FIRST = 4
 
 
 class Proposer:
-    """Tries to get `value` chosen, starting with round `durable_round` + 1. `number` must be unique among the proposers.
+    """Tries to get its value chosen, starting with round `durable_round` + 1. `number` is an ID that must be unique among the proposers.
 
-    With `rng`, the proposer uses randomized exponential backoff after a refusal, which resolves duels. Without `rng`, the proposer retries
-    immediately. A node that is not the distinguished proposer simply does not call `begin`. Messages may be lost, so call `begin` again
-    after a timeout.
+    With `rng`, the proposer uses randomized exponential backoff after a refusal, which stops two proposers from preempting each other
+    forever. Without `rng`, the proposer retries immediately. A node that is not the distinguished proposer simply does not call `begin`.
+    Messages may be lost, so call `begin` again after a timeout.
     """
 
     def __init__(self, number: int, acceptors: Sequence[str], value: bytes, *, durable_round: int = 0, rng: Random | None = None) -> None:
@@ -166,8 +166,8 @@ class Proposer:
         return None
 
     def _is_quorum(self, count: int) -> bool:
-        """Returns whether `count` acceptors are a quorum. Any two quorums share an acceptor, which reports what an earlier ballot may have
-        chosen.
+        """Returns True if the given number of acceptors is a quorum. Any two quorums share an acceptor, so a proposer always learns what an
+        earlier ballot might have chosen.
         """
         return count >= majority(len(self.acceptors))
 
@@ -204,7 +204,7 @@ FRESH = AcceptorState()
 
 @dataclass(frozen=True, slots=True)
 class AcceptorResult:
-    """The result of handling a message: make `write` durable unless it is None, and then send `reply`.
+    """The result of handling a message. The caller first writes the state in `write` to disk, unless it is None, and then sends the reply.
 
     A `Promise` or `Refused` goes to the proposer, and an `Accepted` goes to all learners.
     """

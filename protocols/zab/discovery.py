@@ -88,7 +88,7 @@ class Discovery:
             return
         if message.last_term < 0 or message.last_index < 0:
             raise InvalidMessage(
-                f"a log must not end at a negative index or epoch, got index {message.last_index} and epoch {message.last_term}"
+                f"a follower's last index and epoch must not be negative, got index {message.last_index} and epoch {message.last_term}"
             )
         peer.info = message
         if message.last_index < peer.match:
@@ -103,7 +103,9 @@ class Discovery:
             peer.acked_epoch = True
 
     def _own_epoch(self, me: Leader) -> None:
-        """Starts synchronization. A quorum will follow no earlier leader, so this node's history is authoritative from now on."""
+        """Starts synchronization. A quorum has promised not to follow any earlier leader, so this node's history is authoritative from now
+        on.
+        """
         state = self.state
         me.phase = SYNC
         me.first_index = state.log.last + 1

@@ -37,15 +37,17 @@ class Elections:
         self.stamped_at: dict[NodeId, int] = {}
         """The timer tick at which each peer's latest timestamp was received."""
         self.disks: dict[NodeId, str] = {}
-        """For each member, the storage ID of the disk that it had when its timestamp and link number were recorded."""
+        """Maps each member to the storage ID of its disk, as of the time when the member's timestamp and link number were recorded."""
         self.echoed_at: dict[NodeId, int] = {}
-        """For each peer, the timer tick in the latest of this node's timestamps that the peer has echoed."""
+        """Maps each peer to the newest timestamp of this node that the peer has echoed, as a timer tick."""
         self.replied_at: dict[NodeId, int] = {}
         """The timer tick at which this node last asked each peer to echo its timestamp."""
         self.abandoned: dict[NodeId, int] = {}
-        """The candidates that failed to win a quorum in time, each with the timer tick until which the candidate is skipped."""
+        """The candidates that failed to win a quorum in time. Each is skipped until the timer tick that is stored for it."""
         self.absent: dict[NodeId, int] = {}
-        """The nodes that this node followed but that never acted as the leader, each with the timer tick until which it is skipped."""
+        """The nodes that this node followed but that never acted as the leader. Each is skipped until the timer tick that is
+        stored for it.
+        """
 
     # Candidates
 
@@ -64,8 +66,8 @@ class Elections:
         return Ballot(state.current, *state.zxid, member.number, state.node)
 
     def _first_ballot(self, me: Looking) -> Ballot:
-        """Returns a vote for this node. If the node has long been unable to reach a quorum, the vote is empty so that another
-        node can win.
+        """Returns this node's initial vote, which is normally for itself. If the node has been unable to reach a quorum for a long time, it
+        abstains so that another node can win.
         """
         return Ballot() if self._is_isolated(me) else self.own_ballot()
 
@@ -312,15 +314,16 @@ class Elections:
     def _is_known(self, message: Notification) -> bool:
         """Returns True if the sender's newest configuration is the same as this node's.
 
-        Equal indexes are not enough, because this node may have an uncommitted configuration where the sender has a different one.
+        Equal indexes are not enough, because the two nodes might have different uncommitted configurations at the same index.
         """
         ours = self.state.configuration
         return message.configuration == ours.index and (ours.index <= self.state.commit or message.configuration_term == ours.term)
 
     def _may_join(self, me: Looking, leader: NodeId, message: Notification) -> bool:
-        """Returns True if this node should follow a node that says it is the leader. That leader needs a quorum, counting this node.
+        """Returns True if this node should follow a node that claims to be the leader. A quorum, counting this node, must support that
+        leader.
 
-        A node that has a different configuration, or that sees no quorum, cannot verify the quorum and follows the leader anyway.
+        If this node has a different configuration or cannot reach a quorum, it cannot verify that support, so it follows the leader anyway.
         """
         state, configuration = self.state, self.state.configuration
         if not self.is_reachable(leader):

@@ -123,7 +123,9 @@ class ZabFollowerHandler:
         me.aligned, me.phase = True, SYNC
 
     def _on_trunc(self, me: Follower, message: Trunc, own_epochs: set[int]) -> None:
-        """Truncates the log after (term, index). The leader has no entries between that position and the reported end of this log."""
+        """Truncates the log after the position (term, index) in the message. The leader's log contains none of the entries that are
+        removed.
+        """
         state, log = self.state, self.state.log
         me.phase = SYNC
         if message.index < log.base and me.installed_snapshot:
@@ -246,5 +248,5 @@ class ZabFollowerHandler:
 
 
 def opened_by(link: int) -> int:
-    """Returns the incarnation that is encoded in a link number, which is that of the node that opened the connection."""
+    """Returns the incarnation of the node that opened a connection. The incarnation is encoded in the link number."""
     return link >> COUNTER_BITS

@@ -35,8 +35,8 @@ class Handover(LeadershipTransfer):
             self.dismiss(me, running.to, running.to)
 
     def dismiss(self, me: Leader, name: NodeId, to: NodeId) -> None:
-        """Tells the node `name` to follow the node `to`. The new leader does not wait for the lease to expire, so this leader drops its
-        lease.
+        """Tells one node (`name`) to follow the new leader (`to`). The new leader does not wait for the lease to expire, so this leader
+        drops its lease.
         """
         state, target, peer = self.state, me.peers.get(to), me.peers[name]
         if peer.channel is None or target is None or target.channel is None:
@@ -46,7 +46,7 @@ class Handover(LeadershipTransfer):
         state.send(name, peer.channel.frame(state.timer, 0, False, HandOver, to, opened_by(target.channel.link)))
 
     def release(self, me: Leader, to: NodeId) -> None:
-        """Tells all other followers to follow the node `to`."""
+        """Tells all other followers to follow the new leader (`to`)."""
         for name in me.peers:
             if name != to:
                 self.dismiss(me, name, to)

@@ -139,7 +139,7 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         me.count_rounds(self.state.configuration.voters, me.peers, self.state)
 
     def has_lease(self, me: Leader) -> bool:
-        """Returns True if the leader's lease is valid, so that no other leader can have been established. This assumes bounded
+        """Returns True if the leader's lease is valid, which means that no other leader can have been established. This assumes bounded
         clock drift.
         """
         return me.has_lease(self.state.configuration.voters, self.state)

@@ -15,8 +15,8 @@ LOOKING, FOLLOWING, LEADING = 0, 1, 2
 
 @message(50)
 class Epochs(Message):
-    """The hard state. `accepted` is the last epoch that this node accepted, and `current` is the last epoch whose initial
-    history it has.
+    """The hard state. `accepted` is the last epoch that this node accepted. `current` is the last epoch in which the node synchronized its
+    history with the leader.
     """
 
     accepted: int
@@ -74,8 +74,8 @@ class LeaderInfo(Message):
 
 @message(54)
 class AckEpoch(Message):
-    """Acknowledges an epoch and reports the follower's history. `counts` is True if the follower first accepted the epoch from
-    this leader.
+    """Acknowledges an epoch and reports the follower's history. `counts` is False if the follower had already accepted the same epoch from
+    another leader.
     """
 
     link: int

@@ -52,7 +52,7 @@ class Follower:
     epoch: int = 0
     """The leader's epoch, once it has been accepted."""
     held_epoch: int = 0
-    """The leader's epoch, while this node waits for a previous leader's lease to expire before accepting it. Otherwise it is 0."""
+    """The epoch that this node will accept once a previous leader's lease has expired, or 0 if it is not waiting."""
     aligned: bool = False
     """True if the local log is known to be a prefix of the leader's history."""
     installed_snapshot: int = 0
@@ -71,7 +71,7 @@ class Peer:
     channel: Channel | None = None
     accepted: int = 0
     info: AckEpoch | None = None
-    """The history that the member reported, from which the leader decides how to synchronize it."""
+    """The history that the member reported. The leader uses it to decide how to synchronize the member."""
     next: int = 0
     """The next index to send to the member, or 0 until the leader has determined where the two logs match."""
     sent_new_leader: bool = False

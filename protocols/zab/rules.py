@@ -56,7 +56,7 @@ class Rules(LeaseRules):
     def is_old_round(self, theirs: int, ours: int) -> bool:
         """Returns True if a vote is from an earlier election round and must be ignored (fast leader election).
 
-        This rule serves liveness. Discovery prevents a leader that was elected with stale votes from violating safety.
+        This rule is needed only for liveness. If stale votes elected a leader, the discovery phase would still preserve safety.
         """
         return theirs < ours
 
@@ -89,7 +89,9 @@ class Rules(LeaseRules):
         return epoch > accepted or same_leader
 
     def refuses_epoch(self, epoch: int, accepted: int) -> bool:
-        """Returns True if `epoch` is older than the accepted epoch, in which case the node must not follow its leader."""
+        """Returns True if a leader's epoch is older than the epoch that this node has accepted. The node must then not follow
+        that leader.
+        """
         return epoch < accepted
 
     def quorum_of(self, nodes: Collection[NodeId], configuration: Configuration) -> bool:
@@ -105,8 +107,8 @@ class Rules(LeaseRules):
         return True
 
     def current_at_discovery(self) -> bool:
-        """Returns False, because an epoch must not become current when it is accepted. It becomes current with NEWLEADER, after its
-        history.
+        """Returns False, because an epoch must not become current when it is accepted. It becomes current only when NEWLEADER arrives,
+        after the follower has received the leader's history.
         """
         return False
 
@@ -129,7 +131,7 @@ class Rules(LeaseRules):
     def own_term_committed(self, commit: int, first_index: int) -> bool:
         """Returns True if the leader has committed all entries from before its epoch, so that it may change the membership.
 
-        Unlike in Raft, the leader needs no entry of its own. A quorum has stored its epoch as the current one, which excludes all earlier
-        leaders.
+        Unlike in Raft, the leader does not have to commit an entry of its own first. A quorum has already stored the leader's epoch as the
+        current one, so no earlier leader can commit anything.
         """
         return commit >= first_index - 1

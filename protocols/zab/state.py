@@ -40,15 +40,17 @@ class ZabState(LogState[Leader], ElectedState[Leader]):
         self.accepted = promise.accepted if promise else 0
         self.current = promise.current if promise else 0
         self.accepted_from: NodeId = ""
-        """The leader to which the accepted epoch was acknowledged. This is not persisted."""
+        """The leader from which this node accepted its latest epoch. This is not persisted."""
         self.role: Role = Looking(Ballot())
         self.election_round = 0
         self.links_opened = 0
         self.last_links: dict[NodeId, int] = {}
-        """The highest link number with which each peer has connected since this node started. A lower number indicates a late duplicate."""
+        """The highest link number that each peer has used since this node started. A connection request with a lower number is a late
+        duplicate.
+        """
         self.early_followers: dict[NodeId, tuple[int, FollowerInfo]] = {}
-        """The nodes that started following this node before it became the leader, each with its `FollowerInfo` and that message's arrival
-        tick.
+        """The nodes that started following this node before it became the leader. Each maps to its `FollowerInfo` message and the tick at
+        which that message arrived.
         """
 
     def __repr__(self) -> str:
@@ -58,7 +60,7 @@ class ZabState(LogState[Leader], ElectedState[Leader]):
         return f"<{role} {self.node}{phase} {epochs} commit={self.commit}/{self.log.last} durable={self.log.durable}>"
 
     def own_term(self) -> int:
-        """Returns the accepted epoch, which never decreases and is the epoch of a leader's proposals."""
+        """Returns the accepted epoch, which never decreases. A leader uses this epoch for its proposals."""
         return self.accepted
 
     @property

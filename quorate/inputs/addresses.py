@@ -41,13 +41,13 @@ def address(text: str, *, listening: bool = False) -> tuple[str, int]:
         raise ValueError(f"{shown} is missing a host or a port; {EXAMPLE}")
     lowest = 0 if listening else 1
     if not re.fullmatch(r"[0-9]{1,5}", port) or not lowest <= int(port) <= PORT_MAX:
-        raise ValueError(f"{shown}: the port must be a number from {lowest} to {PORT_MAX}, got {port!r:.20}")
+        raise ValueError(f"{shown} has an invalid port: the port must be a number from {lowest} to {PORT_MAX}, got {port!r:.20}")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise ValueError(f'{shown}: an IPv6 address must be in brackets, as in "[::1]:7001"')
+        raise ValueError(f'{shown} has more than one colon; an IPv6 address must be in brackets, as in "[::1]:7001"')
     if host and not is_host(host):
-        raise ValueError(f"{shown}: {host!r:.80} is neither a host name nor an IP address")
+        raise ValueError(f"{shown} has an invalid host: {host!r:.80} is neither a host name nor an IP address")
     return host or "0.0.0.0", int(port)
 
 

@@ -36,8 +36,8 @@ class InputTooLarge(ValueError):
 def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
     """Replaces a leading `~` or `~user` with the home directory. Raises ValueError if there is no such home directory.
 
-    If the path already exists under a directory that is literally named `~`, the path is returned unchanged, so that the existing files
-    stay in use. If `marker` is given, the path counts as existing only if it is a directory that contains a file named `marker`.
+    If the unexpanded path already exists, under a directory that is literally named `~`, it is returned unchanged so that the existing
+    files stay in use. `marker` is an optional file name. If it is given, the unexpanded path must be a directory that contains this file.
     """
     written = Path(path)
     if "\0" in str(written):

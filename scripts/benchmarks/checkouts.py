@@ -14,8 +14,8 @@ class Checkout:
     """The `quorate` command of a checkout, and the environment in which a process imports that checkout's code."""
 
     def __init__(self, root: Path, scratch: Path) -> None:
-        """Writes the checkout's entry-point metadata under `scratch`. The installed entry points might refer to modules that the checkout
-        lacks.
+        """Writes the checkout's entry-point metadata to the `scratch` directory. The installed metadata cannot be used, because it might
+        refer to modules that the checkout lacks.
         """
         project = tomllib.loads((root / "pyproject.toml").read_text("utf-8"))["project"]
         metadata = Path(tempfile.mkdtemp(dir=scratch), "quorate.dist-info")
@@ -34,5 +34,5 @@ def checkout_path(text: str) -> Path:
     """Parses the value of `--baseline`."""
     path = Path(text).resolve()
     if not all((path / name).is_file() for name in ("pyproject.toml", "quorate/__init__.py")):
-        raise argparse.ArgumentTypeError(f"must be a checkout of Quorate, got {path}")
+        raise argparse.ArgumentTypeError(f"must be the path of a Quorate checkout, got {path}")
     return path

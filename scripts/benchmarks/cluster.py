@@ -99,7 +99,7 @@ class Cluster(ABC):
             except (OSError, ValueError, subprocess.SubprocessError):
                 pass  # The member is not listening yet, or its response was incomplete.
             time.sleep(0.1)
-        raise BenchError(f"{self.name}: not ready after {timeout_s:.0f} s; {self._log_tail()}")
+        raise BenchError(f"{self.name}: the cluster was not ready after {timeout_s:.0f} s; {self._log_tail()}")
 
     def end(self) -> None:
         self.children.end(*self.members)
@@ -116,7 +116,7 @@ class Cluster(ABC):
             if number is not None:
                 return number
             time.sleep(0.05)
-        raise BenchError(f"{self.name}: no leader after {READY_TIMEOUT_S:.0f} s; {self._log_tail()}")
+        raise BenchError(f"{self.name}: no leader was elected within {READY_TIMEOUT_S:.0f} s; {self._log_tail()}")
 
     def roles(self) -> dict[str, int]:
         """Returns the member index for each role: leader, follower1 and follower2."""
@@ -151,7 +151,9 @@ def fill(system: System) -> None:
 
 
 def cell(system: System, op: str, in_flight: int, durations: Durations) -> Row:
-    """Measures one operation at one concurrency level. After a warm-up, it runs a closed loop with `in_flight` concurrent requests."""
+    """Measures one operation at one concurrency level, using a closed loop after a warm-up. `in_flight` is the number of concurrent
+    requests.
+    """
     cluster = system.cluster
     roles = cluster.roles()
     pids = {role: cluster.members[number].pid for role, number in roles.items()} | {"client": system.client.pid}

@@ -55,19 +55,19 @@ def _restart(cluster: Quorate, number: int, end: signal.Signals) -> float:
     try:
         member.wait(STOP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
-        raise BenchError(f"member {number} did not exit within {STOP_TIMEOUT_S:.0f} s of {end.name}") from None
+        raise BenchError(f"member {number} did not exit within {STOP_TIMEOUT_S:.0f} s after it was sent {end.name}") from None
     cluster.children.end(member)
     begun = time.monotonic()
     cluster.members[number] = cluster.start_member(number, restart=True)
     while not cluster.ready(number):
         if cluster.members[number].poll() is not None or time.monotonic() - begun > RESTART_TIMEOUT_S:
-            raise BenchError(f"member {number} was not ready {time.monotonic() - begun:.0f} s after its restart")
+            raise BenchError(f"member {number} had not become ready {time.monotonic() - begun:.0f} s after it was restarted")
         time.sleep(0.02)
     return round(time.monotonic() - begun, 2)
 
 
 def soak(system: System, cluster: Quorate, seconds: float, durations: Durations, progress: Progress) -> Row:
-    """Applies full write load for `seconds` and counts elections. No faults are injected, so every new term indicates a
+    """Applies full write load for the given number of seconds, and counts elections. No faults are injected, so every new term indicates a
     spurious election.
     """
     fill(system)

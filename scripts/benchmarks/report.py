@@ -29,8 +29,8 @@ def spread(values: list[float], digits: int = 1) -> str:
 
 
 def format_roles(values: list[dict[str, float]], roles: Iterable[str], digits: int) -> str:
-    """Formats the median value for each of `roles`, separated by slashes. An example is the CPU usage of the leader and of each
-    follower.
+    """Formats the median value for each of the given roles, separated by slashes. For example, it formats the CPU usage of the leader and
+    of each follower.
     """
     if not values:
         return NOTHING

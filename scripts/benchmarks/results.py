@@ -27,7 +27,7 @@ class Results:
         return [float(str(row[field])) for row in rows if field in row]
 
     def by_role(self, field: str, rows: list[Row]) -> list[dict[str, float]]:
-        """Returns the value of `field` from each row, for a field that maps roles (such as leader or client) to numbers."""
+        """Returns one field of each row. The field must be a mapping from roles, such as leader or client, to numbers."""
         return [figures for row in rows if isinstance(figures := row.get(field), dict)]
 
     def median(self, field: str, **fields: object) -> float | None:
@@ -35,17 +35,21 @@ class Results:
         return median(values) if values else None
 
     def ratios(self, field: str, op: str, peer: str, in_flight: int) -> list[float]:
-        """Returns Quorate's value of `field` divided by the value for the system `peer`, once for each repetition of the measurement."""
+        """Returns the ratio of Quorate's result to another system's result, for each repetition of the measurement. `peer` names the other
+        system, and `field` names the result.
+        """
         return self.quotients(field, op, ("quorate", peer), in_flight)
 
     def quotients(self, field: str, op: str, systems: tuple[str, str], in_flight: int) -> list[float]:
-        """Returns the first system's value of `field` divided by the second system's, for each repetition in which both were measured."""
+        """Returns the ratio of the first system's result to the second system's, for each repetition in which both were measured. `field`
+        names the result.
+        """
         above, below = (
             {row["round"]: float(str(row[field])) for row in self.rows(op=op, system=system, in_flight=in_flight)} for system in systems
         )
         return [above[round_] / below[round_] for round_ in above if below.get(round_)]
 
     def ratio(self, field: str, op: str, peer: str, in_flight: int) -> float | None:
-        """Returns the median of the values from `ratios`, or None if there are none."""
+        """Returns the median of the values that the function `ratios` returns, or None if there are none."""
         ratios = self.ratios(field, op, peer, in_flight)
         return median(ratios) if ratios else None

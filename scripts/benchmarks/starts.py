@@ -27,7 +27,7 @@ from scripts.benchmarks.processes import BenchError
 
 REFERENCE = 'python -c "import asyncio"'
 POLL_S = 0.05
-"""The interval between readiness checks. It is long enough that answering them takes a negligible part of the node's CPU time."""
+"""The interval between readiness checks. It is long enough that the node spends negligible CPU time on responding to the checks."""
 READY_TIMEOUT_S = 60.0
 
 
@@ -47,7 +47,7 @@ def command_cpu_s(command: list[str], checkout: Checkout, directory: Path) -> fl
     process = spawn(command, checkout, directory)
     cpu_s = wait_for_cpu_s(process)
     if process.returncode:
-        raise BenchError(f"{' '.join(command)} exited with {process.returncode}: {(directory / 'output').read_text()}")
+        raise BenchError(f"{' '.join(command)} exited with code {process.returncode}: {(directory / 'output').read_text()}")
     return cpu_s
 
 

@@ -157,7 +157,7 @@ class Load:
         return self._rng.randrange(ACCOUNTS)
 
     async def _move(self, transfers: Transfers) -> None:
-        """Makes one transfer, running its two updates concurrently."""
+        """Makes one transfer between accounts, running its two updates concurrently."""
         async with transfers.begin():
             await asyncio.gather(transfers.debit(self._account(), 1), transfers.credit(self._account(), 1))
 

@@ -83,7 +83,7 @@ async def write(lab: Laboratory, client: Client) -> str:
 
 
 async def read(lab: Laboratory, client: Client, consistency: Consistency) -> str:
-    """Reads the key. Only linearizable reads are recorded, because other reads lack the guarantee that the checker verifies."""
+    """Reads the key. Only linearizable reads are recorded in the history, because the checker would report other reads as stale."""
     reader = RecordedClient(client, lab.recorder) if consistency is Consistency.LINEARIZABLE else client
     try:
         found = await reader.get(lab.keys + KEY, consistency=consistency)

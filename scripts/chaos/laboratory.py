@@ -38,7 +38,7 @@ from quorate.testkit.closed_loop import Driver, Requests, longest_gap_ms
 KEYS = 8
 """The number of keys. Half of the calls go to the first key, and the remaining calls are spread over all keys."""
 TIMEOUT_S = 2.0
-"""The client timeout. It is longer than an election, so that a call that waits for a new leader still succeeds."""
+"""The client timeout. It is longer than an election, so a call can wait for a new leader and still succeed."""
 CHECK_S = 60.0
 PHASE_HEADING = "PHASE", "CALLS/S", "MEDIAN", "P99", "ERRORS"
 
@@ -83,12 +83,14 @@ class Laboratory:
             if len(set(leaders.values())) == 1 and all(leaders.values()):
                 return
             if time.monotonic() > deadline_s:
-                raise NotReady(f"the nodes did not agree on a leader within {READY_S:g} s: {leaders}")
+                raise NotReady(f"the nodes did not agree on a leader within {READY_S:g} s; the leader according to each node: {leaders}")
             await asyncio.sleep(0.05)
 
     @asynccontextmanager
     async def load(self, clients: int = 8) -> AsyncIterator[None]:
-        """Runs `clients` concurrent read/write loops for the duration of the `async with` block. Each loop has one call in flight."""
+        """Runs concurrent read/write loops for the duration of the `async with` block. `clients` is the number of loops, and each loop has
+        one call in flight.
+        """
         async with Client(self.cluster.endpoints, timeout=TIMEOUT_S) as client:
             loops = [self.driver.repeat(self._calls(RecordedClient(client, self.recorder), number)) for number in range(clients)]
             async with self.driver.running(loops):
@@ -113,7 +115,7 @@ class Laboratory:
         return longest_gap_ms([before, *answers], since_s, max([since_s, *answers]))
 
     async def phase(self, fault: str, seconds: float) -> tuple[tuple[str, ...], Mapping[str, int]]:
-        """Measures the load for `seconds` while `fault` is active. An empty `fault` means that no fault is injected.
+        """Injects a fault and measures the load for the given number of seconds. If `fault` is empty, no fault is injected.
 
         Returns a pair: a table row that matches `PHASE_HEADING`, and counts of what the fault affected.
         """

@@ -101,7 +101,9 @@ def unexpected_exits(lab: Laboratory) -> str:
 
 
 async def compact(lab: Laboratory) -> None:
-    """Deletes the keys written in the current recording and compacts the history, so that any remaining memory growth indicates a leak."""
+    """Deletes the keys that the current recording wrote, and compacts the store's revision history. Any memory growth that remains then
+    indicates a leak.
+    """
     async with connect(lab.cluster.endpoints) as client:
         await client.delete_prefix(lab.keys)
         await client.compact((await client.stats()).revision)

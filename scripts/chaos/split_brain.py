@@ -57,7 +57,7 @@ async def split_brain(lab: Laboratory, options: argparse.Namespace) -> Verdict:
 
 
 async def write_loop(lab: Laboratory, client: Client, side: str, written: dict[str, str], seconds: float) -> None:
-    """Writes a sequence of new keys for `seconds`, and records the acknowledged writes in `written`."""
+    """Writes a sequence of new keys for the given number of seconds, and records the acknowledged writes in `written`."""
     recorded, driver = RecordedClient(client, lab.recorder), Driver(QuorateError, error_pause_s=0)
 
     async def write(number: int) -> None:

@@ -1,7 +1,7 @@
 """Shows why a lock needs fencing tokens: a holder is paused, loses its lock, and still writes. The script takes about ten seconds.
 
-Two processes write to two cells under one lock. The first process is paused with SIGSTOP between its last check of the lock and its write.
-Garbage collection, a full disk or a suspended laptop can cause the same pause. One cell accepts every write. The other rejects any token
+Two processes write to two stores under one lock. The first process is paused with SIGSTOP between its last check of the lock and its write.
+Garbage collection, a full disk or a suspended laptop can cause the same pause. One store accepts every write. The other rejects any token
 that is lower than the highest token it has seen.
 
     python scripts/primitives/fencing.py

@@ -35,7 +35,7 @@ STYLE = """
 
 
 class Moment(NamedTuple):
-    """Each surviving node's view of the killed node's status, `ms` milliseconds after the kill."""
+    """The status of the killed node as seen by each surviving node at one moment. `ms` is the time since the kill, in milliseconds."""
 
     ms: int
     statuses: Sequence[Status]
@@ -56,7 +56,7 @@ def moments() -> list[Moment]:
 
 
 def first(seen: Sequence[Moment], count: int, *statuses: Status) -> Moment:
-    """Returns the first moment at which at least `count` nodes report one of `statuses`."""
+    """Returns the first moment at which at least `count` nodes see the killed node in one of the given statuses."""
     return next(moment for moment in seen if moment.count(*statuses) >= count)
 
 
@@ -72,7 +72,7 @@ def snapshot(left: float, moment: Moment, words: str) -> Markup:
 
 
 def curve(seen: Sequence[Moment], name: str, *statuses: Status) -> Markup:
-    """Draws the number of nodes that report one of `statuses` as a filled area."""
+    """Draws a filled curve that shows how many nodes see the killed node in one of the given statuses."""
     points = "".join(f"L{along(moment.ms):.1f},{height(moment.count(*statuses)):.1f}" for moment in seen)
     return element("path", d=f"M{LEFT},{BOTTOM}{points}L{RIGHT},{BOTTOM}z", class_=f"area {name}")
 

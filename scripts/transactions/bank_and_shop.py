@@ -1,4 +1,4 @@
-"""The shared setup of these scripts: a private PostgreSQL server with two databases, a three-node cluster, and a naive coordinator.
+"""The setup of the transaction demos: a private PostgreSQL server with two databases, a three-node cluster, and a naive coordinator.
 
 Each database has an `account` table with one row and a balance of 1,000. Preparing a transaction in the `shop` database is slowed down,
 which leaves time to inject a fault after `bank` has voted and before `shop` has.
@@ -17,7 +17,7 @@ from quorate.testkit.databases.servers import PostgreSQL, Server, running
 
 BALANCE = 1_000
 VOTE_S = 0.5
-"""How long the `shop` database takes to prepare a transaction, and thus to vote."""
+"""How long the `shop` database takes to prepare a transaction. Its vote is delayed by this time."""
 TABLE = f"""
     CREATE TABLE account(id INT PRIMARY KEY, balance INT NOT NULL CHECK (balance >= 0), held INT NOT NULL DEFAULT 0 CHECK (held >= 0));
     INSERT INTO account VALUES (1, {BALANCE})

@@ -1,4 +1,4 @@
-"""The third problem of two-phase commit: the coordinator dies between the votes and the decision.
+"""Demonstrates a problem of two-phase commit: the coordinator dies between the votes and the decision.
 
 A process makes a payment. Once the `bank` database has voted, the process is killed with kill -9. For Quorate, the coordinator's leader
 node is killed too. Meanwhile, another customer tries to update the same row. Sample output:

@@ -1,4 +1,4 @@
-"""The first problem of two-phase commit: changed rows stay locked until the whole transaction has ended.
+"""Demonstrates a problem of two-phase commit: changed rows stay locked until the whole transaction has ended.
 
 A payment updates a row and then calls a slow service. Meanwhile, another customer tries to update the same row. Sample output:
 

@@ -46,7 +46,7 @@ Service = Callable[[], Awaitable[None]]
 
 
 class Payments(ABC):
-    """Stores the two balances and makes payments in one mode."""
+    """Stores the balances of the bank and the shop, and makes payments between them with one transaction mode."""
 
     pause_s = 0.002
     """The delay between the updates of a second customer, who contends with the payment for the bank's balance."""
@@ -63,11 +63,11 @@ class Payments(ABC):
 
     @abstractmethod
     async def pay(self, service: Service, arriving: int) -> None:
-        """Debits CENTS at the bank, awaits the slow service, and credits `arriving` at the shop."""
+        """Debits `CENTS` at the bank, calls the slow service, and credits the shop. `arriving` is the amount to credit."""
 
 
 class InDatabases(Payments):
-    """Keeps the balances in two databases, and updates them through a `Transfers` object."""
+    """Keeps the bank's balance and the shop's balance in separate databases, and updates them through a `Transfers` object."""
 
     def __init__(self, transfers: Transfers) -> None:
         self._transfers = transfers
@@ -85,7 +85,9 @@ class InDatabases(Payments):
         await self._execute(self._transfers.bank, "UPDATE account SET balance = balance RETURNING id")
 
     async def total(self) -> int:
-        """Returns the sum of both balances. Reserved money is included, because it still belongs to the bank's customer."""
+        """Returns the sum of the bank's and the shop's balances. Reserved money is included, because it still belongs to the bank's
+        customer.
+        """
         databases = self._transfers.bank, self._transfers.shop
         return sum(await asyncio.gather(*(self._execute(database, "SELECT balance + held FROM account") for database in databases)))
 
@@ -112,7 +114,7 @@ class ByMessage(InDatabases):
 
 
 class InGroups(Payments):
-    """Keeps the balances as keys in two groups of the cluster."""
+    """Keeps the bank's balance and the shop's balance as keys in two different groups of the cluster."""
 
     pause_s = 0.5  # Each update forces a payment that has read the key to retry.
 

@@ -1,4 +1,4 @@
-"""The second problem of two-phase commit: a participant votes yes and is then unavailable in phase two.
+"""Demonstrates a problem of two-phase commit: a participant votes yes and is then unavailable in phase two.
 
 The `bank` database votes and then refuses connections for a while. The `shop` database commits. Sample output, some time after `bank` has
 recovered:

@@ -25,7 +25,9 @@ def crash_and_partition(world: CommitSimulation) -> None:
 
 
 def show(title: str, phases: int, point: str, act: Callable[[CommitSimulation], None], *, needs_majority: bool = False) -> None:
-    """Runs one transaction and prints its events. `act` is called when the coordinator reaches `point`."""
+    """Runs one transaction and prints its events. The callback `act` runs when the coordinator reaches the step that is named
+    in `point`.
+    """
     world = CommitSimulation(NAMES, phases=phases, needs_majority=needs_majority)
     world.coordinator.on_point = lambda passed: act(world) if passed == point else None
     world.coordinator.begin()

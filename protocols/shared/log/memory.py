@@ -46,7 +46,7 @@ class Log:
         """The highest index that has been handed to storage."""
         self.durable = self.last
         self.pending: deque[tuple[int, int]] = deque()
-        """The in-flight batches as (serial, last index that the batch makes durable). Both values ascend."""
+        """The write batches in flight, as (serial number, last index that the batch makes durable). The list is sorted by both values."""
         assert all(entry.index == index for index, entry in enumerate(entries, base + 1)), self
 
     def __repr__(self) -> str:
@@ -92,7 +92,7 @@ class Log:
         return found
 
     def slice_bytes(self, low: int, bytes_max: int) -> list[Entry]:
-        """Returns the entries from `low` on whose packed size fits in `bytes_max`, and always at least one entry."""
+        """Returns as many entries as fit in `bytes_max` when packed, starting at index `low`. At least one entry is always returned."""
         assert self.base < low <= self.last, (self, low)
         found: list[Entry] = []
         size, at, start = 0, (low >> BLOCK_BITS) - self._first_block, low & _POSITION
@@ -162,7 +162,9 @@ class Log:
         return dropped
 
     def clip(self, index: int) -> None:
-        """Prevents in-flight batches from making anything above `index` durable, because other entries will be written there."""
+        """Caps the in-flight write batches at the given index, so that their completion marks no higher entry as durable. The higher
+        entries are about to be replaced.
+        """
         self.pending = deque((serial, min(last, index)) for serial, last in self.pending)
 
     def unwritten(self) -> list[Entry]:
@@ -170,13 +172,13 @@ class Log:
         return self.slice(self.written + 1, self.last)
 
     def mark_written(self, serial: int) -> None:
-        """Records that the batch `serial` contains all remaining unwritten entries."""
+        """Records that all unwritten entries have been added to the write batch with the given serial number."""
         if self.last > self.written:
             self.written = self.last
             self.pending.append((serial, self.last))
 
     def synced(self, serial: int) -> bool:
-        """Records that all batches up to `serial` are durable, and returns whether the durable index advanced."""
+        """Records that all write batches up to the given serial number are durable. Returns True if the durable index advanced."""
         pending, before = self.pending, self.durable
         while pending and pending[0][0] <= serial:
             # A batch can end below `base` if a snapshot was installed while the batch was in flight.

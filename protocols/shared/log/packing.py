@@ -41,9 +41,11 @@ def unpack(blob: bytes) -> list[Entry]:
             position += length
             entries.append(Entry(index, term, origin, kind, data))
     except error as problem:
-        raise ValueError(f"truncated entry header at byte {position} of {end}") from problem
+        raise ValueError(
+            f"the packed entries are truncated: the entry header at byte {position} is incomplete (total size: {end} bytes)"
+        ) from problem
     if position != end:
-        raise ValueError(f"entry data ends at byte {position}, but the blob ends at byte {end}")
+        raise ValueError(f"the packed entries are truncated: the last entry should end at byte {position}, but there are only {end} bytes")
     return entries
 
 
@@ -57,7 +59,9 @@ class ReceivedBlobs:
         self._first = self._last = 0
 
     def keep(self, blob: bytes, first: int, last: int) -> None:
-        """Keeps a blob that contains exactly the entries `first` to `last`. An empty `blob` discards all kept blobs."""
+        """Stores a blob that contains exactly the entries from index `first` to index `last`. If the blob is empty, all stored blobs are
+        discarded.
+        """
         if not blob or not self._blobs or self._last != first - 1:
             self._blobs.clear()
             self._first = first

@@ -18,9 +18,10 @@ def unpack_received(blob: bytes, *, marked: bool = False) -> list[Entry]:
 
 
 def unpack_run(blob: bytes, after: int | None, lowest_term: int, highest_term: int) -> list[Entry]:
-    """Returns the entries in a blob, after checking that they follow index `after` without a gap and that their terms never decrease.
+    """Returns the entries in a blob, after checking that their indexes are consecutive and that their terms never decrease.
 
-    If `after` is None, the first entry may have any index. This is the follower's hot path, so each entry is visited only once.
+    `after` is the index that precedes the first entry. If it is None, the first entry may have any index. This is the follower's hot path,
+    so each entry is visited only once.
     """
     entries = _unpack(blob)
     index = entries[0].index - 1 if after is None and entries else after or 0
@@ -33,7 +34,7 @@ def unpack_run(blob: bytes, after: int | None, lowest_term: int, highest_term: i
         if entry.kind:
             _check(entry, marked=False)
     if term > highest_term:
-        raise InvalidMessage(f"received an entry of term {term} from a leader of term {highest_term}")
+        raise InvalidMessage(f"received an entry of term {term}, which is higher than the leader's own term, {highest_term}")
     return entries
 
 
@@ -51,8 +52,8 @@ def unpack_votes(blob: bytes, first: int, last: int, highest_term: int, gap_max:
     for vote in votes:
         if not before < vote.index <= min(last, before + 1 + gap_max) or vote.term > highest_term:
             raise InvalidMessage(
-                f"the report for ballot {highest_term} has a vote for slot {vote.index} in ballot {vote.term} after slot "
-                f"{before}; votes must be in slot order, within the reported range, and not from a higher ballot"
+                f"the report for ballot {highest_term} has an invalid vote (slot {vote.index}, ballot {vote.term}): expected a "
+                f"slot from {before + 1} to {min(last, before + 1 + gap_max)} and a ballot of at most {highest_term}"
             )
         before = vote.index
     return votes
@@ -67,12 +68,16 @@ def _check(entry: Entry, *, marked: bool) -> None:
         or (mark and not marked)
         or len(entry.data) < FLAG_PREFIX_BYTES[mark]
     ):
-        raise InvalidMessage(f"entry {entry.index} has an invalid kind or length: kind {entry.kind}, {len(entry.data)} bytes")
+        raise InvalidMessage(
+            f"entry {entry.index} has an invalid kind, or too little data for its kind (kind {entry.kind}, {len(entry.data)} bytes)"
+        )
     if entry.kind ^ mark == Kind.CONFIGURATION:
         try:
             configuration = Configuration.decode(original(entry).data, entry.index)
         except ValueError as problem:
-            raise InvalidMessage(f"entry {entry.index}: {problem}") from None
+            raise InvalidMessage(f"entry {entry.index} is invalid: {problem}") from None
         count, numbers = len(configuration.members), {member.number for member in configuration.members}
         if not configuration.voters or len(numbers) < count or len(set(configuration.names)) < count:
-            raise InvalidMessage(f"the configuration in entry {entry.index} has no voter or has a duplicate member")
+            raise InvalidMessage(
+                f"the configuration in entry {entry.index} is invalid: it must have at least one voter and no duplicate members"
+            )

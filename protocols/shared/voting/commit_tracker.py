@@ -73,7 +73,9 @@ class CommitTracker(FollowerTracker[Leader[Peer]], Generic[Peer]):
         me.open_round(round_, state.now, every - (state.now % every if state.options.heartbeats_aligned else 0))
 
     def has_lease(self, me: Leader[Peer]) -> bool:
-        """Returns True if the leader's lease is valid, so that no other leader can have been elected. This assumes bounded clock drift."""
+        """Returns True if the leader's lease is valid, which means that no other leader can have been elected. This assumes bounded clock
+        drift.
+        """
         return me.has_lease(self.state.configuration.voters, self.state)
 
     def has_lost_quorum(self, me: Leader[Peer]) -> bool:

@@ -86,7 +86,9 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         following: FollowerHandler,
         follower: Callable[[NodeId | None], Follower],
     ) -> None:
-        """Creates the core. `follower` builds the engine's follower role for a given leader, or for None."""
+        """Creates the core. `follower` is a factory for the engine's follower role. It takes the name of the leader, or None if the leader
+        is unknown.
+        """
         self.state: TermState[Peer] = state
         self.commits = commits
         self.snapshots = snapshots
@@ -141,7 +143,8 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
     def is_of_our_term(self, sender: NodeId, term: int, message: Message) -> bool:
         """Returns True if a message should be processed. If the message has a higher term, the node adopts that term.
 
-        If the message has a lower term, the sender is told the current term. Otherwise pre-vote could keep a leader waiting forever.
+        If the message has a lower term, the sender is told the current term. With pre-vote enabled, a stale leader might otherwise never
+        learn of the newer term.
         """
         state = self.state
         if term > state.term:
@@ -245,9 +248,9 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
     # Idle time. A host with a thousand idle groups should not have to tick each group a hundred times per second.
 
     def idle_ticks(self) -> int:
-        """Returns the number of ticks until this node may act if no event arrives, ignoring the engine's own replication timers.
+        """Returns the number of ticks until this node might have to act, assuming that no event arrives.
 
-        The result is never later than the tick at which a continuously ticked node would act. An earlier tick is harmless.
+        The engine's own replication timers are ignored. The result may be too low, which is harmless, but it is never too high.
         """
         state, elections = self.state, self.elections
         if elections.promises.fresh or self.reads.waiting_count or self.handover.running is not None:

@@ -38,7 +38,9 @@ class Elections(ElectionTimer, Generic[Peer]):
         self.target_priority = self.state.options.target_priority
 
     def ignores(self, vote: Vote) -> bool:
-        """Returns True if a vote request is ignored, together with its term. A request from a leadership transfer is never ignored."""
+        """Returns True if this node ignores a vote request and does not adopt its term. A request that results from a leadership transfer
+        is never ignored.
+        """
         return not vote.hand_over and (self.is_sticky() or self.promises.is_binding)
 
     # Campaigning
@@ -73,7 +75,7 @@ class Elections(ElectionTimer, Generic[Peer]):
         return False
 
     def position(self) -> tuple[int, int]:
-        """Returns (last term, last index), by which logs are compared."""
+        """Returns the pair (last term, last index), which is used to compare logs."""
         return self.state.log.last_term, self.state.log.last
 
     def ask_pre_votes(self, me: PreCandidate) -> bool:
@@ -89,8 +91,8 @@ class Elections(ElectionTimer, Generic[Peer]):
     def ask_votes(self, me: Candidate) -> None:
         """Requests votes from all other voters once the term, the vote and the log are durable.
 
-        A request that was sent before the sync could still be in transit after this node has crashed. It would win votes for entries that
-        this node has lost, in a term that the node would then enter a second time.
+        If a request were sent before the sync, it could arrive after this node has crashed and lost those writes. The node could then enter
+        the same term again, and count votes that were granted for entries that it no longer has.
         """
         state = self.state
         last_term, last_index = self.position()
@@ -106,12 +108,12 @@ class Elections(ElectionTimer, Generic[Peer]):
         return self.state.rules.count_votes(me.votes, configuration) >= majority(len(configuration.voters))
 
     def has_lost(self, me: PreCandidate | Candidate) -> bool:
-        """Returns True if a majority has refused, so that there is no point in waiting."""
+        """Returns True if a majority has refused to vote for this node, so it need not wait for the remaining replies."""
         voters = self.state.configuration.voters
         return len(me.refusals & voters) >= majority(len(voters))
 
     def count(self, me: PreCandidate | Candidate, sender: NodeId, *, granted: bool) -> None:
-        """Records one response."""
+        """Records one voter's response."""
         if granted:
             me.votes[sender] = me.votes.get(sender, 0) + 1
         else:
@@ -141,7 +143,8 @@ class Elections(ElectionTimer, Generic[Peer]):
     def _yields_to(self, sender: NodeId, message: PreVote) -> bool:
         """Returns True if this pre-candidate should yield to another one, which avoids a split vote.
 
-        The lower-ranked node yields, but never twice in a row, because the other node may be able to send but not to receive.
+        The lower-ranked node yields. It never yields twice in a row, because the other node might be unable to receive messages and would
+        then never win.
         """
         state = self.state
         if not isinstance(state.role, PreCandidate) or self.yielded:

@@ -30,8 +30,8 @@ class Handover(LeadershipTransfer, Generic[Peer]):
             self.dismiss(me, running.to)
 
     def dismiss(self, me: Leader[Peer], to: NodeId) -> None:
-        """Tells the node `to` to start an election immediately. That node does not wait for the lease to expire, so the leader drops its
-        lease.
+        """Tells the successor (`to`) to start an election immediately. The successor does not wait for the lease to expire, so the leader
+        drops its lease.
         """
         if self.state.rules.drops_lease_before_hand_over():
             me.lease_forfeited = True

@@ -28,7 +28,9 @@ class TermOptions(LeaseOptions):
     If there is already a leader, the node's pre-vote fails.
     """
     failover_tries: int = 6
-    """The number of fast election retries before a node falls back to full timeouts, in case only this node has lost the leader."""
+    """The number of fast election retries before a node falls back to full timeouts. The retries are limited because the other nodes might
+    still be able to reach the leader.
+    """
     heartbeats_aligned: bool = False
     """If True, periodic heartbeats are aligned to multiples of `heartbeat_ticks`, and a heartbeat for reads does not postpone the next one.
 

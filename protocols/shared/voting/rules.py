@@ -41,7 +41,7 @@ class TermRules(ElectionRules):
     def asks_after_sync(self) -> bool:
         """Returns True, because a candidate must not request votes until its term, its own vote and its log are durable.
 
-        Otherwise a response to a request from before a crash could count for a second campaign in the same term (3.8).
+        Otherwise the node could crash, campaign again in the same term, and count a late response to its first campaign (3.8).
         """
         return True
 
@@ -72,7 +72,7 @@ class TermRules(ElectionRules):
     def governing(self, configurations: Sequence[Configuration], commit: int) -> Configuration:
         """Returns the configuration in effect, which is the latest one in the log, whether or not it is committed (4.1).
 
-        No node therefore counts votes or campaigns with a configuration that its log has already replaced.
+        As a result, a node never counts votes or campaigns with an outdated configuration from its log.
         """
         return configurations[-1]
 

@@ -30,7 +30,9 @@ class RoleTransitions(Generic[Peer]):
         reads: Reads[Leader[Peer]],
         follower: Callable[[NodeId | None], Follower],
     ) -> None:
-        """Creates the component. `follower` builds the engine's follower role for a given leader, or for None."""
+        """Creates the component. `follower` is a factory for the engine's follower role. It takes the name of the leader, or None if the
+        leader is unknown.
+        """
         self.state = state
         self.elections = elections
         self.commits = commits
@@ -74,7 +76,7 @@ class RoleTransitions(Generic[Peer]):
             self.state.note("transfer_declined")
 
     def on_synced(self, serial: int) -> None:
-        """Records that all batches up to `serial` are durable. They may include this node's own vote."""
+        """Records that all write batches up to the given serial number are durable. They may include this node's own vote."""
         state = self.state
         state.synced_serial = max(state.synced_serial, serial)
         more = state.log.synced(serial)
@@ -89,7 +91,9 @@ class RoleTransitions(Generic[Peer]):
         following = self.state.following
         if following is None or following.leader != leader:
             if following is not None and following.leader is not None:
-                raise InvalidMessage(f"{leader} claims to be the leader of term {self.state.term}, but {following.leader} is its leader")
+                raise InvalidMessage(
+                    f"{leader} claims to be the leader of term {self.state.term}, but {following.leader} is already the leader of that term"
+                )
             self.become_follower(self.state.term, leader)
         self.elections.leader_heard()
 

@@ -15,9 +15,10 @@ Sends = list[tuple[int, Message]]
 """The messages to send, as (recipient, message)."""
 
 LEADERLESS_TICKS = 100
-"""The time without a leader after which a node starts or restarts an election, because the would-be winner may have died.
+"""How long a node stays without a leader before it starts or restarts an election. A restart is needed if the node that would have won has
+died.
 
-It is longer than any election takes. With 10 ms ticks, it is one second.
+The time is longer than any election takes. With 10 ms ticks, it is one second.
 """
 
 
@@ -33,7 +34,7 @@ class ElectionNode:
         self.id = id
         self.ids = tuple(ids)
         self.takes_over = takes_over
-        """If True, a returning node that finds a leader with a lower ID starts an election to replace it."""
+        """If True, a node that rejoins starts an election when the current leader has a lower ID."""
         self.leader: int | None = None
         self.electing = False
         """True while this node takes part in an election whose winner it does not know yet."""
@@ -88,7 +89,7 @@ class ElectionNode:
         raise NotImplementedError
 
     def _on_winner(self, winner: int, forwarded: Sends) -> Sends:
-        """Handles the announcement that `winner` has won. If there are several winners, the highest remains the leader."""
+        """Handles the announcement of an election's winner. If several nodes have won, the one with the highest ID remains the leader."""
         if self.leader == self.id and winner < self.id:
             return self._win()
         if self.leader is None or winner >= self.leader:

@@ -87,7 +87,7 @@ async def take_own_locks(cell: Cell, lock: Lock, loop_number: int) -> None:
 async def hand_over(cell: Cell, lock: Lock, released: list[float], held_s: float) -> None:
     """Acquires and releases a contended lock in a loop, and records the handover times.
 
-    Each handover is timed from `released[0]`, the moment at which the previous holder began to release the lock.
+    Each handover is timed from the moment at which the previous holder began to release the lock. That moment is stored in `released[0]`.
     """
     cell.recorded.append(spans := [])
     while not cell.stopping.is_set():

@@ -45,7 +45,7 @@ SETTLE_S = 1.0
 
 
 class Writer:
-    """One write loop. Its n-th write goes to the n-th key in `keys`, and the value consists of the writer's name and n."""
+    """One write loop. It writes the keys in order, and each value consists of the writer's name and the sequence number of the write."""
 
     def __init__(self, name: bytes, keys: list[int]) -> None:
         self._head = name.ljust(len(VALUE) - NUMBER_BYTES, b".")
@@ -58,7 +58,7 @@ class Writer:
         return self._head + number.to_bytes(NUMBER_BYTES, "big")
 
     def run(self, cell: Cell, client: Client, count: int | None = None) -> Loop:
-        """Returns a coroutine that runs the write loop. The loop ends after `count` writes, or when the measurement `cell` stops."""
+        """Returns a coroutine that runs the write loop. The loop ends after `count` writes, or when the load driver (`cell`) stops."""
         put, head, chosen = client.put, self._head, itertools.islice(itertools.cycle(self._walk), count)
         puts = (put(KEYS[index], head + number.to_bytes(NUMBER_BYTES, "big")) for number, index in enumerate(chosen))
         return cell.repeat(puts, self._acknowledged, self._on_error)
@@ -127,9 +127,10 @@ class Load:
         respond(filled=KEY_COUNT)
 
     async def failover(self, count: int, kill_at_s: float, seconds: float) -> str:
-        """Runs `count` write loops during a leader failure, and sends a probe write every 10 ms without waiting for the previous one.
+        """Runs several write loops during a leader failure. `count` is the number of loops.
 
-        Returns the wall-clock times of the successful writes in microseconds, one per line.
+        It also starts a probe write every 10 ms, without waiting for the previous probe. Returns the wall-clock times of the successful
+        writes in microseconds, one per line.
         """
         cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(count)]

@@ -1,4 +1,4 @@
-"""Compares how fast consistent hashing libraries find the node for a key, with 100 nodes. Every hash ring has 160 points per node."""
+"""Compares how fast consistent hashing libraries map a key to one of 100 nodes. Every hash ring has 160 points per node."""
 
 from collections.abc import Callable
 from itertools import cycle, islice

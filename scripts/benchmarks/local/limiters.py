@@ -20,7 +20,7 @@ from benchmarks.local.comparison import Comparison, Workload
 from quorate import RateLimiter
 
 MANY = 100_000_000
-"""A number of calls per minute that is too high for the benchmark to reach."""
+"""A rate limit, in calls per minute, that is too high for the benchmark to reach."""
 FEW = 10
 KEY = "user/42"
 

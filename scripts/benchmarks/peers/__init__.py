@@ -59,8 +59,8 @@ class Peer:
 
     make: Callable[[Children, Path], Cluster]
     clients: list[tuple[str, Command, bool]]
-    """One tuple per client: the name shown in the results, the command (without the endpoints), and whether the client measures
-    failover.
+    """One tuple per client. It holds the name shown in the results, the command without the endpoints, and a flag that is True if the
+    client measures failover.
     """
 
 

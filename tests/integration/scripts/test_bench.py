@@ -40,7 +40,7 @@ def test_an_unknown_engine_lists_the_known_ones() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "message"), [([str(ROOT / "docs")], "must be a checkout of Quorate"), ([str(ROOT), "--transactions"], "cannot be combined")]
+    ("words", "message"), [([str(ROOT / "docs")], "path of a Quorate checkout"), ([str(ROOT), "--transactions"], "cannot be combined")]
 )
 def test_a_baseline_that_cannot_be_measured_is_refused(words: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
