@@ -38,19 +38,19 @@ POLL_S = 0.1
 CALIBRATION_ROUNDS = 400
 CALIBRATION_S_MAX = 30.0
 FRAMES_PER_S = 800
-"""An upper bound on the measured frame rate between a leader and each follower under the default load."""
+"""An upper bound on the number of frames per second between a leader and each follower, based on measurements under the default load."""
 LOAD_S = 60.0
 """The time allowed for the load phases before and after the faults."""
 BEFORE_MS, AFTER_MS = 400.0, 200.0
-"""How far the captured frames extend before and after a violation. The cause of a violation either lies within the last few heartbeats or
-is too far back to show in a diagram.
+"""The time before and after a violation for which captured frames are fetched. The cause of a violation either lies within the last few
+heartbeats or is too far back to show in a diagram.
 """
 FRAMES_MAX = 3_000
 FATES: tuple[Fate, ...] = get_args(Fate)
 DIGEST_MS_MAX = 10_000
 DIGEST_ATTEMPTS = 20
-"""The maximum number of attempts to read all nodes' digests at the same index. A session keepalive or a lease expiry can cause a write
-between two requests.
+"""The maximum number of attempts to read the state digests of all nodes at the same log index. An attempt fails if a session keepalive or a
+lease expiry adds a log entry between the requests to two nodes.
 """
 
 
@@ -126,7 +126,9 @@ class ClusterUnderTest:
         await asyncio.to_thread(self.cluster.wait_leader)
 
     async def end(self) -> None:
-        """Stops the cluster if this run started it. For a cluster that was already running, only stops the proxy's frame capture."""
+        """Stops the cluster if this run started it. If the cluster was already running, leaves it running and stops the proxy's frame
+        capture.
+        """
         if self.is_ours:
             await asyncio.to_thread(self.cluster.kill)
             await asyncio.to_thread(self.cluster.proxy.stop)
@@ -214,7 +216,9 @@ class ClusterUnderTest:
             return f"after {within_s:g} s, {problem}"
 
     async def replicas(self, observer: ClusterMonitor) -> dict[str, ReplicaDigest]:
-        """Returns every node's digest at the same index. Raises QuorateError if a node does not respond or the indexes never match."""
+        """Returns every node's state digest at the same log index. Raises QuorateError if a node does not respond or the indexes never
+        match.
+        """
         for _ in range(DIGEST_ATTEMPTS):
             replies = await asyncio.gather(*(observer.ask(name, "digest", "default", within_ms=DIGEST_MS_MAX) for name in self.names))
             found = {name: _replica(each) for name, each in zip(self.names, replies, strict=True)}
@@ -222,7 +226,9 @@ class ClusterUnderTest:
                 return found
             await asyncio.sleep(POLL_S)
         indexes = ", ".join(f"{name} {replica.index}" for name, replica in found.items())
-        raise UnsuitableCluster(f"the nodes never reached the same index: {indexes}")
+        raise UnsuitableCluster(
+            f"cannot compare the nodes' states, because their log indexes still differ after {DIGEST_ATTEMPTS} attempts: {indexes}"
+        )
 
 
 def _mismatches(record: ClusterRecord, scenario: Scenario, engine: str) -> Iterator[str]:

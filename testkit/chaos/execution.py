@@ -23,7 +23,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def execute(options: RunOptions, report_progress: Callable[[str], None], *, data: Path | None = None) -> RunRecord:
-    """Executes a run on a new cluster, or on the local cluster in `data`, and writes the record and report to `options.directory`.
+    """Executes a run and writes the record and report to `options.directory`. The run uses a new cluster, unless the `data` argument gives
+    the directory of an existing local cluster.
 
     Raises QuorateError if no cluster is available, and CancelledError if the run is interrupted before any fault is injected.
     """

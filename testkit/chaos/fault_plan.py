@@ -19,8 +19,8 @@ from quorate.testkit.chaos.record import FaultBand
 from quorate.testkit.chaos.schedule import PlannedFault
 
 TTL_MARGIN_S = 60.0
-"""The margin added to each fault's TTL. If the run's process dies, the proxy and the nodes end the remaining faults after this
-extra time.
+"""The margin added to each fault's planned duration to get its TTL. If the process that runs the plan dies, the proxy and the nodes end the
+remaining faults when their TTLs expire.
 """
 END_TIMEOUT_S = 30.0
 """How long to retry ending a fault. A lost disk can be replaced only while the other nodes form a quorum, and another fault can temporarily
@@ -28,8 +28,8 @@ break that quorum.
 """
 RETRY_S = 0.5
 READY_TIMEOUT_S = 20.0
-"""How long to wait for a node to start on a busy machine and read its log. The wait is bounded because no node can become ready while
-another fault prevents a majority.
+"""How long to wait for a node to start on a busy machine and read its log. The wait needs a limit because the node cannot become ready at
+all while another fault leaves the cluster without a majority.
 """
 
 
@@ -74,15 +74,15 @@ class FaultPlan:
         self.troubles: list[str] = []
         """Sentences that describe the faults that could not be started or ended."""
         self.left_out: list[str] = []
-        """Sentences that describe the optional faults that were skipped because time ran out or because they could not be injected at that
-        moment.
+        """One sentence for each optional fault that was skipped, either because time ran out or because the fault could not be injected at
+        its planned time.
         """
         self.drawn: set[str] = set()
         """The IDs of the randomly chosen faults."""
         self.severing: set[str] = set()
         """The IDs of the faults that blocked their links completely."""
         self.idle: set[str] = set()
-        """The IDs of the faults that had no effect, including combined faults (`Mix`) in which one part had no effect."""
+        """The IDs of the faults that had no effect. A combination of faults (`Mix`) is included if any of its parts had no effect."""
 
     async def carry_out(self, plan: Sequence[PlannedFault], duration_s: float) -> None:
         """Executes the plan, starting now and lasting for `duration_s`."""

@@ -23,7 +23,7 @@ from quorate.testkit.chaos.record import LinkState, Progress, Reachability, Reso
 from quorate.testkit.chaos.source_facts import sample_resources
 
 POLL_S = 0.1
-"""The interval between status requests to a node, which is a tenth of the default election timeout."""
+"""The interval between status requests to a node. It is a tenth of the default election timeout."""
 RESPONSE_TIMEOUT_MS = 300
 """The response timeout. A local node that takes longer counts as unreachable."""
 NO_DEADLINE_MS = 1 << 62
@@ -199,7 +199,8 @@ class ClusterMonitor:
     async def _check_stopped(self, name: str) -> None:
         """Confirms that a node's replica has stopped, and records the event.
 
-        The process identity is read before the status, because the node might have been restarted since it first reported the failure.
+        The node might have been restarted since it first reported the failure. This method therefore identifies the node's process first
+        and then requests the status again.
         """
         identity = self._cluster.record.nodes[name].identity
         status = await self.status(name)

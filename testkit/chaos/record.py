@@ -27,7 +27,9 @@ BUCKET_MS = 100
 CLIENT = "client"
 """The name that the fault proxy uses for all clients in link names."""
 PROXY, CLIENTS = "proxy", "clients"
-"""The names of the processes other than nodes. All clients run inside the process that conducts the chaos run."""
+"""The names under which the proxy process and the client process are recorded. All clients run inside the process that controls the chaos
+run.
+"""
 PROBLEMS_MAX = 5
 """The maximum number of problems listed in one error message."""
 
@@ -137,7 +139,7 @@ class ResourceSample:
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """The state of each directed link from this time onward. Links that are not listed were open."""
+    """The state of each directed link, valid from the recorded time until the next change. Links that are not listed were open."""
 
     at_ms: Ms
     links: Mapping[str, LinkState]
@@ -156,7 +158,9 @@ class FaultImpact:
     election_ms: Ms | None
     """The time from the start of the fault until a new leader was seen."""
     unavailable_ms: Ms | None
-    """The longest period without an acknowledgement between the start of the fault and the first success after its end."""
+    """The longest period in which no operation was acknowledged. Only the time from the start of the fault until the first success after
+    the fault ended is considered.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +241,9 @@ class RunRecord:
     nodes: tuple[str, ...]
     election_timeout_ms: Ms
     modes: Mapping[str, Mode]
-    """The proxy mode of each class of links, such as {"peers": "message", "clients": "stream"}."""
+    """How the proxy forwarded peer links and client links (frame by frame or as raw bytes), such as {"peers": "message", "clients":
+    "stream"}.
+    """
     calibration: Mapping[str, Fact] = field(default_factory=dict)
     """The measured overhead of an idle proxy link. It is empty if there is no proxy."""
     verdict: RunVerdict
@@ -315,8 +321,8 @@ def _adapter() -> TypeAdapter[RunRecord]:
 
 
 def _check_header(text: str | bytes, source: str) -> None:
-    """Raises BadRecord if the text is not a run record of a supported version. This gives one short message instead of a list of all
-    missing fields.
+    """Raises BadRecord if the text is not a run record of a supported version. Checking this first produces one short error message instead
+    of a list of all missing fields.
     """
     expected = f'expected the JSON record of a chaos run, {{"format": "{FORMAT}", "version": {VERSION}, ...}}'
     try:
@@ -324,7 +330,7 @@ def _check_header(text: str | bytes, source: str) -> None:
     except (ValueError, RecursionError) as error:
         raise BadRecord(source, f"{expected}, but the file is not valid JSON: {error}") from None
     if not isinstance(fields, dict) or fields.get("format") != FORMAT:
-        raise BadRecord(source, f"{expected}, as written by `quorate chaos run`")
+        raise BadRecord(source, f"{expected}, but the file has a different format; use a record written by `quorate chaos run`")
     if fields.get("version") != VERSION:
         raise BadRecord(source, f"unsupported format version {fields.get('version')!r:.40}; this release reads version {VERSION}")
 
@@ -382,7 +388,9 @@ def _named_links(record: RunRecord) -> Iterator[tuple[str, str]]:
 
 
 def _ordering_problems(record: RunRecord) -> Iterator[str]:
-    """Yields a problem for each interval that ends before it begins and each series entry that goes back in time."""
+    """Yields a message for each interval that ends before it begins, and for each time series entry that is earlier than the preceding
+    entry.
+    """
     intervals: list[tuple[str, Ms, Ms | None]] = []
     intervals += [(f"phases.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.phases)]
     intervals += [(f"faults.{at}", each.start_ms, each.end_ms) for at, each in enumerate(record.faults)]

@@ -19,7 +19,7 @@ from quorate.testkit.checkers.verdict import Verdict
 PROGRESS_MAX = 600
 """The maximum number of points in a node's progress curve. A report page cannot usefully show more."""
 RESOURCE_SAMPLES_MAX = 3_600
-"""The maximum number of resource samples per process, which covers one hour."""
+"""The maximum number of resource samples per process. It is enough for a run of one hour."""
 
 
 def counts(meter: OperationMeter, bands: Sequence[FaultBand], observer: ClusterMonitor) -> Counts:
@@ -64,8 +64,8 @@ def resource_samples(observer: ClusterMonitor) -> tuple[dict[str, tuple[Resource
 def violation_ms(checks: Sequence[Verdict]) -> float | None:
     """Returns the time of the first violation, or None if there was none.
 
-    This is the time at which the first operation that could not be linearized returned. If the finding has no such operation, the return
-    time of its last operation is used.
+    The time of a violation is the return time of the first operation that could not be linearized. If the finding has no such operation,
+    the return time of its last operation is used.
     """
     for check in checks:
         for finding in check.findings:
@@ -76,9 +76,11 @@ def violation_ms(checks: Sequence[Verdict]) -> float | None:
 
 
 def unavailability(costs: Sequence[FaultImpact], single: Collection[str], election_timeout_ms: float) -> list[float]:
-    """Returns the unavailability caused by each fault in `single`, measured in election timeouts and sorted in ascending order.
+    """Returns the unavailability caused by each of the selected faults (`single`), measured in election timeouts and sorted in ascending
+    order.
 
-    Only faults from which the service recovered under load count. The last faults of a run are healed without load, so they are excluded.
+    A fault is included only if the service recovered from it while the load was running. The last faults of a run are healed after the load
+    has stopped, so they are excluded.
     """
     known = [gap for gap in costs if gap.fault in single and gap.heal_to_first_success_ms is not None]
     return sorted(gap.unavailable_ms / election_timeout_ms for gap in known if gap.unavailable_ms is not None)

@@ -45,7 +45,7 @@ HISTORY, RECORD, REPORT = "history.jsonl", "run.json", "report.html"
 INTERRUPTED = "The run was interrupted."
 """The reason that is recorded for an interrupted run."""
 STATES_MAX = 10_000_000
-"""The maximum number of states that a checker explores. This many states take about 2 GB of memory."""
+"""The maximum number of states that a checker explores. At this limit, the checker uses about 2 GB of memory."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +59,7 @@ class RunOptions:
     word: str
     """The scenario name or file exactly as it was given, so that the run can be repeated."""
     budget: Budget
-    """The budget of each checker."""
+    """The time and memory limits of each checker."""
     workload: str = KEYS
     """The name of the workload, as accepted by `workloads.named`."""
 
@@ -130,8 +130,8 @@ class ChaosRun:
     async def run(self) -> RunRecord:
         """Executes the run and returns its record.
 
-        A failure or interruption before the first fault is injected raises QuorateError or CancelledError. After a later failure or
-        interruption, the run heals the cluster and returns a record of what it observed.
+        If the run fails or is interrupted before the first fault is injected, this method raises QuorateError or CancelledError. If that
+        happens later, the method heals the cluster and returns a record of the observations so far.
         """
         options, cluster = self._options, self._cluster
         self._task = asyncio.current_task()
@@ -170,8 +170,8 @@ class ChaosRun:
         return await self._cluster.calibration()
 
     async def _run_workload(self) -> None:
-        """Runs the workload through all phases. Errors are recorded as evidence, or as reasons for an inconclusive verdict, instead of
-        being raised.
+        """Runs the workload through all phases. Errors are not raised. They are recorded as evidence for the verdict, or as reasons why the
+        run is inconclusive.
         """
         async with self._workload:
             try:
@@ -260,7 +260,7 @@ class ChaosRun:
             self._observed.phases.append(Phase(name, start_ms, self.now_ms()))
 
     async def _guarded(self, work: Coroutine[object, object, None]) -> None:
-        """Awaits `work`, but cancels it if the proxy dies or a background task fails."""
+        """Waits for an awaitable (`work`), but cancels it if the proxy dies or a background task fails."""
         working, checking = asyncio.ensure_future(work), asyncio.ensure_future(self._check_background())
         try:
             await asyncio.wait([working, checking], return_when=asyncio.FIRST_COMPLETED)

@@ -28,21 +28,21 @@ CONVERGE_S = 30.0
 @dataclass(frozen=True, slots=True)
 class Load:
     """The parameters of a closed-loop load. Each client waits for a response before it sends the next request, and never exceeds its share
-    of `rate`.
+    of the total request rate.
     """
 
     clients: int = 24
     rate: int = 900
     """The total number of operations per second across all clients."""
     keys: int = 8
-    """The number of keys that all clients write. Each client also has a counter key that only it writes."""
+    """The number of shared keys, which every client writes. Each client also has a private counter key that no other client writes."""
     hot: float = 0.3
     """The fraction of operations that target the single hot key."""
     reads: float = 0.5
     swaps: float = 0.15
     lease_reads: float = 0.1
-    """The fraction of reads that are served under the leader's lease. The remaining reads are linearizable reads sent to the node that the
-    client is assigned to.
+    """The fraction of reads that are served under the leader's lease. The remaining reads are linearizable, and each client sends them to
+    its assigned node.
     """
     value_bytes: int = 16
     timeout_s: float = 2.0
@@ -86,10 +86,12 @@ class RandomFaults:
 @dataclass(frozen=True, slots=True)
 class Expectations:
     recover_within: float = RECOVERY_TIMEOUTS
-    """The number of election timeouts within which writes must be acknowledged again while a majority is healthy and connected."""
+    """The recovery deadline, in election timeouts. Once a majority is healthy and connected, the cluster must acknowledge writes again
+    within this time.
+    """
     converge_within_s: float = CONVERGE_S
     snapshots: bool = False
-    """If True, nodes that were down or partitioned must catch up from a snapshot. If one does not, the run is INCONCLUSIVE."""
+    """If True, nodes that were down or partitioned must catch up from a snapshot. If any such node does not, the run is INCONCLUSIVE."""
     control: bool = False
     """If True, the scenario is a negative control. Its run must end as VIOLATED, which shows that the checkers detect violations."""
 

@@ -93,7 +93,7 @@ def from_text(text: str, source: str) -> Scenario:
     top = parse_yaml(text, source)
     given = top.fields(*FIELDS, needed=("name", "doc"))
     if "schedule" not in given and "random" not in given:
-        raise top.error("the scenario has no faults; add schedule, random, or both")
+        raise top.error("the scenario has no faults; add a `schedule` section, a `random` section, or both")
     duration_s = given["duration"].read(units.long_duration_ms) / 1_000 if "duration" in given else DURATION_S_DEFAULT
     nodes, settings = _cluster(given["cluster"]) if "cluster" in given else (NODES_DEFAULT, {})
     cluster = tuple(f"n{number}" for number in range(1, nodes + 1))
@@ -111,7 +111,9 @@ def from_text(text: str, source: str) -> Scenario:
     )
     faults = [step.fault for step in made.schedule] + ([fault for _, fault in made.random.faults] if made.random is not None else [])
     if not made.expect.control and any(map(forges_frames, faults)):
-        raise top.error("forged frames require expect: {control: true}, because no engine tolerates a malicious node")
+        raise top.error(
+            "forged frames require `expect: {control: true}`, which marks the run as expected to fail; no engine tolerates a malicious node"
+        )
     return made
 
 
@@ -128,7 +130,7 @@ def _cluster(node: YamlValue) -> tuple[int, Settings]:
             raise given["settings"].error(error.message) from None
         if not isinstance(plain, dict):
             raise given["settings"].error(
-                "expected node settings, nested as in the configuration file, for example timing: {lease_ms: 200}"
+                "expected node settings, nested as in the configuration file, for example `timing: {lease_ms: 200}`"
             )
     return nodes, settings
 
@@ -162,7 +164,7 @@ def _load(node: YamlValue) -> Load:
         values["timeout_s"] = values.pop("timeout")
     made = Load(**values)  # type: ignore[arg-type]  # Each value was parsed by the reader for its field.
     if made.reads + made.swaps > 0.95:
-        raise node.error(f"reads and swaps must add up to at most 95% to leave room for writes, got {made.reads + made.swaps:.1%}")
+        raise node.error(f"`reads` and `swaps` must add up to at most 95% to leave room for writes, got {made.reads + made.swaps:.1%}")
     return made
 
 
@@ -173,10 +175,13 @@ def _schedule(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> tup
     for each, end_s in zip(node.items(), ends_s(steps)):
         if end_s == inf:
             raise each.error(
-                "this step is never reached because the previous step uses `every` and repeats until the end; use `at` instead"
+                "this step is never reached because the previous step uses `every` and repeats until the run ends; give this "
+                "step a start time with `at`"
             )
         if end_s > duration_s:
-            raise each.error(f"this step ends {end_s:g}s into the fault phase, but duration is only {duration_s:g}s; increase duration")
+            raise each.error(
+                f"this step ends {end_s:g}s into the fault phase, but the phase lasts only {duration_s:g}s; increase `duration`"
+            )
     return tuple(steps)
 
 
@@ -184,9 +189,11 @@ def _step(node: YamlValue, nodes: tuple[str, ...], *, first: bool) -> Step:
     given = node.fields(*STEP_FIELDS, needed=("fault",))
     when = [name for name in ("at", "after", "every") if name in given]
     if len(when) != 1:
-        raise node.error(f"expected exactly one of at, after and every, got {', '.join(when) or 'none'}")
+        raise node.error(
+            f"expected exactly one of the fields `at`, `after` and `every`, got {' and '.join(f'`{name}`' for name in when) or 'none'}"
+        )
     if first and "after" in given:
-        raise given["after"].error("the first step has no previous step; use `at` instead")
+        raise given["after"].error("the first step cannot use `after`, because there is no previous step; use `at` instead")
     for_s = _seconds(given["for"]) if "for" in given else FOR_S_DEFAULT
     moment: dict[str, float] = {name: given[name].read(units.duration_ms) / 1_000 for name in ("at", "after") if name in given}
     if "every" in given:
@@ -226,7 +233,7 @@ def _check_possible(fault: Fault, nodes: Sequence[str]) -> None:
         except BadRequest as error:
             raise NotAFault(f"{fault.verb}: {error.message}") from None
     elif isinstance(fault, NodeFault) and fault.nodes and not any(selection.nodes(name) for name in fault.nodes):
-        raise NotAFault(f"{fault.verb}: {', '.join(fault.nodes)} matches no node in a {len(nodes)}-node cluster")
+        raise NotAFault(f"{fault.verb}: no node in a {len(nodes)}-node cluster matches {','.join(fault.nodes)!r}")
 
 
 def _random(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> RandomFaults:
@@ -236,7 +243,9 @@ def _random(node: YamlValue, nodes: tuple[str, ...], duration_s: float) -> Rando
         raise given["faults"].error("expected at least one fault")
     for_s = _range(given["for"]) if "for" in given else BETWEEN_S_DEFAULT
     if for_s[1] > duration_s:
-        raise given.get("for", node).error(f"a fault of {for_s[1]:g}s does not fit in the duration of {duration_s:g}s; increase duration")
+        raise given.get("for", node).error(
+            f"a fault can last up to {for_s[1]:g}s, but the fault phase lasts only {duration_s:g}s; increase `duration`"
+        )
     return RandomFaults(
         faults,
         every_s=_range(given["every"]) if "every" in given else BETWEEN_S_DEFAULT,

@@ -73,8 +73,8 @@ def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFa
 
 
 def ends_s(steps: Sequence[Step]) -> list[float]:
-    """Returns the end time of each step's first occurrence. The time is infinite for a step that must wait for an endlessly
-    repeating step.
+    """Returns the end time of each step's first occurrence. The time is infinite if the step never starts because it follows a step that
+    repeats forever.
     """
     found: list[float] = []
     above_s = 0.0
@@ -102,8 +102,8 @@ def _align_with_end(plan: list[PlannedFault], duration_s: float) -> list[Planned
 
 
 def _plan_steps(steps: Sequence[Step], duration_s: float) -> list[PlannedFault]:
-    """Plans the scenario's steps. A step with `every` repeats on its own interval. The remaining steps repeat as one sequence for as long
-    as the whole sequence fits.
+    """Plans the scenario's steps. A step that has an `every` field repeats at its own interval. The remaining steps repeat as one sequence
+    for as long as the whole sequence fits in the remaining time.
     """
     found: list[PlannedFault] = []
     ends = ends_s(steps)

@@ -39,7 +39,9 @@ class YamlValue:
         return BadScenario(f"{self._source}:{self.line}:{where} {problem}")
 
     def fields(self, *known: str, needed: tuple[str, ...] = ()) -> dict[str, "YamlValue"]:
-        """Returns the fields of a mapping. All of its keys must be in `known`, and all keys in `needed` must be present."""
+        """Returns the fields of a mapping. The `known` argument lists the allowed fields, and the `needed` argument lists the required
+        fields.
+        """
         found: dict[str, YamlValue] = {}
         names = {values.folded(name): name for name in known}
         for written, child in self._pairs():
@@ -50,7 +52,7 @@ class YamlValue:
             found[key] = child
         for name in needed:
             if name not in found:
-                raise self.error(f"{name} is missing; the accepted fields are {', '.join(known)}")
+                raise self.error(f"the required field `{name}` is missing; the accepted fields are {', '.join(known)}")
         return found
 
     def _pairs(self) -> Iterator[tuple[str, "YamlValue"]]:
@@ -156,10 +158,11 @@ def parse_yaml(text: str, source: str) -> YamlValue:
 def _reject_aliases(text: str, source: str) -> None:
     """Raises BadScenario if the document uses YAML aliases.
 
-    An aliased value appears in several places but has only one line number, and it can contain itself.
+    Aliases are not supported for two reasons. An aliased value appears in several places but has only one line number to report in errors,
+    and an alias can make a value contain itself.
     """
     for token in yaml.scan(text, Loader=yaml.SafeLoader):
         if isinstance(token, yaml.AliasToken):
             raise BadScenario(
-                f"{source}:{token.start_mark.line + 1}: *{token.value}: aliases are not supported; write the value out in full"
+                f"{source}:{token.start_mark.line + 1}: YAML aliases are not supported; replace `*{token.value}` with the full value"
             )

@@ -6,13 +6,13 @@
 | read | None | ((account, balance), ...) for all accounts |
 
 The history's metadata (`History.facts`) can have two entries. `initial` holds the opening balances as ((account, balance), ...). If
-`initial` is absent, the first read that returned defines the accounts and their total. `negative_balances` is true if overdrafts are
+`initial` is absent, the accounts and their total are taken from the first completed read. `negative_balances` is true if overdrafts are
 allowed.
 
-First, each read must show the same accounts, the same total and no negative balance. For a wrong total, the checker looks for transfers of
-which the read saw only the debit or only the credit. If all reads pass, there must also be an order of transfers and reads that respects
-real time and produces every balance that was read. The `bank_order` module searches for that order. If the opening balances are not given,
-the slower `linearizability` checker is used.
+First, each read must show the same accounts, the same total and no negative balance. If a total is wrong, the checker looks for
+half-visible transfers, where the read saw the debit but not the credit, or the reverse. If all reads pass, there must also be an order of
+transfers and reads that respects real time and produces every balance that was read. The `bank_order` module searches for that order. If
+the opening balances are not given, the slower `linearizability` checker is used.
 
 The workload is from Jepsen (Kingsbury 2013). The order is a linearization as defined by Herlihy and Wing.
 """
@@ -31,8 +31,8 @@ MODEL = "bank"
 TRANSFERS_LISTED_MAX = 12
 """The maximum number of transfers that are listed in the finding for an unexplained read."""
 CANDIDATES_MAX = 24
-"""The number of transfers near an incorrect read that are tested for having been only half visible to that read. This gives about 300 pairs
-and a few thousand sums.
+"""The maximum number of nearby transfers that are examined to explain an incorrect read. The checker tests whether the read saw only half
+of one or two of them. At this limit, there are about 300 pairs and a few thousand sums to try.
 """
 
 Account = Hashable
@@ -77,7 +77,9 @@ def _search_order(history: History, bank: "BankModel", meter: BudgetMeter) -> tu
 
 
 def _no_order_finding(bank: "BankModel", search: OrderSearch) -> Finding:
-    """Returns a finding for the first read that no set of transfers can explain, which is the read that follows the longest valid order."""
+    """Returns a finding for the first read that cannot be explained by any set of transfers. This read comes directly after the longest
+    valid order.
+    """
     read = search.next_reads(search.stuck)[0]
     last = search.stuck.last
     differs = ", ".join(
@@ -268,10 +270,10 @@ class _ReadChecker:
     def _halves(
         self, read: Operation, base: Operation | None, certain: list[Operation], optional: list[Operation]
     ) -> list[tuple[Operation, str]]:
-        """Finds the transfers of which a read saw only the debit or only the credit.
+        """Finds half-visible transfers, where a read saw the debit but not the credit, or the reverse.
 
-        Returns the smallest such set (at most two transfers) that explains the read, each paired with the side that was seen. The
-        explanation can also assume that up to two concurrent transfers were fully visible.
+        Returns the smallest set of such transfers (at most two) that explains the read. Each transfer is paired with the half that the read
+        saw, "debit" or "credit". The explanation can also assume that up to two concurrent transfers were fully visible.
         """
         bank = self._bank
         left = _minus(bank.vector(balances(read)), bank.vector(bank.initial_balances if base is None else balances(base)))
@@ -303,7 +305,9 @@ class _ReadChecker:
         return []
 
     def _sums(self, transfers: list[Operation]) -> dict[Vector, frozenset[int]]:
-        """Maps the net change of each set of at most two transfers to the invocation positions of those transfers."""
+        """Computes the net balance change of every set of at most two transfers. Returns a mapping from each net change to the invocation
+        positions of the transfers that produce it.
+        """
         sums: dict[Vector, frozenset[int]] = {}
         for count in (0, 1, 2):
             for chosen in combinations(transfers, count):
@@ -314,7 +318,9 @@ class _ReadChecker:
         return sums
 
     def _base(self, read: Operation) -> Operation | None:
-        """Returns the last read with the correct total that returned before `read` was invoked."""
+        """Returns the baseline for the given read. The baseline is the last read that had the correct total and returned before the given
+        read was invoked.
+        """
         bank = self._bank
         earlier = [
             other
@@ -326,7 +332,9 @@ class _ReadChecker:
         return max(earlier, key=lambda other: other.called, default=None)
 
     def _certain(self, read: Operation, base: Operation | None) -> list[Operation]:
-        """Returns the transfers that must be visible in `read` and cannot be visible in `base`."""
+        """Returns the transfers that must be visible to the given read but cannot have been visible to the earlier baseline
+        read (`base`).
+        """
         begin = -1 if base is None else base.returned or 0
         return [
             transfer
@@ -335,7 +343,9 @@ class _ReadChecker:
         ]
 
     def _optional(self, read: Operation, base: Operation | None) -> list[Operation]:
-        """Returns the transfers that could be visible in `read` without being visible in `base`, excluding those that certainly are."""
+        """Returns the transfers that might have become visible between the baseline read (`base`) and the given read. Transfers that
+        definitely became visible in that interval are excluded.
+        """
         begin = -1 if base is None else base.called
         certain = set(map(id, self._certain(read, base)))
         return [

@@ -14,8 +14,8 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.verdict import BudgetMeter, OutOfBudget
 
 SETS_MAX = 4_000
-"""The maximum number of transfer sets tried between two reads. Trying this many takes tens of milliseconds. If the limit is reached, the
-search continues with other orders but can no longer prove that no valid order exists.
+"""The maximum number of transfer sets tried between two reads. Reaching this limit takes tens of milliseconds. The search then continues
+with other orders, but it can no longer prove that no valid order exists.
 """
 
 Vector = tuple[int, ...]
@@ -55,7 +55,7 @@ class SearchState:
 
 
 class OrderSearch:
-    """A search for a valid order of transfers and reads. If `run` finds no such order, `stuck` is the state after the longest
+    """A search for a valid order of transfers and reads. If there is no such order, the `stuck` attribute holds the state after the longest
     valid prefix.
     """
 
@@ -114,7 +114,7 @@ class OrderSearch:
         return sorted(reads, key=lambda read: read.returned)
 
     def pending_transfers(self, state: SearchState, before: int) -> list[int]:
-        """Returns the indices of the remaining transfers that were invoked before the position `before`."""
+        """Returns the indices of the remaining transfers that were invoked before the given position in the history."""
         found = []
         for start, stop in ((_first_clear(state.transfers), self._known_count), (self._known_count, len(self._transfers))):
             for index in range(start, stop):
@@ -153,7 +153,9 @@ class OrderSearch:
         return index
 
     def _sets(self, wanted: Vector, candidates: list[int], needed: frozenset[int]) -> Iterator[frozenset[int]]:
-        """Yields the sets of candidate transfers that contain `needed` and change the balances by `wanted`, smallest set first."""
+        """Yields sets of candidate transfers, smallest set first. Each set includes the required transfers (`needed`) and produces the
+        required balance changes (`wanted`).
+        """
         sets = [self._closed(needed, candidates)]
         seen = set(sets)
         for chosen in sets:  # The list grows during iteration.
@@ -175,10 +177,11 @@ class OrderSearch:
                 return
 
     def _branch_candidates(self, rest: list[int], left: list[int]) -> list[int]:
-        """Returns the transfers to try next, or an empty list if the transfers in `left` cannot produce the balance changes in `rest`.
+        """Returns the transfers to try next. Returns an empty list if the remaining transfers (`left`) cannot produce the outstanding
+        balance changes (`rest`).
 
-        Among the accounts that still need to change, the one that is affected by the fewest transfers is chosen, and those transfers are
-        returned. Every set of transfers that produces `rest` must contain one of them.
+        Among the accounts whose balance still needs to change, this method picks the account with the fewest transfers and returns those
+        transfers. Every solution must contain at least one of them.
         """
         choices: list[list[int]] = [[] for _ in rest]
         gains, losses = [0] * len(rest), [0] * len(rest)
@@ -195,7 +198,9 @@ class OrderSearch:
         return min((choices[account] for account, wanted in enumerate(rest) if wanted), key=len)
 
     def _closed(self, chosen: frozenset[int], candidates: list[int]) -> frozenset[int]:
-        """Returns `chosen` plus every candidate transfer that returned before a transfer in `chosen` was invoked."""
+        """Extends the chosen transfers with every candidate that must precede them. A candidate must precede a transfer if it returned
+        before that transfer was invoked.
+        """
         latest = max((self._transfers[index].operation.called for index in chosen), default=-1)
         return chosen.union(index for index in candidates if self._transfers[index].returned < latest)
 

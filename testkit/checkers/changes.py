@@ -60,7 +60,7 @@ class Access:
     """The ranges in which the operation deleted, or may have deleted, some keys."""
     observations: list[Observation] = field(default_factory=list)
     read_ranges: list[Bounds] = field(default_factory=list)
-    """The ranges that the operation read completely. If a key in these ranges is not in `observations`, the key did not exist."""
+    """The key ranges that the operation read completely. If a key in these ranges has no entry in `observations`, the key did not exist."""
     revision: int = 0
     """The revision that the operation created. If the operation changed nothing, this is the store's revision at the time. It is 0 if the
     revision is unknown.
@@ -72,8 +72,8 @@ class Access:
 
     @property
     def command(self) -> object:
-        """A value that identifies the command. Retries with the same (session, sequence) have the same value, and every other operation has
-        a unique one.
+        """A value that identifies the command. Retries with the same (session, sequence) share an identifier, and every other operation has
+        a unique identifier.
         """
         operation = self.operation
         return as_tuple(operation.argument)[:2] if operation.function == "write" else operation.called
@@ -83,7 +83,9 @@ class Access:
 
 
 def accesses(history: History, others: tuple[str, ...] = ()) -> Iterator[Access]:
-    """Yields an Access for each operation whose function is not in `others`. Raises BadHistory for a malformed operation."""
+    """Yields an `Access` for each operation, skipping the functions that the `others` argument lists. Raises BadHistory for a malformed
+    operation.
+    """
     for operation in history.operations:
         if operation.function in others:
             continue
@@ -111,7 +113,9 @@ def within(key: Key, ranges: list[Bounds]) -> bool:
 
 
 def as_tuple(value: object, count: int | None = None) -> tuple[object, ...]:
-    """Returns `value` as a tuple. Raises TypeError if it is not a tuple or, when `count` is given, has a different length."""
+    """Returns the value as a tuple. Raises TypeError if it is not a tuple, or if a length is given (`count`) and the tuple has a different
+    length.
+    """
     if not isinstance(value, tuple) or count not in (None, len(value)):
         raise TypeError("expected a tuple")
     return value

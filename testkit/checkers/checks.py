@@ -20,19 +20,19 @@ COMPARES_VALUES = frozenset(("register", "cas", "lock", "semaphore", "queue", "b
 """The models that accept keys and values of any type. The remaining models validate the types themselves."""
 
 _RETURNS_VALUES = frozenset(("read", "dequeue", "txn"))
-"""The history functions whose results are data values. The results of all other functions are success flags."""
+"""The functions in a history that return data values. All other functions return success flags."""
 
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """A named checker. `run` raises BadHistory for operations that the model does not support."""
+    """A named checker. Its `run` function raises BadHistory for operations that the model does not support."""
 
     name: str
     summary: str
     """A one-line description for the list of models."""
     run: Callable[[History, Budget], Verdict]
     levels: Mapping[str, Callable[[History, Budget], Verdict]] = field(default_factory=dict)
-    """The checker for each consistency level. `run` checks the strongest level."""
+    """The checker for each consistency level. The default checker (`run`) checks the strongest level."""
 
 
 def _linearizable(model: Model) -> Check:
@@ -122,7 +122,10 @@ def _reject_mixed_booleans(history: History) -> None:
                 both = "true and 1" if one else "false and 0"
                 where = f" (the other is on line {before})" if before else ""
                 raise BadHistory(
-                    history.source, line, f"{both} both occur as a {what} in this history{where}; write one of them as a string"
+                    history.source,
+                    line,
+                    f"{both} both occur as a {what} in this history{where}; the checker cannot tell them apart, so write one of "
+                    "them as a string",
                 )
 
 

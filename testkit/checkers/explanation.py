@@ -29,8 +29,8 @@ many quick attempts shrink a counterexample better than a few long ones.
 SENTENCE_OPERATIONS_MAX = 4
 """The maximum number of operations described in a sentence. Further operations are only counted."""
 CONTEXT_OPERATIONS = 4
-"""The number of operations from the end of the longest valid order that are shown as context. They are shown if `Model.hint` explains the
-failure or if no small counterexample is found.
+"""The number of operations that are shown as context, taken from the end of the longest valid order. Context is shown if `Model.hint`
+explains the failure or if no small counterexample is found.
 """
 COUNTEREXAMPLE_OPERATIONS_MAX = 12
 """The number of operations in the largest counterexample that is useful to a reader. For a larger counterexample, the end of the longest
@@ -102,7 +102,9 @@ def _states(model: Model, initial: Hashable, order: Sequence[Operation]) -> list
 
 
 class _Shrinker:
-    """Finds a small set of operations that is not linearizable when all other operations are relaxed."""
+    """Shrinks a counterexample. It finds a small set of operations that is not linearizable even if all other operations are relaxed,
+    meaning that they may take effect at any time or never.
+    """
 
     def __init__(self, model: Model, search: Search, initial: Hashable) -> None:
         self._model = model
@@ -182,7 +184,7 @@ def relaxed(operation: Operation) -> Operation:
 
 
 def _stuck_operations(model: Model, operations: Sequence[Operation], order: Sequence[Operation], initial: Hashable) -> list[Operation]:
-    """Returns the operations that could follow `order` according to real time, but that the model rejects in the state after `order`."""
+    """Returns the operations that real time allows to come next after the given order, but that the model rejects at that point."""
     in_order = {operation.called for operation in order}
     rest = [operation for operation in operations if operation.called not in in_order]
     first = min((operation.returned for operation in rest if operation.returned is not None), default=None)
@@ -217,8 +219,8 @@ def _subject(key: Key) -> str:
 
 
 def _describe(model: Model, operation: Operation, before: Sequence[Operation] = ()) -> str:
-    """Describes one operation. The description starts with "then" if the operation was invoked after all operations in `before` had
-    returned.
+    """Describes one operation. The description starts with "then" if the operation was invoked after all previously described operations
+    (`before`) had returned.
     """
     words = f"process {operation.process} {model.describe_operation(operation)}{_line_suffix(operation.line)}"
     if not before:

@@ -112,8 +112,8 @@ class _LinearizabilityCheck:
             yield _Partition(key, list(operations), search, search.run())
 
     def _turn(self, partition: _Partition) -> str:
-        """Runs one partition's search for one time slice. Returns an empty string, unless the search ended undecided, in which case it
-        returns the reason.
+        """Runs one partition's search for one time slice. If the search ended without a result, returns the reason. Otherwise returns an
+        empty string.
         """
         next(partition.turns, None)
         return partition.search.undecided if partition.search.is_over else ""

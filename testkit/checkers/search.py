@@ -26,8 +26,8 @@ from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.model import NEVER, Model, Undecided
 
 STEPS_PER_TURN = 4096
-"""The number of model steps after which a search yields control. This many steps take a few milliseconds, so the searches of all partitions
-make progress.
+"""The number of model steps after which a search yields control. Each time slice takes a few milliseconds, so the searches of all
+partitions make progress.
 """
 
 
@@ -63,8 +63,8 @@ class Search:
         self.seen_count = 0
         """The number of search states in the cache. The cache accounts for most of the memory use."""
         self.stuck_at = -1
-        """The position in the history of the latest return event at which the search got stuck. Operations invoked after that position play
-        no part in a failure.
+        """The position in the history of the latest return event at which the search got stuck. If the search fails, operations invoked
+        after that position are irrelevant to the failure.
         """
         self.known = [operation for operation in operations if operation.outcome is Outcome.OK]
         self.unknown = [operation for operation in operations if operation.outcome is Outcome.UNKNOWN]
@@ -148,8 +148,8 @@ class Search:
     def _lift_unknown(self, entry: int) -> bool:
         """Tries to append an operation with an unknown outcome to the order, and returns True on success.
 
-        This is the fallback when no successful operation before the return event `entry` is legal. Only operations that change the state
-        are tried.
+        This is the fallback when the model rejects every successful operation that was invoked before the given return event (`entry`).
+        Only operations that change the state are tried.
         """
         limit = self.known[entry >> 1].returned
         assert limit is not None, self.known[entry >> 1]
@@ -199,8 +199,8 @@ class Search:
         return False
 
     def _is_new(self, key: tuple[int, int, Hashable], used: int) -> bool:
-        """Adds the search state `key` to the cache. Returns False if that state was already reached using only a subset of the
-        indeterminate operations in the bit set `used`.
+        """Adds a search state (`key`) to the cache. The `used` argument is the bit set of indeterminate operations that were used to reach
+        the state. Returns False if the state was already reached with a subset of those operations.
         """
         before = self._seen.get(key)
         if before is None:

@@ -125,8 +125,8 @@ def _check_responses(history: History, found: list[Access]) -> Iterator[Finding]
 
 
 def _check_effects(history: History, found: list[Access], before: set[Change]) -> Iterator[Finding]:
-    """Checks that no value was written more often than the recorded commands can account for. The pre-existing values in `before` are
-    exempt.
+    """Checks that no value was written more often than the recorded commands can account for. Values that existed before the history began
+    (`before`) are exempt.
     """
     seen: dict[Change, dict[int, Operation]] = {}
     commands: dict[Change, dict[object, Operation]] = {}
@@ -166,7 +166,7 @@ def _check_effects(history: History, found: list[Access], before: set[Change]) -
 
 
 class _LostWrites:
-    """Finds acknowledged writes that are missing from a read at or after the revision of the write."""
+    """Finds lost writes. An acknowledged write is lost if a read at the same or a later revision does not reflect it."""
 
     def __init__(self, found: list[Access], deleters: "_Deleters") -> None:
         self._found = found
@@ -214,9 +214,9 @@ class _Deleters:
         self._deleting = [access for access in self._deleting if access.deleted_ranges or any(c.kind == "delete" for c in access.changes)]
 
     def may_have_deleted(self, key: Key, since: int, seen: Access) -> bool:
-        """Returns True if the key might have been deleted after revision `since` and before the read `seen`.
+        """Returns True if the key might have been deleted between a revision (`since`) and a read (`seen`).
 
-        The deletion must have been invoked before `seen` returned, and must not have a later revision than `seen`.
+        The deletion must have been invoked before the read returned, and must not have a later revision than the read.
         """
         return self._others or any(
             access.may_delete(key)

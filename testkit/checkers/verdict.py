@@ -54,11 +54,11 @@ class BudgetMeter:
         return (self._now_ms() - self._start_ms) / 1000
 
     def check(self, activity: str, states: int = 0) -> None:
-        """Raises OutOfBudget if the time limit has passed or if `states` exceeds the memory limit."""
+        """Raises OutOfBudget if the time limit has passed or if the number of states in memory exceeds the limit."""
         if self.seconds > self._budget.seconds:
             raise OutOfBudget(f"timed out after {self._budget.seconds:g} s while {activity}")
         if states > self._budget.states_max:
-            raise OutOfBudget(f"{activity} needs {states:,} states at once, but the limit is {self._budget.states_max:,}")
+            raise OutOfBudget(f"{activity} needs to hold {states:,} states in memory, but the limit is {self._budget.states_max:,}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,9 @@ class Finding:
     states: tuple[str, ...] = ()
     """A description of the model's state after each operation of `order`."""
     stuck: tuple[int, ...] = ()
-    """The indices in `operations` of the operations that could follow `order` in real time but that the model rejects at that point."""
+    """The operations that real time allows to come next after the longest valid order, but that the model rejects at that point. They are
+    given as indices into `operations`.
+    """
     cycle: tuple[Edge, ...] = ()
     omitted: int = 0
     """The number of related operations, or of further findings of this kind, that were left out. Reports display this number."""

@@ -167,8 +167,8 @@ class _WatchCheck:
     # Checks against the writes
 
     def sources(self, watcher: Watcher) -> Iterator[Finding]:
-        """Checks that every event that a watcher received comes from a write. If an event fails this check, other watchers are not required
-        to receive it.
+        """Checks that every received event was caused by a write. If an event fails this check, other watchers are not required to receive
+        it.
         """
         for received in watcher.received.values():
             for finding in self._source(received, f"watcher {watcher.name!r} received {_describe(received)}"):
@@ -283,7 +283,12 @@ def watchers(history: History) -> list[Watcher]:
             raise BadHistory(history.source, operation.line, f"cannot parse {operation!r:.200}: watch must have the form {FORM}") from None
         watcher = found.setdefault(name, Watcher(name, ranges))
         if watcher.ranges != ranges:
-            raise BadHistory(history.source, operation.line, f"watcher {name!r} resumes with a different selector, {selector!r}")
+            raise BadHistory(
+                history.source,
+                operation.line,
+                f"watcher {name!r} resumes with a different selector, {selector!r}; all subscriptions of a watcher must watch the "
+                "same keys",
+            )
         if subscription is None:
             continue
         if watcher.subscriptions and operation.called < (watcher.subscriptions[-1].operation.returned or 0):

@@ -25,7 +25,9 @@ BETWEEN_ROWS = 58.0
 LINE = 18.0
 PADDING = 12.0
 PAIR_OFFSET = 17.0
-"""The vertical distance between each arrow of a two-transaction cycle and the line that joins the centres of the two boxes."""
+"""The vertical offset that separates the two arrows of a two-transaction cycle. It is measured from the line that joins the centres of the
+transactions' boxes.
+"""
 
 
 @dataclass(slots=True)

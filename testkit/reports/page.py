@@ -23,7 +23,7 @@ DRAWN_MAX = 12
 ROWS_MAX = 500
 """The maximum number of rows in a table. Larger tables slow browsers down."""
 STEPS_MAX = 24
-"""The number of steps that are shown from the end of the longest valid order. The end is where the search got stuck."""
+"""The number of steps of the longest valid order that are shown. The last steps are shown, because that is where the search got stuck."""
 
 OVERVIEW_MIN = 30
 """The minimum number of operations for which an overview is drawn. A shorter history is easy to read without an overview."""

@@ -111,8 +111,8 @@ class Lane:
 
 
 def axis(y: float, labels: list[tuple[float, str]], left: float, right: float, top: float) -> Markup:
-    """Draws a horizontal axis with grid lines that extend up to `top`. If a label would touch the previous label, both it and its grid line
-    are omitted.
+    """Draws a horizontal axis with grid lines that extend up to the y coordinate `top`. A label that would touch the previous label is
+    omitted, together with its grid line.
     """
     drawn = [line(left, y, right, y, "axis")]
     free_from = left - 2 * CHARACTER_WIDTH

@@ -141,7 +141,8 @@ def timeline(finding: Finding, names: Mapping[int, str], anchor: str) -> Timelin
 def _by_relevance(finding: Finding) -> list[int]:
     """Returns the indices of a finding's operations, most relevant first.
 
-    The list starts by alternating between `finding.stuck` (earliest return first) and `finding.order` (last step first).
+    The start of the list alternates between the rejected operations (`finding.stuck`, earliest return first) and the steps of the longest
+    valid order (`finding.order`, last step first).
     """
 
     def return_of(index: int) -> tuple[bool, int]:
@@ -274,7 +275,7 @@ def _times(layout: Layout) -> list[tuple[float, str]]:
 
 
 def _frontier(finding: Finding, layout: Layout, bottom: float) -> Markup:
-    """Draws a vertical line at the time by which one of the operations in `finding.stuck` must have taken effect."""
+    """Draws a vertical line at the latest time by which one of the rejected operations (`finding.stuck`) must have taken effect."""
     if layout.frontier is None:
         return Markup("")
     state = finding.states[len(finding.order) - 1] if finding.order and len(finding.states) >= len(finding.order) else ""

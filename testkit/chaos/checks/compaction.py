@@ -36,8 +36,8 @@ class Checkpoint:
 
 
 class Compactor:
-    """Compacts the store periodically and checks the results. The `key` argument is a function that returns the name of a frequently
-    written key.
+    """Compacts the store periodically and checks the results. The `key` argument is a function that returns the name of a key that clients
+    write frequently.
     """
 
     def __init__(self, client: Client, key: Callable[[], str]) -> None:
@@ -117,7 +117,9 @@ class Compactor:
 
     @property
     def verdict(self) -> Verdict | None:
-        """The verdict on the compactions, or None if no compaction was acknowledged and no violation was found."""
+        """The verdict on the compactions. It is None if there is nothing to report, meaning that no compaction was acknowledged and no
+        violation was found.
+        """
         facts: dict[str, int | float | str] = dict(self._counts)
         if self._findings:
             names = ", ".join(dict.fromkeys(finding.name for finding in self._findings))

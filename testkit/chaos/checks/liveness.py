@@ -19,14 +19,14 @@ Interval = tuple[float, float]
 
 
 def has_healthy_majority(nodes: Sequence[str], faulty: Iterable[str], impaired: Iterable[str]) -> bool:
-    """Returns True if there is a majority of healthy nodes with no impaired link between any two of them."""
+    """Returns True if a majority of the nodes are healthy and no link between the nodes of that majority is impaired."""
     healthy = [name for name in nodes if name not in set(faulty)]
     cut = {frozenset(link.split(">")) for link in impaired}
     return any(not any(frozenset(pair) in cut for pair in combinations(chosen, 2)) for chosen in combinations(healthy, len(nodes) // 2 + 1))
 
 
 def split_at_faults(nodes: Sequence[str], bands: Sequence[FaultBand], within: Interval) -> Iterator[tuple[Interval, bool, bool]]:
-    """Splits the period `within` at the start and end of every fault.
+    """Splits a period (`within`) at the start and end of every fault.
 
     Yields a triple for each resulting interval: the interval, whether a fault is active, and whether a majority is healthy and reachable.
     """
@@ -55,8 +55,8 @@ def healthy_intervals(nodes: Sequence[str], bands: Sequence[FaultBand], within: 
 def required_intervals(nodes: Sequence[str], bands: Sequence[FaultBand], phases: Mapping[str, Interval]) -> list[Interval]:
     """Returns the periods in which the cluster was required to acknowledge writes.
 
-    Between the start of the load and the end of the fault phase, these are the periods with a healthy majority. The load phase that follows
-    healing is included in full.
+    Until the fault phase ends, writes are required only while the load is running and a majority is healthy. After the cluster has been
+    healed, writes are required throughout the final load phase.
     """
     nothing = (0.0, 0.0)
     before, faults, after = (phases.get(name, nothing) for name in ("before", "faults", "after"))
@@ -68,8 +68,8 @@ def responsive_fault_intervals(
 ) -> list[Interval]:
     """Returns the periods in which a fault was active and a majority could respond, however slowly.
 
-    Only the link faults whose IDs are in `severing` count as blocking a link. If every link fault counted, no operations would be required
-    while frames are merely delayed, lost or corrupted on all links.
+    A link counts as blocked only if the ID of its fault is listed in the `severing` argument. Other link faults merely delay, drop or
+    corrupt some frames, so the cluster must still acknowledge operations even if they affect every link.
     """
     passing = [band if band.id in severing else replace(band, links=()) for band in bands]
     return [stretch for stretch, is_faulty, is_healthy in split_at_faults(nodes, passing, within) if is_faulty and is_healthy]
@@ -90,10 +90,10 @@ def isolated_faults(nodes: Sequence[str], bands: Sequence[FaultBand], costs: Seq
 def stalls(
     requested_ms: Sequence[float], acknowledged_ms: Sequence[float], expecting: Iterable[Interval], deadline_ms: float
 ) -> list[Interval]:
-    """Returns the intervals within `expecting` in which no write was acknowledged for longer than the deadline.
+    """Returns the intervals in which clients waited longer than the deadline without any write being acknowledged.
 
-    An interval starts with the first write request, so time during which the clients were idle does not count. `requested_ms` and
-    `acknowledged_ms` must be sorted.
+    Only the periods in which writes were required (`expecting`) are examined. An interval starts with the first write request, so time
+    during which the clients were idle does not count. `requested_ms` and `acknowledged_ms` must be sorted.
     """
     found: list[Interval] = []
     for low, high in expecting:
@@ -110,8 +110,8 @@ def fault_impacts(
 ) -> tuple[FaultImpact, ...]:
     """Returns the unavailability caused by each fault.
 
-    The operations in `seen` must be sorted by return time. `end_ms` is the time at which the load stopped in the fault phase. If a fault
-    was still active at `end_ms`, its unavailability is measured up to `end_ms` and its recovery time is unknown.
+    The operations (`seen`) must be sorted by return time. `end_ms` is the time at which the load stopped in the fault phase. If a fault was
+    still active at `end_ms`, its unavailability is measured up to `end_ms` and its recovery time is unknown.
     """
     answered = [each for each in seen if each.outcome is Outcome.OK]
     answers = [each.returned_ms for each in answered]
@@ -142,6 +142,8 @@ def _since(start: float, time: float | None) -> float | None:
 
 
 def _elected(leading: Sequence[tuple[float, int]], start: float, end: float) -> float | None:
-    """Returns the time at which a new leader was first seen, meaning one with a higher term than every leader before the fault."""
+    """Returns the time at which a new leader was first seen. A leader is new if its term is higher than that of every leader before the
+    fault.
+    """
     before = max((term for at, term in leading if at <= start), default=0)
     return next((at for at, term in leading if start < at <= end and term > before), None)

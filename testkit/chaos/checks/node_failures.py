@@ -12,7 +12,7 @@ from quorate.testkit.chaos.faults.injection import Injection
 from quorate.testkit.chaos.faults.kinds import FailDisk, FlipBit, FullDisk, LyingDisk
 
 STOPPING_FAULTS = (FullDisk, FailDisk)
-"""The faults that stop a replica while they are active."""
+"""The faults that keep a replica stopped for as long as the fault is active."""
 CORRUPTING_FAULTS = (FlipBit, LyingDisk)
 """The faults that permanently damage the log. A node might not detect the damage until it restarts much later."""
 DETECTION_NS = 1_000_000_000
@@ -20,13 +20,13 @@ DETECTION_NS = 1_000_000_000
 responds immediately.
 """
 ADDRESS_TAKEN = "address already in use"
-"""The text in a node's last log line if another program took the node's address while the node was down."""
+"""The text that appears in a node's last log line if another program bound the node's address while the node was down."""
 
 
 def explain_exit(ending: UnexpectedExit, tried: Iterable[Injection]) -> str:
     """Returns a description of what caused a node to exit, or an empty string if the cause is unknown.
 
-    `tried` holds all faults that were started, including those that were only partly injected.
+    The `tried` argument lists all faults that were started, including those that were only partly injected.
     """
     if ending.log and ADDRESS_TAKEN in ending.log[-1]:
         return "another program that now listens on its address"

@@ -21,12 +21,12 @@ from quorate.testkit.chaos.record import CLIENTS, Ms, ResourceSample
 
 WARM_UP_MS = 60_000.0
 CHECKED_MS_MIN = 120_000.0
-"""The shortest period that is checked for growth. In a shorter period, each third would include only one or two snapshots, which is too few
-to show a trend.
+"""The shortest period that is checked for growth. The check compares the first and last thirds of the period. In a shorter period, a node
+would take only one or two snapshots in each third, which is too few to show a trend.
 """
 AGES_MS: tuple[tuple[Ms, Ms], ...] = ((10_000.0, 20_000.0), (20_000.0, 40_000.0), (40_000.0, 80_000.0))
-"""The ranges of process age at which resource usage is compared. A restarted node has caught up by these ages, and many processes reach
-them even if a node is killed every few seconds.
+"""The ranges of process age (time since the process started) in which resource usage is compared. A restarted node has caught up by these
+ages. Even if a node is killed every few seconds, many processes live this long.
 """
 SAMPLES_MIN = 5
 """The minimum number of samples on each side of a comparison, because one or two samples could be outliers."""
@@ -51,8 +51,8 @@ Pair = tuple[Sequence[ResourceSample], Sequence[ResourceSample]]
 
 @dataclass(frozen=True, slots=True)
 class UsageChange:
-    """The usage of one resource by a process. `first` and `last` come from the comparison that shows the most growth, and `highest` is the
-    peak.
+    """How much of one resource a process used. The fields `first` and `last` hold the earlier and later usage from the comparison that
+    shows the most growth. The field `highest` holds the peak usage.
     """
 
     first: float
@@ -71,8 +71,8 @@ class Growth:
     memory_mib: UsageChange
     files: UsageChange
     is_long_lived: bool
-    """True if at least one process ran long enough to be checked over its own lifetime. If False, only successive processes were compared
-    with each other.
+    """True if at least one process ran long enough for its early and late usage to be compared. If False, usage was compared only across
+    restarts.
     """
 
     @property
@@ -109,7 +109,9 @@ def _thirds(life: Sequence[ResourceSample]) -> list[Pair]:
 
 
 def _same_age_pairs(lives: Sequence[Sequence[ResourceSample]]) -> list[Pair]:
-    """Pairs samples of equal process age from the first and last thirds of the run. Returns an empty list if the run was too short."""
+    """Pairs samples from the first third of the run with samples from the last third that were taken at the same process age. Returns an
+    empty list if the run was too short.
+    """
     start_ms, end_ms = lives[0][0].at_ms, lives[-1][-1].at_ms
     third_ms = (end_ms - start_ms) / 3
     if third_ms < CHECKED_MS_MIN:
@@ -126,8 +128,8 @@ def _same_age_pairs(lives: Sequence[Sequence[ResourceSample]]) -> list[Pair]:
 
 
 def _pair_if_sampled(first: Sequence[ResourceSample], last: Sequence[ResourceSample]) -> list[Pair]:
-    """Returns a list that contains the pair (`first`, `last`), or an empty list if either has no samples, for example because the node was
-    not responding.
+    """Returns a list whose only item is the pair (`first`, `last`). Returns an empty list if either half of the pair has no samples, for
+    example because the node was not responding.
     """
     return [(first, last)] if first and last else []
 

@@ -19,7 +19,9 @@ RESTORED = "snapshot restored"
 
 
 def restored_ms(log: Path, began: datetime) -> list[Ms]:
-    """Returns the times, in ms since `began`, at which the node restored a received snapshot. The list is empty if there is no log."""
+    """Returns the times at which the node restored a snapshot that it had received, in ms since the start of the run (`began`). The list is
+    empty if the node has no log file.
+    """
     try:
         with log.open(encoding="utf-8", errors="replace") as lines:
             times = [_time(line) for line in lines if RESTORED in line]
@@ -39,7 +41,7 @@ def _time(line: str) -> datetime | None:
 
 
 def missing(bands: Sequence[FaultBand], restored: Mapping[str, Sequence[Ms]]) -> Iterator[str]:
-    """Yields a message for each node that restored no snapshot between one fault and the next fault on that node."""
+    """Yields a message for each node that did not restore a snapshot after a fault and before the next fault on that node."""
     hits = [(band, name) for band in bands for name in band.nodes]
     if not hits:
         yield "No fault took a node down, so no node could catch up from a snapshot."

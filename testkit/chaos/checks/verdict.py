@@ -27,7 +27,7 @@ class Evidence:
     as long as at least one fault in the run has an effect.
     """
     idle: frozenset[str] = frozenset()
-    """The IDs of the faults that had no effect, including combined faults in which one part had no effect."""
+    """The IDs of the faults that had no effect. A combination of faults is included if any of its parts had no effect."""
     acknowledged_min: int = ACKNOWLEDGED_MIN
     acknowledged_before: int = 0
     acknowledged_during: int = 0
@@ -45,7 +45,7 @@ class Evidence:
     deadline_ms: float = 0.0
     converged: Mapping[str, ReplicaDigest] = field(default_factory=dict)
     unconverged: str = ""
-    """The reason why the nodes did not reach the same index in time."""
+    """The reason why the nodes did not all apply the log up to the same index before the timeout."""
     unhealed: str = ""
     """A description of the faults that could not be healed."""
     troubles: tuple[str, ...] = ()
@@ -56,7 +56,7 @@ class Evidence:
     """The number of optional faults that were planned but skipped."""
     planned: int = 0
     growth: str = ""
-    """A sentence that names the processes whose memory or open files grew."""
+    """A sentence that names the processes whose memory usage or number of open files grew."""
 
 
 def judge(evidence: Evidence) -> tuple[RunVerdict, tuple[str, ...]]:

@@ -39,8 +39,8 @@ class Arguments:
         return NotAFault(f"{self._verb}: {problem}; {self._usage}")
 
     def value(self, field: str, parse: Parser[T], default: T | None = None) -> T:
-        """Consumes and parses the next positional value. Returns `default`, if one is given, when no value is left or the next value is a
-        link.
+        """Consumes and parses the next positional value. If no value is left or the next value is a link, returns the default, provided
+        that there is one.
         """
         if default is not None and (not self._values or _is_link(self._values[0])):
             return default

@@ -68,14 +68,16 @@ class NodeFaults:
         return DeviceState(**response)
 
     async def set_disk(self, name: str, faults: Mapping[str, object], *, ttl_s: float, by: str) -> None:
-        """Replaces all current disk faults of a node. `by` is the ID of the new fault."""
+        """Replaces all current disk faults of a node. The `by` argument is the ID of the new fault."""
         await self._call(name, "fault_disk", dict(faults), round(ttl_s * 1000), by)
 
     async def set_clock(self, name: str, *, offset_ms: int, drift_ppm: int, ttl_s: float, by: str) -> None:
         await self._call(name, "fault_clock", offset_ms, drift_ppm, round(ttl_s * 1000), by)
 
     async def heal(self, name: str, *, disk: bool = True, clock: bool = True, by: str = "") -> None:
-        """Ends a node's disk and clock faults. If `by` is a fault ID, ends only that fault, and only if no newer fault has replaced it."""
+        """Ends a node's disk and clock faults. If a fault ID is given (`by`), only that fault is ended. Nothing happens if a newer fault
+        has already replaced it.
+        """
         await self._call(name, "fault_heal", disk, clock, by)
 
     async def crash(self, name: str, *, torn: bool, seed: int, stall_ms: int) -> int:
@@ -116,7 +118,7 @@ class DeviceInjector(Injector):
                 await self._node_faults.set_disk(name, _disk_settings(fault), ttl_s=injection.ttl_s, by=injection.id)
 
     async def take_over(self, injection: Injection) -> None:
-        """Prepares to end a fault that another process started. Effects that the fault had before this call are not counted."""
+        """Prepares to end a fault that another process started. The fault's effects are counted only from this call onward."""
         for name in injection.nodes:
             with suppress(Unavailable):
                 await self._note_state(injection, name)
@@ -191,7 +193,7 @@ def flip_bit(data: Path, rng: Random) -> str:
     """
     bodies = [(path, start, length) for path in sorted((data / "wal").glob(f"{PREFIX}*{SUFFIX}")) for start, length in _batch_bodies(path)]
     if len(bodies) < 2:
-        raise NotAFault(f"{data}: the log has too few batches to corrupt one in the middle; write some data first")
+        raise NotAFault(f"{data}: cannot corrupt the middle of the log, because the log is too short; write some data first")
     path, start, length = rng.choice(bodies[:-1])
     position = start + rng.randrange(length)
     with path.open("r+b") as file:

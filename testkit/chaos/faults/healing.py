@@ -25,8 +25,8 @@ HEAL_S = 60.0
 """The time allowed for nodes to start and elect a leader, and for a replaced node to catch up, on a busy two-core machine."""
 POLL_S = 0.1
 IN_GROUP = " in group "
-"""The text that precedes the name of a non-default group in a problem description. A repair ignores the group name, because membership is
-repaired in all groups at once.
+"""The text that precedes the name of a non-default group in a problem description. The group name is ignored when the problem is repaired,
+because membership is repaired in all groups at once.
 """
 
 
@@ -46,7 +46,7 @@ class HealResult:
     disks: list[str] = field(default_factory=list)
     clocks: list[str] = field(default_factory=list)
     replaced: list[str] = field(default_factory=list)
-    """The nodes that rejoined with an empty disk after their corrupt disk was moved aside."""
+    """The nodes whose corrupt data was moved aside and that then rejoined the cluster with an empty disk."""
     rejoined: list[str] = field(default_factory=list)
     """The nodes that were restored as members or voters."""
     problems: list[str] = field(default_factory=list)
@@ -149,7 +149,9 @@ class Healer:
         return "" if status.ready else status.ready_detail or "is not ready"
 
     def _membership_problem(self, name: str, status: NodeStatus, hosted: Sequence[GroupStatus]) -> str:
-        """Returns the node's membership problem in one group, if any. `hosted` is the group's status on every node that hosts it."""
+        """Describes what is wrong with the node's membership in one group, if anything. The `hosted` argument holds the group's status as
+        reported by each node that hosts the group.
+        """
         leader = max((group for group in hosted if group.role == "leader"), key=lambda group: group.term, default=None)
         if leader is None:
             return "has no leader"
@@ -165,7 +167,7 @@ class Healer:
         return ""
 
     async def _repair(self, name: str, problem: str) -> None:
-        """Attempts one repair step. If it fails, the next poll finds the problem again."""
+        """Attempts one repair step. If the step fails, the problem is detected again the next time the nodes are polled."""
         with suppress(QuorateError):
             match problem.partition(IN_GROUP)[0]:
                 case "is not running":

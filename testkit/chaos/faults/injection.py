@@ -42,15 +42,15 @@ class Injection:
     ttl_s: float
     """The time in seconds after which the fault expires, if `ends_itself` is true."""
     nodes: tuple[str, ...]
-    """The affected nodes. For a link fault, these are the nodes that all affected links have in common. If the links have no node in
-    common, these are all of their endpoints.
+    """The affected nodes. For a link fault, these are the nodes that are an endpoint of every affected link. If there is no such node, all
+    endpoints of the affected links are listed.
     """
     began_ns: int
     """The time by which the fault had taken effect on all of its nodes and links."""
     links: tuple[str, ...] = ()
     """The affected links, such as `n1>n2`. It is empty for a node fault."""
     took_over: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """The links on which this fault replaced an older one, keyed by the ID of the older fault."""
+    """The links on which this fault replaced an older fault, keyed by the ID of the older fault."""
     ended_ns: int | None = None
     """The time at which `FaultInjector.end` finished with the fault, or None until then."""
     touched: dict[str, int] = field(default_factory=dict)
@@ -58,7 +58,7 @@ class Injection:
     has ended.
     """
     restore: list[str] = field(default_factory=list)
-    """The nodes on which the fault was started or attempted, and which must be restored when it ends."""
+    """The nodes that must be restored when the fault ends. They include every node on which injection was attempted."""
     notes: list[str] = field(default_factory=list)
     """Additional observations, as human-readable messages."""
     attempted_ns: int = field(init=False)
@@ -78,8 +78,8 @@ class Injection:
 
     @property
     def had_no_effect(self) -> bool:
-        """True if the fault had no effect, or if it combines several faults with `+` and one of them had no effect. The value is meaningful
-        only after the fault has ended.
+        """True if the fault had no effect. For several faults joined by `+`, it is true if any of them had no effect. The value is
+        meaningful only after the fault has ended.
         """
         if isinstance(self.fault, Mix):
             return any(not any(self.touched.get(PROXY_COUNTERS[name], 0) for name in part.counters) for part in self.fault.parts)
@@ -112,7 +112,9 @@ class Injector:
 
 
 async def finish(work: Coroutine[object, object, T]) -> T:
-    """Awaits `work` to completion even if the calling task is cancelled. The caller cannot know what to undo until `work` has finished."""
+    """Waits for an awaitable (`work`) to complete, even if the calling task is cancelled. Until it has completed, the caller cannot know
+    which changes to undo.
+    """
     task = asyncio.ensure_future(work)
     try:
         return await asyncio.shield(task)

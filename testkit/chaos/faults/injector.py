@@ -157,7 +157,7 @@ class FaultInjector:
         if isinstance(fault, NodeFault):
             injection.nodes = await self._resolve(fault.nodes, seed)
             if fault.nodes and not injection.nodes:
-                raise NotAFault(f"{fault.verb}: {', '.join(fault.nodes)} matches no node in this cluster")
+                raise NotAFault(f"{fault.verb}: no node in this cluster matches {','.join(fault.nodes)!r}")
         elif any(name in LEADER_SELECTORS for name in nodes_in(fault)):
             await self._leader()
         self.ongoing[injection.id] = injection

@@ -72,15 +72,15 @@ class LinkFault(Fault):
         return {}
 
     def payload(self) -> Settings:
-        """Returns the fault's entry in a request to the proxy. By default the entry names a partition shape, from which the proxy computes
-        the links to cut.
+        """Returns the fault's entry in a request to the proxy. By default, the entry names a type of partition, such as `ring`, and the
+        proxy works out which links to cut.
         """
         return {"shape": {"kind": self.verb, **self.settings()}}
 
 
 @dataclass(frozen=True, slots=True)
 class Partition(LinkFault):
-    """Partition groups of nodes from each other in both directions. Nodes that are in no group can still reach all others."""
+    """Partition groups of nodes from each other in both directions. A node that is not listed in any group can still reach every node."""
 
     groups: tuple[Names, ...]
     verb: ClassVar[str] = "partition"
@@ -113,8 +113,8 @@ class Isolate(LinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Minority(LinkFault):
-    """Partition a minority of the nodes from the rest. The minority includes the given node, if any. Its other members are chosen at random
-    from the seed.
+    """Partition a minority of the nodes from the rest. If a node is given, the minority includes it. The other members of the minority are
+    chosen at random, based on the seed.
     """
 
     node: str = ""
@@ -265,8 +265,8 @@ class Jitter(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Drop(PerLinkFault):
-    """Drop the given fraction of frames. `--only` drops only frames of the given types. `--first` drops only the first N frames of each
-    type in each term.
+    """Drop the given fraction of frames. `--only` restricts the fault to the given frame types. `--first` restricts it to the first N
+    frames of each type in each term.
     """
 
     share: float
@@ -370,8 +370,8 @@ class BlackHole(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Reset(PerLinkFault):
-    """Reset connections at both ends. `--after` delays each reset. The delay is measured from the start of the fault or, for a newer
-    connection, from when it was opened.
+    """Reset connections at both ends. `--after` delays each reset. The delay is measured from the start of the fault, or from the opening
+    of the connection if that is later.
     """
 
     after_ms: float = 0
@@ -459,8 +459,8 @@ class LimitData(PerLinkFault):
 
 @dataclass(frozen=True, slots=True)
 class Mix(LinkFault):
-    """A combination of faults of different kinds on the same links. If the faults were injected separately, only the newest would act on
-    each link.
+    """A combination of faults of different kinds that act on the same links at once. Injecting the faults separately is not equivalent,
+    because only the newest fault acts on a link.
     """
 
     parts: tuple[PerLinkFault, ...]
@@ -489,19 +489,21 @@ class Mix(LinkFault):
         per_link: list[PerLinkFault] = []
         for part in parts:
             if not isinstance(part, PerLinkFault):
-                raise NotAFault(f"`{part}` cannot be combined with + because it is not a per-link fault; inject it separately")
+                raise NotAFault(
+                    f"`{part}` cannot be combined with other faults using `+`, because it is not a per-link fault; inject it separately"
+                )
             per_link.append(part)
         named = list(dict.fromkeys(part.links for part in per_link if part.links != ALL_LINKS))
         if len(named) > 1:
-            raise NotAFault("faults joined by + must act on the same links; give --link once, or inject the faults separately")
+            raise NotAFault("faults joined by `+` must act on the same links; give --link once, or inject the faults separately")
         per_link = [replace(part, links=named[0] if named else ALL_LINKS) for part in per_link]
         names = [name for part in per_link for name, value in part.settings().items() if value]
         if repeated := next((name for name in names if names.count(name) > 1), ""):
-            raise NotAFault(f"two of the faults joined by + set {repeated}; combine only faults of different kinds")
+            raise NotAFault(f"two of the faults joined by `+` both set `{repeated}`; only faults of different kinds can be combined")
         if any(isinstance(part, Drop) and (part.only or part.first) for part in per_link):
             raise NotAFault(
-                "drop with --only or --first cannot be combined with +, because these options would also apply to the other faults; "
-                "inject the faults separately on different links"
+                "a `drop` fault that uses --only or --first cannot be joined to other faults with `+`, because the option "
+                "would apply to those faults too; inject the faults separately on different links"
             )
         return cls(tuple(per_link))
 
@@ -635,8 +637,8 @@ class FailDisk(DeviceFault):
 
 @dataclass(frozen=True, slots=True)
 class LyingDisk(DeviceFault):
-    """Make fsync report success without syncing. No engine survives the crash of a majority with such disks, so use this for runs that are
-    expected to fail.
+    """Make fsync report success without syncing. Every engine can lose data if a majority of the nodes crash with such disks, so use this
+    fault for runs that are expected to fail.
     """
 
     verb: ClassVar[str] = "lying-disk"
@@ -645,8 +647,8 @@ class LyingDisk(DeviceFault):
 
 @dataclass(frozen=True, slots=True)
 class MemberFault(NodeFault):
-    """The base class of the faults that change the set of voters. These are membership changes and disk losses that require replacing a
-    member.
+    """The base class of the faults that change the set of voters. Such a fault either changes the membership directly or destroys a disk,
+    after which the member must be replaced.
     """
 
 

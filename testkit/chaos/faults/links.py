@@ -36,7 +36,7 @@ class LinkView:
     mode: str
     """How the proxy forwards the link's traffic, which is "message" (frame by frame) or "stream" (as raw bytes)."""
     by: str
-    """The ID of the transaction whose fault acts on the link."""
+    """The ID of the proxy transaction (a set of link faults) that currently acts on the link."""
     fault: Document
     counts: Mapping[str, int]
     """All counters of the link since the proxy started."""
@@ -47,11 +47,13 @@ class NoProxy(BadRequest):
 
 
 def control_address(record: ClusterRecord) -> str:
-    """Returns the control address of the cluster's fault proxy. Raises NoProxy, with instructions, if there is none."""
+    """Returns the control address of the cluster's fault proxy. If the cluster has no proxy, raises NoProxy with instructions for starting
+    one.
+    """
     if record.proxy is None:
         raise NoProxy(
-            "this cluster has no fault proxy, so link faults cannot be injected; start a cluster with `quorate up --proxy` "
-            "(use --data for a different directory)"
+            "this cluster has no fault proxy, so link faults cannot be injected; start a cluster with `quorate up --proxy`, "
+            "and add `--data DIR` to create it in a different directory"
         )
     return record.proxy.control
 
@@ -72,8 +74,8 @@ class ProxyClient:
             self._session = None
 
     async def put(self, id: str, fault: Mapping[str, object], *, ttl_s: float, seed: int) -> Document:
-        """Starts one fault as a proxy transaction. The response lists the affected links, including those on which this fault replaced
-        another.
+        """Starts one fault as a proxy transaction. The response lists the affected links, including those on which the new fault replaced
+        an older fault.
         """
         return await self._document("PUT", "/faults", {"id": id, "ttl_s": ttl_s, "seed": seed, "faults": [fault]})
 
@@ -94,7 +96,9 @@ class ProxyClient:
         return await self._document("POST", "/calibrate", {"rounds": rounds})
 
     async def keep_frames(self, count: int) -> None:
-        """Makes the proxy capture the most recent `count` frames between nodes, including whether each frame was delivered."""
+        """Makes the proxy capture the frames between nodes and whether each frame was delivered. Only the most recent frames are kept, up
+        to the given count.
+        """
         await self._request("PUT", "/frames", {"keep": count, "links": ["*"]})
 
     async def frames(self, from_ns: int, until_ns: int) -> list[object]:
@@ -103,7 +107,7 @@ class ProxyClient:
         return rows if isinstance(rows, list) else []
 
     async def events(self, since: int | None = None) -> AsyncIterator[Document]:
-        """Yields events until the proxy exits. If `since` is given, the stream starts after the event with that number."""
+        """Yields the proxy's events until the proxy exits. If an event number is given (`since`), the stream starts after that event."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_S)
         query = {} if since is None else {"since": str(since)}
         try:

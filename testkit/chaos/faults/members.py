@@ -141,7 +141,7 @@ class MemberInjector(Injector):
         return True
 
     async def make_member(self, name: str) -> None:
-        """Makes the node a member with its current disk. It becomes a voter once it has caught up."""
+        """Adds the node to the cluster, keeping the data on its disk. The node becomes a voter once it has caught up."""
         await finish_in_thread(self._cluster.start, name)
         await self._in_every_group(lambda group: self._add_or_replace(group, name))
 
@@ -195,12 +195,14 @@ class MemberInjector(Injector):
         )
 
     async def _check_quorum_without(self, names: tuple[str, ...]) -> None:
-        """Raises NotAFault unless the other nodes form a quorum in every group."""
+        """Raises NotAFault if any group would lack a quorum without the given nodes."""
         statuses = await finish_in_thread(self._cluster.statuses)
         ready = {status.node: status.groups for status in statuses.values() if status is not None and status.ready}
         groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
         if DEFAULT_GROUP not in groups:
-            raise Unavailable("cannot destroy a disk, because no node is ready to confirm that the remaining nodes form a quorum")
+            raise Unavailable(
+                "cannot destroy a disk now, because no node is ready, so it is unknown whether the remaining nodes would form a quorum"
+            )
         for group, status in groups.items():
             voters = [member.name for member in status.members if member.voter]
             others = [name for name in voters if name not in names and name in ready]

@@ -26,7 +26,7 @@ def spawn(module: str, *words: str) -> subprocess.Popen[bytes]:
 
 
 class PauseWatchdog:
-    """Resumes exactly the given processes, and never a later process that reuses one of their PIDs."""
+    """Resumes the given paused processes. It never signals an unrelated process that later reuses one of their PIDs."""
 
     def __init__(self, identities: Sequence[Identity], ttl_s: float) -> None:
         words = [word for identity in identities for word in (str(identity.pid), identity.started)]

@@ -14,11 +14,11 @@ MS = {unit: float(seconds * 1_000) for unit, seconds in SECONDS.items()}
 BITS = {f"{prefix}bit": Fraction(1_000**power, 8) for power, prefix in enumerate(("", "k", "m", "g"))}
 """The size in bytes of each bit-based unit, such as `kbit`."""
 DELAY_MS_MAX = 600_000.0
-"""The longest delay that the fault proxy supports. A frame that would be delayed longer is dropped."""
+"""The longest delay that the fault proxy supports. The proxy drops a frame instead of delaying it for longer."""
 DAY_MS = 86_400_000.0
 OFFSET_MS_MAX = DAY_MS
 DRIFT_PPM_MAX = 500_000
-"""The maximum drift, at which a clock runs at 0.5 or 1.5 times the normal speed. More drift would reveal nothing new."""
+"""The maximum clock drift. At this drift, a clock runs at 0.5 or 1.5 times the normal speed. More drift would reveal nothing new."""
 RATE_MAX = 1 << 40
 COUNT_MAX = 10_000
 
@@ -27,8 +27,8 @@ SHARE = "a fraction between 0 and 100% such as 10% or 0.1"
 DELAY_AND_JITTER = "a delay and its jitter such as 50ms±30ms or 50ms+-30ms (for a fixed delay, use `delay 50ms`)"
 SIZE = "a size such as 64B, 10kB, 1MB or 1MiB"
 RATE = "a bandwidth such as 800B/s, 500kB/s, 1MB/s, 1MiB/s or 8Mbit/s"
-OFFSET = f"a clock offset such as +5s or -300ms, at most {OFFSET_MS_MAX / MS['h']:g}h"
-DRIFT = f"a drift such as 200ppm or -200ppm, at most {DRIFT_PPM_MAX}ppm"
+OFFSET = f"a clock offset such as +5s or -300ms (at least 1ms and at most {OFFSET_MS_MAX / MS['h']:g}h in either direction)"
+DRIFT = f"a drift such as 200ppm or -200ppm (nonzero and at most {DRIFT_PPM_MAX}ppm in either direction)"
 
 
 def invalid(field: str, accepted: str, text: str) -> NotAFault:
@@ -54,7 +54,7 @@ def _parse_ms(text: str, *, signed: bool = False) -> float | None:
 def duration_ms(field: str, text: str) -> float:
     value = _parse_ms(text)
     if value is None or value > DELAY_MS_MAX:
-        raise invalid(field, f"{DURATION}, at most {DELAY_MS_MAX / MS['min']:g}m", text)
+        raise invalid(field, f"{DURATION} (at most {DELAY_MS_MAX / MS['min']:g}m)", text)
     return value
 
 
@@ -62,7 +62,7 @@ def long_duration_ms(field: str, text: str) -> float:
     """Parses the duration of a run, which may be up to one day."""
     value = _parse_ms(text)
     if value is None or not MS["s"] <= value <= DAY_MS:
-        raise invalid(field, f"{DURATION}, from 1s to 24h", text)
+        raise invalid(field, f"{DURATION} (from 1s to 24h)", text)
     return value
 
 
@@ -70,7 +70,7 @@ def positive_duration_ms(field: str, text: str) -> float:
     """Parses a duration of at least one microsecond."""
     value = duration_ms(field, text)
     if value < MS["us"]:
-        raise invalid(field, f"{DURATION}, greater than 0", text)
+        raise invalid(field, f"{DURATION} (greater than 0)", text)
     return value
 
 
@@ -78,7 +78,7 @@ def ttl_s(field: str, text: str) -> float:
     """Parses the TTL of a fault and returns it in seconds."""
     value = _parse_ms(text)
     if value is None or not MS["ms"] <= value <= MS["h"]:
-        raise invalid(field, f"{DURATION}, from 1ms to 1h", text)
+        raise invalid(field, f"{DURATION} (from 1ms to 1h)", text)
     return value / MS["s"]
 
 
@@ -93,7 +93,7 @@ def positive_share(field: str, text: str) -> float:
     value = share(field, text)
     # The proxy's random draws have a resolution of one in a million.
     if value < 1e-6:
-        raise invalid(field, f"{SHARE}, at least 0.0001%", text)
+        raise invalid(field, f"{SHARE} (at least 0.0001%)", text)
     return value
 
 
@@ -123,14 +123,14 @@ def size_bytes(field: str, text: str) -> int:
 def offset_ms(field: str, text: str) -> int:
     value = _parse_ms(text, signed=True)
     if value is None or abs(value) > OFFSET_MS_MAX or not round(value):
-        raise invalid(field, f"{OFFSET} and at least 1ms", text)
+        raise invalid(field, OFFSET, text)
     return round(value)
 
 
 def drift_ppm(field: str, text: str) -> int:
     value = _parse(text, {"ppm": Fraction(1)}, signed=True)
     if value is None or abs(value) > DRIFT_PPM_MAX or not round(value):
-        raise invalid(field, f"{DRIFT} and not 0", text)
+        raise invalid(field, DRIFT, text)
     return round(value)
 
 

@@ -102,24 +102,24 @@ def _clock(given: Arguments) -> Fault:
 
 
 def _on_links(fault: Callable[..., PerLinkFault]) -> Callable[[Arguments], Fault]:
-    """Returns the parser for a fault that takes only links."""
+    """Returns the parser for a fault whose only arguments are links."""
     return lambda given: fault(links=given.links())
 
 
 def _for_ms(fault: Callable[..., Fault], field: str = "delay") -> Callable[[Arguments], Fault]:
-    """Returns the parser for a fault that takes one duration and links."""
+    """Returns the parser for a fault whose arguments are a duration and a list of links."""
     return lambda given: fault(given.value(field, units.positive_duration_ms), links=given.links())
 
 
 def _on_nodes(fault: Callable[[Names], NodeFault]) -> Callable[[Arguments], Fault]:
-    """Returns the parser for a fault that takes only nodes."""
+    """Returns the parser for a fault whose only arguments are nodes."""
     return lambda given: fault(given.nodes())
 
 
 LINK, NODES = "[--link A>B]...", "NODE,..."
 DUPLICATE, REORDER, REORDER_MS, CORRUPT = 0.1, 0.1, 20.0, 0.01
-"""The default arguments of `duplicate`, `reorder` and `corrupt`. They have a visible effect within a second under any load, but do not stop
-any replication engine.
+"""The default arguments of the faults `duplicate`, `reorder` and `corrupt`. With these values, each fault has a visible effect within a
+second under any load, but every replication engine still makes progress.
 """
 
 VERBS: dict[str, Verb] = {
@@ -186,7 +186,7 @@ VERBS: dict[str, Verb] = {
 }
 assert tuple(VERBS) == fault_names.VERBS
 SYNONYMS = {alias: name for alias, name in fault_names.ALIASES.items() if name in VERBS}
-"""Maps alternative fault names to their standard names. Aliases that also supply arguments are not included."""
+"""Maps alternative fault names to their standard names. It does not include aliases that stand for a fault together with its arguments."""
 
 TEXT_LENGTH_MAX = 10_000
 """The maximum length of a fault's text, which is far more than any fault needs. The limit exists because `shlex` takes quadratic time in
@@ -224,7 +224,7 @@ def parse(text: str | Sequence[str]) -> Fault:
 
 def _parse_one(words: list[str]) -> Fault:
     if not words:
-        raise NotAFault(f"a fault must begin with one of {', '.join(VERBS)}")
+        raise NotAFault(f"the fault name is missing; the available faults are {', '.join(VERBS)}")
     name = folded(words[0])
     name = SYNONYMS.get(name, name)
     if name not in VERBS:

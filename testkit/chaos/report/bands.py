@@ -63,8 +63,8 @@ def family(band: FaultBand) -> str:
 
 
 def _rows(record: RunRecord) -> Iterator[tuple[str, str, list[FaultBand]]]:
-    """Yields a (name, full description, faults) tuple for each row, first for nodes and then for links. Links that always had the same
-    faults share a row.
+    """Yields a (name, full description, faults) tuple for each row, first for nodes and then for links. Links share a row if they had the
+    same faults throughout the run.
     """
     for node in record.nodes:
         if touching := [band for band in record.faults if node in band.nodes]:

@@ -203,7 +203,7 @@ def _with_breaks(samples: Sequence[ResourceSample], points: Sequence[tuple[float
 
 
 def _worst(steps: Sequence[tuple[Ms, int]], longest_ms: Ms) -> list[tuple[Ms, int]]:
-    """Keeps only the largest lag in each interval of `longest_ms`."""
+    """Downsamples the lag curve by keeping the largest lag in each interval. The length of an interval is `longest_ms`."""
     kept: dict[int, tuple[Ms, int]] = {}
     for at_ms, entries in steps:
         number = int(at_ms // longest_ms)

@@ -26,7 +26,9 @@ from quorate.units import format_duration
 FRAMES_MAX = 60
 """The maximum number of arrows. More would be unreadable."""
 BEFORE = 0.75
-"""The fraction of the arrows that are drawn before the violation. Most arrows go there because the cause precedes the violation."""
+"""The fraction of the arrows that show frames sent before the violation. Most arrows are used for those frames, because the cause precedes
+the violation.
+"""
 PROCESSES_MAX = 6
 """The maximum number of clients that get their own lifeline."""
 ROW = 17.0
@@ -47,7 +49,7 @@ class Row:
 
     at_ms: Ms
     order: int
-    """The tie-breaker for simultaneous events, which puts sends first."""
+    """The sort key for simultaneous events. Send events come first."""
     lane: str
     text: str = ""
     rightward: bool = True
@@ -145,7 +147,9 @@ def lamport(record: RunRecord) -> Lamport | None:
 
 
 def _window(frames: Sequence[FrameTrace], centre: Ms) -> tuple[int, int]:
-    """Returns the bounds of a contiguous range of frames around `centre`, with more frames before it than after it."""
+    """Returns the bounds of a contiguous range of frames around the centre of the diagram. More frames precede the centre than
+    follow it.
+    """
     at = bisect_left([flight.sent_ms for flight in frames], centre)
     first = max(0, min(at - int(FRAMES_MAX * BEFORE), len(frames) - FRAMES_MAX))
     return first, min(len(frames), first + FRAMES_MAX)
@@ -154,8 +158,8 @@ def _window(frames: Sequence[FrameTrace], centre: Ms) -> tuple[int, int]:
 def _operations(record: RunRecord, from_ms: Ms, until_ms: Ms, centre: Ms) -> tuple[list[Operation], int]:
     """Returns a pair: the operations to draw, and the number of clients that did not fit.
 
-    The operations are those that appear in a finding and overlap the drawn period. Clients whose operations returned nearest to `centre`
-    are preferred.
+    An operation is drawn if it appears in a finding and overlaps the period shown. If there are too many clients, priority goes to those
+    whose operations returned closest to the centre of the diagram.
     """
     found: dict[tuple[int, int], Operation] = {}
     for check in record.checks:

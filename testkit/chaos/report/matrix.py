@@ -84,7 +84,7 @@ def _downsampled(moments: Sequence[Reachability]) -> list[Reachability]:
 
 
 def _worst_moment(record: RunRecord, moments: Sequence[Reachability]) -> Ms:
-    """Returns the time, no later than the first violation, at which the links were most impaired.
+    """Returns the time at which the links were most impaired. Times after the first violation are not considered.
 
     If no link was impaired, returns the time of the violation, or 0 if there was no violation.
     """

@@ -32,7 +32,7 @@ ROWS_MAX = 500
 """The maximum number of rows in a table. Larger tables are unreadable and slow browsers down."""
 SYMBOLS = {RunVerdict.PASSED: "✓", RunVerdict.VIOLATED: "✗", RunVerdict.UNKNOWN: "?", RunVerdict.INCONCLUSIVE: "?"}
 BADGES = {RunVerdict.PASSED: "valid", RunVerdict.VIOLATED: "invalid"}
-"""The CSS class of each verdict, which reuses the colours of the checkers' results."""
+"""The CSS class for each verdict of a run. The classes have the same colours as the checkers' results."""
 HEAD = 22.0
 
 

@@ -12,7 +12,7 @@ from quorate.text import visible
 from quorate.units import format_duration
 
 WIDTH = 1150.0
-"""The width of a drawing in pixels. It fits in a browser window of 1280 px, or in one of 1200 px with narrow margins."""
+"""The width of a drawing in pixels. A drawing fits in a browser window that is 1280 px wide, or 1200 px wide if the margins are narrow."""
 LEFT = 132.0
 NAME_COLUMNS = 16
 """The maximum width of a row name in the margin, in characters."""
@@ -52,7 +52,7 @@ def title(top: float, name: str, aside: str = "") -> Markup:
 
 
 def row_name(top: float, height: float, name: str, whole: str = "") -> Markup:
-    """Draws a row's name in the margin. `whole` is an optional longer description that is shown as a tooltip."""
+    """Draws a row's name in the margin. An optional longer description (`whole`) is shown as a tooltip."""
     shown = formatting.shorten(visible(name), NAME_COLUMNS)
     heading = whole or (name if shown != name else "")
     label = svg.text(LEFT - 10, top + height / 2 + 4, shown, "lane-name", "end")

@@ -33,12 +33,12 @@ HOT = "hot"
 PREFIX = "chaos/"
 """The key prefix that all runs share."""
 ROUND_S = 20
-"""The time after which clients switch to new keys. In this time, the hot key receives a few thousand operations."""
+"""The interval at which clients switch to new keys. During one interval, the hot key receives a few thousand operations."""
 COUNTER_SHARE = 0.25
 """The fraction of unconditional puts that go to the client's own counter key."""
 CONNECT_S = 30.0
-"""The timeout for each client's first connection, before any fault. It is longer than the timeout of an operation, because a failure to
-connect ends the run.
+"""The timeout for each client's first connection, which is opened before any fault is injected. It is longer than the timeout of an
+operation, because a failure to connect ends the run.
 """
 READ_S = 1.0
 """The timeout of a read. It is shorter than the timeout of a write, because an abandoned read has no effect."""
@@ -48,8 +48,8 @@ class KeysWorkload(ClientTasks):
     """The default workload of reads, puts and compare-and-swaps."""
 
     models = ("kv", "session")
-    """The models that check the history. `kv` searches for a linearization, and `session` finds lost, duplicated and phantom writes without
-    a search.
+    """The models that check the history. The `kv` model searches for a linearization. The `session` model needs no search, and finds writes
+    that were lost, applied twice or never requested.
     """
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
@@ -115,7 +115,9 @@ class KeysWorkload(ClientTasks):
 
 
 class _Worker:
-    """One client of the workload. It writes through `pair[0]`, and sends most reads to its assigned node through `pair[1]`."""
+    """One client of the workload. It writes through the first of two recorded clients (`pair[0]`). It sends most reads through the second
+    (`pair[1]`), which is connected to its assigned node.
+    """
 
     def __init__(
         self,

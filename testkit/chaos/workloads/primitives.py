@@ -70,7 +70,7 @@ class PrimitivesWorkload(ClientTasks):
 
     @abstractmethod
     async def _use(self, on: Client | Backend, number: int, process: RecordedProcess, timeout_s: float) -> None:
-        """Uses the primitive with the given number once, for example by acquiring and releasing a lock, and records the operations."""
+        """Performs one use of the primitive with the given number, such as acquiring and releasing a lock, and records the operations."""
 
     def _choose(self, client: int, rng: Random) -> int:
         """Returns the number of the primitive that a client uses next. Primitive 0 is chosen with probability `load.hot`."""
@@ -160,7 +160,7 @@ class QueuesWorkload(PrimitivesWorkload):
         self._queues: dict[tuple[Client | Backend, int], Queue] = {}
         self._put_count = 0
         self._redeliverable = Counter[int]()
-        """The number of jobs in each queue for which a redelivery is allowed."""
+        """For each queue, the number of jobs that are allowed to be delivered a second time."""
 
     def _choose(self, client: int, rng: Random) -> int:
         return client % self._load.keys

@@ -127,9 +127,9 @@ class ClientTasks(Workload, RenamedMembers):
     """A workload whose clients are asyncio tasks. Each task waits for the response to one request before it sends the next request."""
 
     stop_grace_s: ClassVar[float | None] = 2.0
-    """How long `stop` waits, in addition to the operation timeout, before it cancels the clients.
+    """The extra time that the `stop` method waits, beyond the operation timeout, before it cancels the clients.
 
-    The extra time allows for a paused process. If the value is None, `stop` waits indefinitely.
+    The extra time is needed if a process is paused. If the value is None, the method waits indefinitely.
     """
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
@@ -138,7 +138,9 @@ class ClientTasks(Workload, RenamedMembers):
 
     @abstractmethod
     def _work(self) -> Iterator[Coroutine[object, object, None]]:
-        """Yields one coroutine per client. Each coroutine runs until the iterator that it gets from the `turns` method is exhausted."""
+        """Yields one coroutine per client. Each coroutine loops over the iterator returned by the `turns` method, and exits when that
+        iterator ends.
+        """
 
     def start(self) -> None:
         self._driver.start(self._work())

@@ -124,7 +124,7 @@ def _tokens(lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str, str]]:
 
 
 def _closed(stack: list[_OpenCollection], token: str, number: int) -> object:
-    """Returns the value of the collection that `token` closes."""
+    """Returns the value of the collection that ends with the given closing bracket."""
     if not stack:
         raise BadEdn(number, f"unmatched {token!r}")
     opened = stack[-1]
@@ -133,7 +133,7 @@ def _closed(stack: list[_OpenCollection], token: str, number: int) -> object:
     if opened.opener != _MAP:
         return tuple(opened.items)
     if len(opened.items) % 2:
-        raise BadEdn(opened.line, "a map has a key without a value")
+        raise BadEdn(opened.line, "a map has an odd number of items, so its last key has no value")
     try:
         return dict(zip(opened.items[::2], opened.items[1::2]))
     except TypeError:

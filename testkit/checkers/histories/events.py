@@ -84,10 +84,12 @@ def _check_idle(event: Event, previous: _Call, source: str) -> None:
 
 def _check_return(event: Event, previous: _Call | None, source: str) -> None:
     if previous is None:
-        raise BadHistory(source, event.line, f"process {event.process} returns ({event.kind}) without an invocation")
+        raise BadHistory(
+            source, event.line, f"process {event.process} has a return event of type {event.kind!r} without an invocation before it"
+        )
     invoked = previous.event
     if previous.returned is not None:
-        problem = f"process {event.process} returns ({event.kind}) a second time from its {invoked.function} on line {invoked.line}"
+        problem = f"process {event.process} has a second return event ({event.kind!r}) for its {invoked.function} on line {invoked.line}"
         raise BadHistory(source, event.line, f"{problem}; it already returned on line {previous.returned.line}")
     if event.function and event.function != invoked.function:
         problem = f"process {event.process} returns from {event.function}, but it invoked {invoked.function} on line {invoked.line}"

@@ -192,8 +192,8 @@ def _event(line: str, number: int, source: str) -> Event:
 
 
 def _integer(value: object) -> object:
-    """Converts a whole-number float such as 3.0 to an integer, because some tools have no integer type. Floats of 2**53 or more might have
-    been rounded, so they are returned unchanged.
+    """Converts a whole-number float such as 3.0 to an integer, because some tools write all numbers as floats. Floats of 2**53 or more
+    might have been rounded, so they are returned unchanged.
     """
     return int(value) if type(value) is float and value.is_integer() and abs(value) < 1 << 53 else value
 

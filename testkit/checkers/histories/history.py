@@ -42,7 +42,9 @@ class Operation:
 
     process: int
     function: str
-    """The name of the invoked function, such as read, write, cas, put, range, txn or acquire. Each model lists the ones it supports."""
+    """The name of the invoked function, such as `read`, `write`, `cas`, `put`, `range`, `txn` or `acquire`. Each model lists the functions
+    that it supports.
+    """
     key: str | bytes | int | None
     """The key that the operation accessed, or None if the model has only one object or the keys are in `argument`."""
     argument: object

@@ -101,12 +101,15 @@ class _Translator:
         if is_keyed != self._keyed:
             words = ("has no key", "has one") if self._keyed else ("has a key", "has none")
             raise BadHistory(
-                self._source, line, f"the {function} {words[0]}, but the operation on line {self._key_line} {words[1]}: {value!r:.60}"
+                self._source,
+                line,
+                f"this {function} operation {words[0]}, but the operation on line {self._key_line} {words[1]}; either all "
+                f"values or none must be [key value] pairs, got {value!r:.60}",
             )
         if function == "cas":
             expected = value[1] if is_keyed else value  # type: ignore[index]
             if not isinstance(expected, tuple) or len(expected) != 2:
-                raise BadHistory(self._source, line, f"the value of a cas must be [old new], got {value!r:.60}")
+                raise BadHistory(self._source, line, f"the value of a :cas operation must be [old new], got {value!r:.60}")
         if not is_keyed:
             return None, value
         assert isinstance(value, tuple), value

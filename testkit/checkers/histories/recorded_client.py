@@ -247,4 +247,6 @@ def encode_operation(operation: Operation) -> object:
             return "delete_range", start, end, limit
         case (codes.RANGE, start, end, limit, 0, 0):
             return "range", start, end, limit
-    raise ValueError(f"cannot record the operation {operation!r:.100}; leases, past revisions and options are not supported")
+    raise ValueError(
+        f"cannot record the operation {operation!r:.100}; the `kv` model does not support leases, reads of past revisions or other options"
+    )

@@ -29,14 +29,14 @@ from quorate.testkit.checkers.list_append.isolation import CLASSES, ORDERS
 CYCLES_MAX = 8
 """The maximum number of cycles reported for each anomaly. Any further cycles are only counted."""
 SEARCH_NODES_MAX = 400_000
-"""The maximum number of graph nodes visited per component while searching for a shorter cycle. Visiting this many takes well under a
+"""The maximum number of graph nodes visited per component while searching for a shorter cycle. Reaching this limit takes well under a
 second.
 """
 
 G0, G1C, G_SINGLE, G_NONADJACENT, G2 = range(len(CLASSES))
 _ORDER_KINDS = (0, kinds(PROCESS), kinds(REALTIME))
-"""The edge kinds that are added when assuming no client order, process order and real-time order, respectively. Process order is a subset
-of real-time order.
+"""The additional edge kinds for each of the three ordering assumptions: no order, process order and real-time order. Process order is a
+subset of real-time order.
 """
 Successors = Callable[[int], list[int]]
 
@@ -70,8 +70,8 @@ class Cycle:
 
 
 class CycleSearch:
-    """A search for dependency cycles. After `run` returns, `cycles` holds the results, and `omitted` holds the number of unreported
-    components for each anomaly.
+    """A search for dependency cycles. When the search has finished, the `cycles` attribute holds the results. The `omitted` attribute holds
+    the number of unreported components for each anomaly.
     """
 
     def __init__(self, graph: Graph, check: BudgetCheck) -> None:
@@ -111,7 +111,7 @@ class CycleSearch:
                 self._show(rank, order, component[0] << 1, self._shortest(searches, inside, self._graph.size), allowed)
 
     def _nonadjacent(self, suspects: list[int], allowed: Kinds, order: int) -> None:
-        """Searches for G-nonadjacent and G-single cycles. The edges of each cycle determine which of the two it is."""
+        """Searches for G-nonadjacent and G-single cycles. Each cycle that is found is classified by its edges."""
         graph, alive = self._graph, self._alive
 
         def successors(position: int) -> list[int]:
@@ -137,7 +137,9 @@ class CycleSearch:
         return (component for component in components(nodes, len(self._graph.out), inside, self._check) if len(component) > 1)
 
     def _successors_within(self, members: set[int] | None, allowed: Kinds) -> Successors:
-        """Returns a successor function restricted to `members` or, if that is None, to the nodes that may be on a cycle."""
+        """Returns a function that lists a node's successors. It lists only the given nodes (`members`) or, if none are given, only nodes
+        that might be on a cycle.
+        """
         successors, alive = self._graph.successors, self._alive
         if members is None:
             return lambda node: [target for target in successors(node, allowed) if alive[target]]
@@ -193,8 +195,8 @@ def _without_repeated_nodes(walk: list[tuple[int, bool]]) -> list[tuple[int, boo
     """Shortens a closed walk so that it visits no node twice.
 
     Each step is a pair of a node and a flag that is True if the node was reached by an RW edge. The walk must not have two consecutive RW
-    edges. It visits a node at most once by an RW edge and at most once by another edge. The part from the RW visit to the other visit is
-    also a closed walk, and the edge that closes that part is not RW.
+    edges. It reaches a node at most twice, once by an RW edge and once by another kind of edge. The section of the walk from the RW arrival
+    to the other arrival is itself a closed walk, and its last edge is not RW.
     """
     index = 0
     place: dict[int, int] = {}

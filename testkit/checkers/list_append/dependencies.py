@@ -48,14 +48,16 @@ class Dependencies:
                 add(reader, RW, chain[position])
 
     def _is_final(self, versions: Versions, index: int) -> bool:
-        """Returns True if the append at `index` is its transaction's last append to the key. A read that ends at an earlier append is
-        reported as G1b and adds no edge.
+        """Returns True if the append at the given index is its transaction's last append to the key. If the last element of a read comes
+        from an earlier append of that transaction, the read is reported as G1b and adds no edge.
         """
         appended = self.transactions[self._node[versions.writers[index]]].appends[versions.key]
         return bool(appended[-1] == versions.values[index])
 
     def _add_unread_appends(self, versions: Versions) -> None:
-        """Orders the unobserved appends after the last observed append and after every reader of the longest version."""
+        """Adds edges for the appends that no read observed. They are ordered after the last observed append and after every transaction
+        that read the longest version of the list.
+        """
         graph, chain = self.graph, versions.writers
         unread = [self._node[number] for number in versions.unread]
         if chain:

@@ -30,8 +30,8 @@ def kinds(*members: int) -> Kinds:
 
 
 class Graph:
-    """A graph of `size` transaction nodes followed by auxiliary nodes. Each adjacency list stores an edge as the integer `target <<
-    KIND_BITS | kind`.
+    """A graph whose first nodes are transactions and whose remaining nodes are auxiliary. `size` is the number of transactions. Each
+    adjacency list stores an edge as the integer `target << KIND_BITS | kind`.
     """
 
     def __init__(self, size: int) -> None:
@@ -72,8 +72,8 @@ def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Seq
     `limit`.
     """
     number = [0] * limit
-    """The state of each node. It is 0 if the node is unvisited, `done` once the node's component is complete, and otherwise the node's
-    low-link value, counted from 1.
+    """The search state of each node. The value is 0 for an unvisited node, and the sentinel `done` for a node whose component is complete.
+    For any other node, it is the low-link value, counted from 1.
     """
     done = limit + 1
     visited = 0
@@ -122,10 +122,10 @@ def components(nodes: Iterable[int], limit: int, successors: Callable[[int], Seq
 def shortest_path(
     starts: Iterable[int], goal: int, free_from: int, successors: Callable[[int], Sequence[int]], longest: int
 ) -> tuple[list[int], int]:
-    """Returns a pair: the shortest path from one of `starts` to `goal`, including both ends, and the number of nodes visited.
+    """Returns a pair: the shortest path from any start node to the goal, including both ends, and the number of nodes visited.
 
-    The path is empty if it would be longer than `longest`. The length of a path is its number of nodes, including the start node. Nodes
-    numbered `free_from` or higher are auxiliary and are not counted.
+    The path is empty if it would exceed the maximum length (`longest`). The length of a path is its number of nodes, including the start
+    node. Nodes numbered `free_from` or higher are auxiliary and are not counted.
     """
     came: dict[int, int] = {}
     queue: deque[tuple[int, int, int]] = deque()

@@ -51,7 +51,9 @@ def violates(anomaly: str, level: str) -> bool:
 
 
 def strongest(anomalies: Iterable[str]) -> list[str]:
-    """Returns the strongest levels that none of the anomalies violates. The list is empty if even read-committed is violated."""
+    """Returns the strongest isolation levels that are not violated by any of the anomalies. The list is empty if even read-committed is
+    violated.
+    """
     found = set(anomalies)
     left = {level: place for level, place in LEVELS.items() if not any(violates(anomaly, level) for anomaly in found)}
     return [

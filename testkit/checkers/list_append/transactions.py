@@ -70,7 +70,11 @@ class Transactions:
         requested = self._steps(operation, operation.argument, "argument")
         returned = self._steps(operation, operation.result, "result") if transaction.known else requested
         if len(requested) != len(returned):
-            raise self._bad(operation, f"the argument has {len(requested)} steps, but the result has {len(returned)}")
+            raise self._bad(
+                operation,
+                f"a transaction's result must have one entry per step; the argument has {len(requested)} steps, but the result has "
+                f"{len(returned)}",
+            )
         appends = transaction.appends
         for (function, key, value), (same_function, same_key, result) in zip(requested, returned):
             if function != same_function or key != same_key or (function == "append" and value != result):

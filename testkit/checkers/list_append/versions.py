@@ -31,19 +31,17 @@ class Versions:
     rank: list[int] | None
     """Maps the length of a read to the number of committed elements in a read of that length. It is None if all elements are committed."""
     unread: list[int]
-    """The committed transactions that made appends that no read observed. These appends come after the longest read, in an
-    unknown order.
-    """
+    """The committed transactions with appends that no read observed. These appends come after the longest read, in an unknown order."""
     reads: list[Read]
 
     def position(self, read: Read) -> int:
-        """Returns the number of committed elements that the read observed before the transaction's own appends."""
+        """Returns the number of committed elements in the read, not counting those that the reading transaction appended itself."""
         return read.external if self.rank is None else self.rank[read.external]
 
 
 class ReadAnalysis:
-    """Analyzes the reads of every key. `versions` holds the version order of each key whose reads are consistent, and `findings` holds the
-    anomalies.
+    """Analyzes the reads of every key. The `versions` attribute holds the version order of each key whose reads are consistent. The
+    `findings` attribute holds the anomalies.
     """
 
     def __init__(self, transactions: Transactions) -> None:
@@ -229,8 +227,8 @@ class ReadAnalysis:
 
 
 def format_list(values: List | list[object], around: int | None = None) -> str:
-    """Formats a list for a message. Of a long list, only the last elements are shown, or the elements near the index `around` if it is
-    given.
+    """Formats a list for a message. A long list is shortened to its last elements or, if an index is given (`around`), to the elements near
+    that index.
     """
     end = len(values) if around is None else min(len(values), around + 2)
     start = max(0, end - ELEMENTS_SHOWN_MAX)

@@ -27,12 +27,12 @@ class Counter(Model):
 
     def check(self, operation: Operation) -> None:
         if operation.function == "add" and type(operation.argument) is not int:
-            raise ValueError(f"the argument of add must be an integer, got {operation.argument!r:.100}")
+            raise ValueError(f"the argument of `add` must be an integer, got {operation.argument!r:.100}")
         if operation.function != "add" and operation.argument is not None:
-            raise ValueError(f"{operation.function} takes no argument, got {operation.argument!r:.100}")
+            raise ValueError(f"`{operation.function}` takes no argument, got {operation.argument!r:.100}")
         is_read = operation.function == "read"
         if operation.outcome is Outcome.OK and type(operation.result) is not int and (is_read or operation.result is not None):
-            raise ValueError(f"the result of {operation.function} must be an integer, got {operation.result!r:.100}")
+            raise ValueError(f"the result of `{operation.function}` must be an integer, got {operation.result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read"
@@ -60,8 +60,8 @@ class Counter(Model):
         return with_outcome(operation, f"added {_amount(operation)}{received}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Explains a read whose value is lower or higher than the completed and attempted additions allow. Returns None for any other
-        failure.
+        """Explains a read whose value is outside the range that the completed and attempted additions could produce. Returns None for any
+        other failure.
         """
         if stuck.function != "read" or stuck.returned is None or not isinstance(initial, int):
             return None

@@ -41,9 +41,9 @@ class Lock(Model):
         if operation.outcome is not Outcome.OK:
             return
         if operation.function == "acquire" and not isinstance(result, int):
-            raise ValueError(f"the result of acquire must be true, false or a fencing token, got {result!r:.100}")
+            raise ValueError(f"the result of `acquire` must be true, false or a fencing token, got {result!r:.100}")
         if operation.function == "release" and not isinstance(result, bool | None):
-            raise ValueError(f"the result of release must be null, true or false, got {result!r:.100}")
+            raise ValueError(f"the result of `release` must be null, true or false, got {result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.result is False

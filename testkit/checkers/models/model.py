@@ -83,7 +83,7 @@ class Model(ABC):
         """Describes an operation and its result as a phrase that follows the process name, such as "read 3"."""
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Returns a simple explanation of why the operation `stuck` is illegal in every order, or None if there is no such explanation.
+        """Returns a simple explanation of why an operation (`stuck`) is illegal in every order, or None if there is no such explanation.
 
         The proof consists of individual operations from the same partition, and can include failed operations.
         """
@@ -104,7 +104,7 @@ def initial_value(operations: Sequence[Operation], facts: Mapping[str, object]) 
 
 
 def with_outcome(operation: Operation, words: str) -> str:
-    """Appends a remark to `words` if the operation failed or received no response."""
+    """Appends a remark to an operation's description (`words`) if the operation failed or received no response."""
     match operation.outcome:
         case Outcome.OK:
             return words

@@ -29,12 +29,12 @@ class Queue(Model):
     def check(self, operation: Operation) -> None:
         if operation.function == "dequeue":
             if operation.argument is not None:
-                raise ValueError(f"dequeue takes no argument, got {operation.argument!r:.100}")
+                raise ValueError(f"`dequeue` takes no argument, got {operation.argument!r:.100}")
             return
         if operation.argument is None:
-            raise ValueError("the argument of enqueue must not be null, because null is the result of a dequeue from an empty queue")
+            raise ValueError("the argument of `enqueue` must not be null, because null is the result of a dequeue from an empty queue")
         if operation.result is not None and operation.result is not True and operation.result != operation.argument:
-            raise ValueError(f"the result of enqueue must be null, true or the enqueued value, got {operation.result!r:.100}")
+            raise ValueError(f"the result of `enqueue` must be null, true or the enqueued value, got {operation.result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "dequeue" and operation.result is None and operation.outcome is Outcome.OK

@@ -25,7 +25,7 @@ class Register(Model):
 
     def check(self, operation: Operation) -> None:
         if operation.function == "read" and operation.argument is not None:
-            raise ValueError(f"read takes no argument, got {operation.argument!r}")
+            raise ValueError(f"`read` takes no argument, got {operation.argument!r}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read"
@@ -47,8 +47,8 @@ class Register(Model):
         return with_outcome(operation, f"wrote {operation.argument!r}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Explains a read of a value that was never written, was written only by a failed write, was written after the read, or had been
-        overwritten.
+        """Explains why the result of a read is impossible. Four cases are recognized: the value was never written, its only write failed,
+        it was written after the read, or it had already been overwritten.
         """
         value = stuck.result
         if stuck.function != "read" or stuck.outcome is not Outcome.OK or value == initial:
@@ -63,7 +63,7 @@ class Register(Model):
         return self._overwritten(stuck, operations, writers)
 
     def _overwritten(self, stuck: Operation, operations: Sequence[Operation], writers: Sequence[Operation]) -> Hint | None:
-        """Finds a write that overwrote the value before the read `stuck` began."""
+        """Finds a write that overwrote the value before the rejected read (`stuck`) began."""
         if any(writer.outcome is Outcome.UNKNOWN for writer in writers):
             return None
         last = max(writer.returned or 0 for writer in writers)
@@ -92,9 +92,9 @@ class CasRegister(Register):
         super().check(operation)
         if operation.function == "cas":
             if not isinstance(operation.argument, tuple) or len(operation.argument) != 2:
-                raise ValueError(f"the argument of cas must be (expected, new), got {operation.argument!r}")
+                raise ValueError(f"the argument of `cas` must be (expected, new), got {operation.argument!r}")
             if operation.outcome is Outcome.OK and not isinstance(operation.result, bool):
-                raise ValueError(f"the result of cas must be true or false, got {operation.result!r}")
+                raise ValueError(f"the result of `cas` must be true or false, got {operation.result!r}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.function == "read" or operation.result is False

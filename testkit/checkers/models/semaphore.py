@@ -43,9 +43,9 @@ class Semaphore(Model):
         if operation.outcome is not Outcome.OK:
             return
         if operation.function == "acquire" and not isinstance(result, bool):
-            raise ValueError(f"the result of acquire must be true or false, got {result!r:.100}")
+            raise ValueError(f"the result of `acquire` must be true or false, got {result!r:.100}")
         if operation.function == "release" and not isinstance(result, bool | None):
-            raise ValueError(f"the result of release must be null, true or false, got {result!r:.100}")
+            raise ValueError(f"the result of `release` must be null, true or false, got {result!r:.100}")
 
     def is_read(self, operation: Operation) -> bool:
         return operation.result is False
@@ -89,7 +89,7 @@ class Semaphore(Model):
         return with_outcome(operation, f"acquired a permit{owner}")
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Explains an acquisition that succeeded although all permits were held for its entire duration. Returns None for any other
+        """Explains an acquisition that succeeded although no permit was free at any time during the call. Returns None for any other
         failure.
         """
         assert isinstance(initial, SemaphoreState), initial

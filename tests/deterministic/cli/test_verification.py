@@ -102,7 +102,7 @@ def test_a_damaged_file_is_65_with_its_path_and_line(quorate: Command, damaged: 
     ran = quorate("verify", damaged)
 
     assert (65, "") == (ran.code, ran.out)
-    assert ran.err.startswith(f"error: {damaged}:12: process 9 returns (ok) without an invocation")
+    assert ran.err.startswith(f"error: {damaged}:12: process 9 has a return event of type 'ok' without an invocation")
 
 
 @pytest.mark.parametrize(("content", "said"), [(b"", "the file is empty"), (b"\x7fELF\x00", "unrecognized format"), (b"[1, 2]", "")])

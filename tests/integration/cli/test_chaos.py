@@ -43,7 +43,7 @@ def test_the_help_of_chaos_lists_everything(quorate: Command) -> None:
         (("drop", "10"), "a fraction between 0 and 100% such as 10% or 0.1"),
         (("drop", "10%", "--for", "5 parsecs"), "--for: expected a duration such as 250us, 50ms, 3s"),
         (("kill", "n1", "--for", "2h"), "from 1ms to 1h"),
-        (("delay", "5ms", "+", "kill", "n1"), "`kill n1` cannot be combined with +"),
+        (("delay", "5ms", "+", "kill", "n1"), "`kill n1` cannot be combined with other faults using `+`"),
         (("drop", "10%", "--lnk", "n1:n2"), "unknown option --lnk; usage: `drop SHARE"),
     ],
 )

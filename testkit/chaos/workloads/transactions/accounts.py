@@ -68,7 +68,7 @@ class Ledger(ABC):
 
     @abstractmethod
     async def receipts(self) -> set[int]:
-        """Returns the IDs of the transfers that have taken effect in this participant since the last call to `forget`."""
+        """Returns the IDs of the transfers that have taken effect in this participant since the `forget` method was last called."""
 
     @abstractmethod
     async def forget(self, receipts: Collection[int]) -> None: ...

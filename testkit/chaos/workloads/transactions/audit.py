@@ -39,13 +39,15 @@ class Transfer:
     outcome: Outcome = Outcome.UNKNOWN
     """The outcome that was reported to the client."""
     process: RecordedProcess | None = None
-    """The history process that invoked the transfer, if the outcome is still unknown and the audit must record it. Otherwise None."""
+    """The process number under which the transfer was recorded in the history. It is None unless the outcome is still unknown and the audit
+    must record it.
+    """
 
     def __str__(self) -> str:
         return f"transfer {self.number} of {self.amount} from {self.source} to {self.target}"
 
     def contradiction(self, places: Sequence[str]) -> str:
-        """Checks the transfer's reported outcome against `places`, the participants in which it took effect.
+        """Checks that the transfer's reported outcome agrees with the participants in which it took effect (`places`).
 
         Returns a description of the violation, or an empty string if there is none.
         """
@@ -108,8 +110,8 @@ class Audit:
         return ""
 
     async def check(self, transfers: Sequence[Transfer]) -> list[str]:
-        """Audits the accounts and returns the violations. Also records in the history the outcome of each transfer whose outcome was
-        unknown.
+        """Audits the accounts and returns the violations. If the outcome of a transfer was unknown, the audit determines it and records it
+        in the history.
 
         This method is safe to call again after it raises QuorateError.
         """
@@ -153,4 +155,4 @@ async def _difference(group: str, connections: Mapping[str, NodeConnection]) -> 
             differ = len(set(digests.values())) > 1
             return f"the nodes have different states for group {group} at the same index: {digests}" if differ else ""
         await asyncio.sleep(POLL_S)
-    raise Unavailable(f"the nodes never reached the same index in group {group}")
+    raise Unavailable(f"cannot compare the nodes' states in group {group}, because the nodes never reached the same log index")

@@ -38,7 +38,7 @@ class DatabaseAccounts(Accounts):
             changed = await session.execute(text(change), {"amount": amount, "account": account})
             assert isinstance(changed, CursorResult), changed
             if not changed.rowcount:
-                raise Overdrawn(f"the balance of {account} is less than {-amount}")
+                raise Overdrawn(f"cannot withdraw {-amount} from account {account}: insufficient funds")
             await session.execute(text("INSERT INTO receipt VALUES (:transfer)"), {"transfer": transfer})
 
     async def balances(self) -> dict[str, int]:
@@ -48,8 +48,8 @@ class DatabaseAccounts(Accounts):
 
 
 class DatabaseLedger(Ledger):
-    """A ledger in a newly created database. An existing database cannot be reused, because a database stays bound to its first
-    coordinator.
+    """A ledger in a newly created database. An existing database cannot be reused, because a database accepts only the first transaction
+    coordinator that used it.
     """
 
     def __init__(self, name: str, server: str) -> None:

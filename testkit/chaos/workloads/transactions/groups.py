@@ -34,7 +34,7 @@ class GroupAccounts(Accounts):
         assert item is not None, key
         balance = int(item.value) + amount
         if balance < 0:
-            raise Overdrawn(f"the balance of {account} is less than {-amount}")
+            raise Overdrawn(f"cannot withdraw {-amount} from account {account}: insufficient funds")
         await self._keys.put(key, str(balance))
         await self._keys.put(receipt_key(self._prefix, transfer), "")
 
@@ -52,7 +52,7 @@ class GroupLists:
         self._prefix = prefix
 
     async def take_step(self, name: str, number: int | None) -> list[int]:
-        """Appends `number` to a list, unless `number` is None, and returns the list's contents from before the append."""
+        """Reads a list and then appends the given number to it, unless the number is None. Returns the contents that were read."""
         key = f"{self._prefix}list/{name}"
         item = await self._keys.get(key)
         text = item.text if item is not None else ""
@@ -97,7 +97,8 @@ class GroupLedger(Ledger):
     async def _lock_on(self, account: str, balance: str) -> str:
         """Returns a description of the lock on an account, or an empty string if the account is not locked.
 
-        The probe is a compare-and-swap, because a put that timed out could still be applied later and undo a transfer.
+        The lock is detected by trying to write the account's current balance back. The write is a compare-and-swap, because a put that
+        timed out could still be applied later and undo a transfer.
         """
         swap = commands.encode(commands.compare_and_swap(account_key(self._prefix, account), balance, balance))
         for _ in range(LOCK_PROBE_ATTEMPTS):

@@ -59,7 +59,9 @@ class TransactionsWorkload(ClientTasks):
     """The module that application processes run."""
 
     finished_within_s: ClassVar[float] = 90.0
-    """The time allowed at the end for all branches to finish. An unavailable database is retried at least every 30 seconds."""
+    """The time allowed at the end of the run for all transaction branches to finish. An unavailable database is retried at least every 30
+    seconds.
+    """
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:
         super().__init__(load, addresses, recorder, clock, seed)

@@ -37,7 +37,9 @@ def explain_get(get: Operation, operations: Sequence[Operation], initial: StoreS
 
 
 def _lost_put(get: Operation, key: bytes, operations: Sequence[Operation]) -> Hint | None:
-    """Finds an acknowledged `put` whose key cannot have been deleted before the `get` that found the key absent."""
+    """Explains a `get` that found its key absent. Looks for an earlier acknowledged `put` of the key such that no deletion could have
+    happened between the `put` and the `get`.
+    """
     deleters = [operation for operation in operations if operation.outcome is not Outcome.FAILED and _may_delete(operation)]
     for put in _changes(key, operations, get):
         between = (each for each in deleters if each.called < (get.returned or 0) and (each.returned is None or each.returned > put.called))
@@ -47,7 +49,7 @@ def _lost_put(get: Operation, key: bytes, operations: Sequence[Operation]) -> Hi
 
 
 def _changes(key: bytes, operations: Sequence[Operation], get: Operation) -> Iterator[Operation]:
-    """Yields the unconditional puts and deletions of a key that returned before `get` was invoked."""
+    """Yields the unconditional puts and deletions of a key that completed before the given read (`get`) was invoked."""
     for operation in operations:
         is_before = operation.outcome is Outcome.OK and operation.returned is not None and operation.returned < get.called
         if is_before and operation.function in ("put", "delete") and operation.key is not None and encoded(operation.key) == key:

@@ -117,8 +117,8 @@ class KeyValueModel(Model):
                 return f"{words} and received {operation.result!r}"
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> Hint | None:
-        """Explains a `get` that returned a value that was never written or was already overwritten, or that missed a key that was never
-        deleted.
+        """Explains why the result of a `get` is impossible. Three cases are recognized: the value was never written, the value had already
+        been overwritten, or the key was reported absent although it was never deleted.
         """
         assert isinstance(initial, StoreState), initial
         return hints.explain_get(stuck, operations, initial) if stuck.function == "get" else None

@@ -73,9 +73,9 @@ def validate(operation: Operation) -> None:
     if (function in _KEYED) != _is_text(operation.key):
         raise ValueError(f"{function} takes {'a string or bytes key' if function in _KEYED else 'no key'}, got {operation.key!r}")
     if not _ARGUMENTS[function](argument):
-        raise ValueError(f"invalid argument {argument!r:.100} for {function}, which takes {FUNCTIONS[function].partition(' ->')[0]}")
+        raise ValueError(f"invalid argument {argument!r:.100} for `{function}`, which takes `{FUNCTIONS[function].partition(' ->')[0]}`")
     if operation.outcome is Outcome.OK and not _is_valid_result(operation):
-        raise ValueError(f"the result of {function} must be {FUNCTIONS[function].partition('-> ')[2]}, got {result!r:.100}")
+        raise ValueError(f"the result of `{function}` must be {FUNCTIONS[function].partition('-> ')[2]}, got {result!r:.100}")
 
 
 def _is_text(value: object) -> bool:
@@ -91,7 +91,7 @@ def _is_none_or(test: Callable[[object], bool]) -> Callable[[object], bool]:
 
 
 def _tuple_of(*tests: Callable[[object], bool]) -> Callable[[object], bool]:
-    """Returns a predicate that accepts a tuple if it has one element per test and each element passes the corresponding test."""
+    """Returns a predicate for tuples. It accepts a tuple if the tuple has one element per test and each element passes its test."""
     return lambda value: isinstance(value, tuple) and len(value) == len(tests) and all(test(part) for test, part in zip(tests, value))
 
 

@@ -58,7 +58,7 @@ def contradiction(operations: Sequence[Operation]) -> Hint | None:
 
 
 def _wrong_key(operations: Sequence[Operation], writers: Mapping[int, Operation]) -> Hint | None:
-    """Finds a key that was observed with the revision of a write that did not modify that key."""
+    """Finds a read that reports an impossible revision for a key, because the write at that revision modified only other keys."""
     for operation in operations:
         for key, revision in _revisions_of_keys(operation):
             writer = writers.get(revision)

@@ -57,8 +57,8 @@ class StoreState(NamedTuple):
     """True if revisions and versions are tracked."""
 
     ceilings: tuple[tuple[int, int], ...] = ()
-    """A pair for each run of consecutive unknown revisions, in order. The pair holds the highest lower bound in the run, and the slack,
-    which is the most by which the true revisions can exceed their lower bounds.
+    """One pair for each sequence of consecutive unknown revisions, in order. The first item is the highest lower bound in the sequence. The
+    second item is the slack, which is the maximum amount by which the true revisions can exceed their lower bounds.
     """
     start: int = 0
     """A lower bound on the store's revision before the history began."""
@@ -116,8 +116,8 @@ class StoreState(NamedTuple):
         return self.closed(revision, revision - self.floor)
 
     def closed(self, revision: int, slack: int) -> "StoreState":
-        """Returns the state in which the store is known to be at `revision`. The preceding unknown revisions can exceed their lower bounds
-        by at most `slack`.
+        """Returns the state after learning the store's exact revision. The preceding unknown revisions can then exceed their lower bounds
+        by at most the given amount (`slack`).
         """
         if slack < 0:
             raise Impossible
@@ -135,8 +135,8 @@ class StoreState(NamedTuple):
         return False
 
     def normalized(self) -> "StoreState":
-        """Returns an equivalent state in which unknown revisions that have only one possible value are exact, and unused entries of
-        `ceilings` are removed.
+        """Returns an equivalent, simplified state. An unknown revision that has only one possible value is replaced by that value, and
+        unused entries of `ceilings` are removed.
         """
         if not self.ceilings:
             return self
@@ -150,7 +150,9 @@ class StoreState(NamedTuple):
         return bisect_left(self.ceilings, (least,))
 
     def _slack(self, least: int) -> int | None:
-        """Returns how far the unknown revision whose lower bound is `least` can exceed that bound, or None if it has no upper bound."""
+        """Returns the maximum amount by which an unknown revision can exceed its lower bound (`least`), or None if the revision has no
+        upper bound.
+        """
         position = self._position(least)
         return self.ceilings[position][1] if position < len(self.ceilings) else None
 
@@ -163,9 +165,9 @@ class StoreState(NamedTuple):
         return (1 if held is None else least), None if slack is None else least + slack
 
     def with_known_revision(self, key: bytes, place: int, revision: int) -> "StoreState":
-        """Returns the state in which one of a key's revisions is known to equal `revision`.
+        """Returns the state after learning the exact modification or creation revision of a key.
 
-        `place` is the index in `Item` of the modification or creation revision. `revision` must be within the current bounds of that field.
+        The `place` argument is the index of that field in `Item`. The revision must be within the field's current bounds.
         """
         found = self.find(key)
         assert found is not None and place in (2, 4), (self, key, place)
@@ -178,7 +180,8 @@ class StoreState(NamedTuple):
         return store.with_item((key, value, revision if place == 2 else put, version, revision if place == 4 else made)).normalized()
 
     def _moved(self, least: int, by: int, *, is_known: bool) -> "StoreState":
-        """Returns the state in which the lower bounds of the unknown revisions, starting at `least`, are increased by the amount `by`.
+        """Returns a state in which some unknown revisions have higher lower bounds. Every bound at or above a threshold (`least`) is
+        increased by the given amount (`by`).
 
         If `is_known` is True, the first of those revisions becomes exact.
         """
@@ -226,16 +229,16 @@ class StoreState(NamedTuple):
         return self._span(held)
 
     def equal(self, target: str, key: bytes, operand: object) -> "StoreState":
-        """Returns the state after a response showed that the key's `target` field equals `operand`, which the state alone could not
-        determine.
+        """Returns the state after a response showed that a field of the key (`target`) equals the operand. It is used when the state alone
+        could not determine the result of the comparison.
         """
         assert isinstance(operand, int), operand
         return self if target == "version" or not self.counts else self.with_known_revision(key, _TARGET_INDEXES[target], operand)
 
     @staticmethod
     def decide(holds: bool | None, answer: bool | None, reason: str) -> bool:
-        """Returns True if a condition held, according to the state (`holds`) or the response (`answer`). Raises Undecided if
-        both are None.
+        """Returns True if a condition held. The result comes from the model's state (`holds`) or from the response (`answer`). Raises
+        Undecided if both are None, and Contradiction if they disagree.
         """
         if holds is None:
             if answer is None:
@@ -275,7 +278,9 @@ class StoreState(NamedTuple):
 
 
 def _renumbered(items: tuple[Item, ...], change: Callable[[int], int]) -> tuple[Item, ...]:
-    """Returns the items with each unknown revision replaced by the result of calling `change` on its lower bound."""
+    """Returns the items with their unknown revisions replaced. The given function (`change`) computes each new revision from the lower
+    bound of the old revision.
+    """
 
     def changed(revision: Revision) -> Revision:
         return change(-revision) if revision is not None and revision < 0 else revision
@@ -315,8 +320,8 @@ class Write:
     def observe(self, read: Callable[[StoreState], StoreState]) -> None:
         """Applies a read that is part of this write's transaction.
 
-        After the first change, a mismatch is raised as `Contradiction` rather than `Impossible`. The write has raised the store's revision
-        only tentatively, so the read could still succeed in another state.
+        Once the transaction has changed a key, a mismatch raises `Contradiction` rather than `Impossible`. At that point the store's
+        revision has been increased only tentatively, so the read could still succeed in another state.
         """
         try:
             self.store = read(self.store)
@@ -324,8 +329,8 @@ class Write:
             raise Contradiction if self._has_begun else Impossible from None
 
     def _begin(self, key: bytes) -> None:
-        """Records that `key` is modified. On the first change, raises the store's minimum revision (`floor`) to this write's revision or
-        its lower bound.
+        """Records that a key is modified. The first change also increases the store's minimum revision (`floor`) to this write's revision,
+        or to its lower bound if the revision is unknown.
         """
         store = self.store
         self._touched.setdefault(key, store.find(key) is not None)
@@ -338,8 +343,8 @@ class Write:
             self.store = store.closed(self._reported_revision, self._reported_revision - store.floor - 1)
 
     def _revision(self) -> int:
-        """Returns the revision of this write if the response or one of the write's own reads revealed it, and otherwise the negated lower
-        bound.
+        """Returns the revision of this write, if the response or a read in the same transaction revealed it. Otherwise returns the lower
+        bound of the revision as a negative number.
         """
         floor = self.store.floor
         is_known = self._reported_revision is not None or any(

@@ -131,7 +131,7 @@ def test_a_mix_is_one_fault_for_the_proxy() -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("", "a fault must begin with one of partition, isolate"),
+        ("", "the fault name is missing; the available faults are partition, isolate"),
         ("melt n1", "unknown fault 'melt'; the available faults are partition, isolate"),
         ("partition n1,n2", "groups of nodes separated by /"),
         ("partition n1,n2 / n2", "n2 appears more than once"),
@@ -168,12 +168,12 @@ def test_a_mix_is_one_fault_for_the_proxy() -> None:
         ("kill n1 --torn-tail --lose-unsynced", "either --lose-unsynced"),
         ("slow-disk n2", "the delay argument is missing"),
         ("kill 'n1", "No closing quotation"),
-        ("delay 5ms +", "a fault must begin with one of"),
-        ("delay 5ms + isolate n1", "`isolate n1` cannot be combined with +"),
-        ("delay 5ms + kill n1", "`kill n1` cannot be combined with +"),
-        ("delay 5ms + jitter 5ms±1ms", "two of the faults joined by + set delay_ms"),
+        ("delay 5ms +", "the fault name is missing"),
+        ("delay 5ms + isolate n1", "`isolate n1` cannot be combined with other faults using `+`"),
+        ("delay 5ms + kill n1", "`kill n1` cannot be combined with other faults using `+`"),
+        ("delay 5ms + jitter 5ms±1ms", "two of the faults joined by `+` both set `delay_ms`"),
         ("delay 5ms n1:n2 + drop 1% n2:n3", "give --link once"),
-        ("delay 5ms + drop 10% --only Vote", "drop with --only or --first cannot be combined"),
+        ("delay 5ms + drop 10% --only Vote", "a `drop` fault that uses --only or --first cannot be joined"),
     ],
 )
 def test_a_mistake_names_the_field_and_what_it_accepts(text: str, complaint: str) -> None:

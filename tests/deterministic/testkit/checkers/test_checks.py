@@ -49,7 +49,9 @@ MIXED = {
 @pytest.mark.parametrize("model", MIXED)
 def test_true_is_not_1_and_a_history_with_both_is_refused(model: str) -> None:
     with pytest.raises(
-        BadHistory, match=r"history:2: (true and 1|false and 0) both occur as a value .* on line 1\); write one of them as a string"
+        BadHistory,
+        match=r"history:2: (true and 1|false and 0) both occur as a value .* on line 1\); "
+        "the checker cannot tell them apart, so write one of them as a string",
     ):
         check(line(*MIXED[model]), model)
 

@@ -250,20 +250,20 @@ def test_keys_that_nothing_joins_are_checked_apart() -> None:
     [
         (did(1, "put", None, "1"), "put takes a string or bytes key, got None"),
         (did(1, "range", "x", ("", "", 0), ((), None, None)), "range takes no key, got 'x'"),
-        (did(1, "put", "x", 1), "invalid argument 1 for put, which takes key, value"),
-        (did(1, "put", "x", "1", "2"), "the result of put must be nothing, or its revision, got '2'"),
+        (did(1, "put", "x", 1), "invalid argument 1 for `put`, which takes `key, value`"),
+        (did(1, "put", "x", "1", "2"), "the result of `put` must be nothing, or its revision, got '2'"),
         (
             did(1, "get", "x", None, ("1", 2)),
-            r"the result of get must be nothing if absent, the value, or \(value, revision, version\), got",
+            r"the result of `get` must be nothing if absent, the value, or \(value, revision, version\), got",
         ),
-        (did(1, "range", None, ("", "", -1), ((), None, None)), "invalid argument .* for range, which takes .start, end, limit."),
-        (did(1, "range", None, ("", "", 0), (("x", "1"),)), "the result of range"),
+        (did(1, "range", None, ("", "", -1), ((), None, None)), "invalid argument .* for `range`, which takes `.start, end, limit.`"),
+        (did(1, "range", None, ("", "", 0), (("x", "1"),)), "the result of `range`"),
         (
             did(1, "txn", None, ((("lease", "x", "=", 1),), (), ()), (True, (), None)),
-            "invalid argument .* for txn, which takes .comparisons, then, otherwise.",
+            "invalid argument .* for `txn`, which takes `.comparisons, then, otherwise.`",
         ),
-        (did(1, "txn", None, ((), (("put", "x", "1"),), ()), (True, (), None)), "the result of txn"),
-        (did(1, "txn", None, ((), (("swap", "x", "1"),), ()), (True, (None,), None)), "invalid argument .* for txn, which takes"),
+        (did(1, "txn", None, ((), (("put", "x", "1"),), ()), (True, (), None)), "the result of `txn`"),
+        (did(1, "txn", None, ((), (("swap", "x", "1"),), ()), (True, (None,), None)), "invalid argument .* for `txn`, which takes"),
     ],
 )
 def test_operations_that_are_none_of_the_models(operation: Operation, problem: str) -> None:

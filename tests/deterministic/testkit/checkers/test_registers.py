@@ -199,9 +199,9 @@ def test_an_unknown_function_lists_the_known_ones() -> None:
 @pytest.mark.parametrize(
     ("operation", "problem"),
     [
-        (one(1, "cas", 1, True, 0, 1, 7), r"7: the argument of cas must be \(expected, new\), got 1"),
-        (one(1, "cas", (1, 2), 1, 0, 1, 7), "7: the result of cas must be true or false, got 1"),
-        (one(1, "read", 1, 1, 0, 1, 7), "7: read takes no argument, got 1"),
+        (one(1, "cas", 1, True, 0, 1, 7), r"7: the argument of `cas` must be \(expected, new\), got 1"),
+        (one(1, "cas", (1, 2), 1, 0, 1, 7), "7: the result of `cas` must be true or false, got 1"),
+        (one(1, "read", 1, 1, 0, 1, 7), "7: `read` takes no argument, got 1"),
     ],
 )
 def test_arguments_and_results_that_are_none_of_the_functions(operation: Operation, problem: str) -> None:

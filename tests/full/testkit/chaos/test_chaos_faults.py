@@ -383,7 +383,7 @@ async def test_a_cluster_without_proxy_or_switches_says_how_to_begin_with_them(t
                 await injector.begin(parse("slow-disk n1 5ms"))
             with pytest.raises(BadRequest, match="quorate up --faults"):
                 await injector.begin(parse("kill n1 --torn-tail"))
-            with pytest.raises(NotAFault, match="follower matches no node"):
+            with pytest.raises(NotAFault, match="no node in this cluster matches 'follower'"):
                 await injector.begin(parse("kill follower"))
 
             assert plain.is_running("n1")
