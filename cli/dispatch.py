@@ -63,7 +63,9 @@ SERVICE_COMMANDS = "quorate.service_commands"
 Each entry point is named after its subcommand, so the subcommand can be found without importing all services.
 """
 PLAIN_COMMANDS = ("put", "get", "del", "cas")
-"""The subcommands that scripts call most often. Their parameters do not use Typer's callbacks, prompts or environment variables."""
+"""The subcommands that scripts call most often, and that can run without Typer's argument parsing. Their parameters must not use Typer's
+callbacks, prompts or environment variables.
+"""
 COMPLETION = "_QUORATE_COMPLETE"
 """The environment variable that a shell sets to request completions."""
 ROOT_SWITCHES = ("--version", "--help", "-h", "--install-completion", "--show-completion")
@@ -259,7 +261,7 @@ def _add_module_of(app: typer.Typer, name: str) -> bool:
 
 
 def _without_root_options(words: Sequence[str]) -> Sequence[str]:
-    """Skips the leading global options, and returns the arguments from the subcommand onward. Skipping also stops at any of
+    """Skips the leading global options, and returns the remaining arguments. These begin with the subcommand or with one of
     `ROOT_SWITCHES`.
     """
     while words and words[0].startswith("-") and words[0] not in ROOT_SWITCHES:

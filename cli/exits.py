@@ -56,7 +56,7 @@ class UsageError(QuorateError):
 
 
 class Misused(QuorateError):
-    """A usage error in a command whose exit code 2 reports a verdict. The command exits with code 64 instead."""
+    """A usage error that results in exit code 64. It is raised by commands that use the usual exit code, 2, to report a verdict."""
 
 
 class Unfinished(QuorateError):

@@ -57,8 +57,8 @@ class Invocation:
     """The credential options from the command line, keyed by the field names of Credentials."""
 
     def narrowed(self, *, endpoints: str | None, data: str | None, timeout: float, json: bool) -> "Invocation":
-        """Returns a copy with the subcommand's options applied. A cluster specified after the subcommand overrides one
-        specified before it.
+        """Returns a copy with the subcommand's options applied. If the command line specifies a cluster both before and after the
+        subcommand, the later option takes precedence.
         """
         endpoints = endpoints or (None if data else self.endpoints)
         return replace(self, endpoints=endpoints, data=data or self.data, timeout=timeout, json=json)
@@ -82,7 +82,9 @@ class Invocation:
             home = Path(state).expanduser() if state else Path(self.environment.get("HOME") or "~").expanduser() / ".local" / "state"
         except RuntimeError:  # The user id has no entry in the system's user database.
             if chosen:
-                raise UsageError(f"cannot find the home directory in {chosen!r} on this machine; specify the full path") from None
+                raise UsageError(
+                    f"cannot expand `~` in {chosen!r}, because that home directory is unknown; specify the full path"
+                ) from None
             raise UsageError("this user has no home directory in which to store a local cluster; specify a directory with --data") from None
         return home / "quorate" / "local"
 
@@ -162,9 +164,7 @@ class Invocation:
         return node.client if node else ""
 
     def record_removed(self, name: str, *, removed: bool) -> None:
-        """Records in the local cluster's directory that a node was added or removed. Does nothing for a change to a group other than the
-        default.
-        """
+        """Records in the local cluster's directory that a node was added or removed. Only changes to the default group are recorded."""
         from quorate.cluster.replicated_log import DEFAULT_GROUP
 
         if self.named_endpoints() or self.group not in ("", DEFAULT_GROUP):

@@ -57,9 +57,9 @@ def common_options(
 ) -> Callable[[Callable[Concatenate[Invocation, P], None]], Callable[..., None]]:
     """Returns a decorator that adds --endpoints, --data, --timeout and --json to a command.
 
-    The command receives the option values as an `Invocation` in its first argument. `timeout` is the default value of --timeout. Pass False
-    to omit an option, or None to omit --timeout. If the decorated function is the callback of a command group, it runs only when no
-    subcommand is given.
+    The command receives the option values as an `Invocation` in its first argument. The `timeout` argument sets the default value of
+    --timeout, and `timeout=None` omits that option. To omit another option, pass False for it. If the decorated function is the callback of
+    a command group, it runs only when no subcommand is given.
     """
     declared = {
         "endpoints": (endpoints, EndpointsOption, None),

@@ -83,7 +83,9 @@ class Blocks(Generic[T]):
 
 
 def _owner(frame: FrameType) -> Hashable:
-    """Returns the owner of the block that `frame` is entering or exiting: the `with` statement's frame or the exit stack's ID."""
+    """Returns the owner of the block that is being entered or exited. The owner is the frame of the `with` statement or the ID of the exit
+    stack.
+    """
     while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
         if frame.f_globals is _CONTEXTLIB:
             # `pop_all` moves the callbacks to another stack, so they identify the block better than the stack does.
@@ -203,7 +205,9 @@ class BlockCancellation:
 
 @contextlib.asynccontextmanager
 async def time_limit(timing: Timing, timeout: float | None, late: Callable[[], Exception]) -> AsyncIterator[None]:
-    """Cancels the block after `timeout` seconds and raises the exception that `late()` returns. The block must not contain a `yield`."""
+    """Cancels the block if it exceeds the timeout in seconds, and then raises the exception returned by `late()`. The block must not
+    contain a `yield`.
+    """
     if timeout is None:
         yield
         return
@@ -228,7 +232,9 @@ async def resumed() -> None:
 
 
 def _enclosing_generator(frame: FrameType | None, root: FrameType | None) -> FrameType | None:
-    """Returns the innermost async generator frame between `frame` and the task's `root` frame, ignoring context manager generators."""
+    """Returns the innermost async generator frame on the stack between `frame` and the task's outermost frame (`root`). Generators that
+    implement context managers are ignored.
+    """
     while frame is not None and frame is not root:
         caller = frame.f_back
         if frame.f_code.co_flags & CO_ASYNC_GENERATOR and not _drives_context_manager(caller):
@@ -253,7 +259,7 @@ def _is_awaiting(generator: FrameType) -> bool:
 
 
 def _awaits(task: "asyncio.Task[object]", generator: FrameType) -> bool:
-    """Returns whether the chain of awaits of a suspended task leads through the generator."""
+    """Returns True if a suspended task is awaiting the generator, directly or indirectly."""
     awaited: object = None if task.done() else task.get_coro()
     while awaited is not None:
         if isinstance(awaited, CoroutineType):

@@ -37,7 +37,9 @@ class Kind(Enum):
 
 ASYNC_KINDS = (Kind.COROUTINE, Kind.ASYNC_GENERATOR, Kind.ASYNC_CONTEXT_MANAGER)
 LOOP_RUNNERS = frozenset({"run", "run_until_complete", "run_coroutine_threadsafe"})
-"""The names of functions that run a coroutine. A wrapper that calls one of them is assumed to run its coroutine rather than return it."""
+"""The names of functions that run a coroutine. If a wrapper calls one of them, it is assumed to run the wrapped coroutine instead of
+returning it.
+"""
 
 # contextlib has no public way to recognize the results of its decorators, so samples provide the code objects and the types.
 _SAMPLES: dict[Kind, Function] = {
@@ -264,7 +266,9 @@ def _named_like(original: Function, wrapper: Function) -> Function:
 
 
 class _Lazy(BaseException):
-    """Carries a lazy result, such as a coroutine, out through the policies. It is a BaseException so that they record no outcome."""
+    """Passes a lazy result, such as a coroutine, outward through the policies. It is a BaseException so that the policies record no
+    outcome.
+    """
 
     def __init__(self, result: object) -> None:
         self.result = result
@@ -392,7 +396,9 @@ def _starting_async(function: Function) -> Function:
 
 
 def _forwarding(start: Function, block: Callable[[], AbstractContextManager[object]]) -> Function:
-    """Returns a generator function that delegates, as `yield from` does (PEP 380), to the generator from `start` while inside `block()`."""
+    """Returns a generator function that enters `block()` and then delegates to the generator that `start` creates. The delegation behaves
+    like `yield from` (PEP 380).
+    """
 
     def forward(*args: object, **kwargs: object) -> Generator[object, object, object]:
         with block():

@@ -38,7 +38,7 @@ class Events(Generic[E]):
                 self._readers.pop(reader, None)
 
     async def read(self, first: Iterable[E] = ()) -> AsyncIterator[E]:
-        """Yields the events in `first`, and then every newly published event.
+        """Yields the initial events (`first`), and then every newly published event.
 
         If the reader falls too far behind, raises Overloaded at the point where events were dropped.
         """

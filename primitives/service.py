@@ -38,8 +38,8 @@ class PrimitivesService(Service):
         return [route(self.node)]
 
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
-        """Returns the permissions for the lock page. Any user is allowed, because the page checks the read permission for each lock it
-        shows.
+        """Returns the permissions required to open the lock page. Any user can open it, because the page checks the read permission for
+        each lock that it shows.
         """
         return ANY_USER
 

@@ -32,8 +32,8 @@ STDIO = "-"
 CHUNK_TIMEOUT_S = 10.0
 """The default timeout for receiving each chunk of a replication group's state. Even a busy node sends a chunk within milliseconds."""
 NICENESS = 10
-"""The `nice` increment applied before a backup is verified. Verification occupies a core for seconds, often on a machine that also runs a
-node.
+"""The `nice` increment that is applied before a backup is verified. Verification uses a full CPU core for several seconds, often on a
+machine that also runs a node.
 """
 SECRETS_NOTICE = "including the hashes of their tokens and passwords. Keep the backup secret."
 NOT_ON_DISK = "this node had not received them"
@@ -117,9 +117,9 @@ def create(
     - `quorate backup n2.backup --data /var/lib/quorate`
     """
     if data is None and config is not None:
-        raise UsageError("--config requires --data; a running cluster already knows its settings")
+        raise UsageError("--config can be used only with --data; omit --config to back up a running cluster")
     if data is not None and (node or endpoints):
-        raise UsageError("--data reads a stopped node and cannot be combined with --node or --endpoints")
+        raise UsageError("--data cannot be combined with --node or --endpoints, because it backs up the disk of a stopped node")
     invocation = invocation.narrowed(endpoints=endpoints, data=None, timeout=timeout, json=invocation.json)
 
     if with_users and without_users:

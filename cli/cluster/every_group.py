@@ -26,10 +26,10 @@ T = TypeVar("T")
 async def in_every_group(
     client: "Client", only: str, change: "Callable[[Client], Awaitable[T]]", is_done: "Callable[[Client], Awaitable[bool]]"
 ) -> T:
-    """Applies `change` to each group for which `is_done` returns False. If `only` is not empty, changes only the group that `client`
-    addresses.
+    """Applies a change to every replication group that still needs it, according to `is_done`.
 
-    If the change fails after some groups have been changed, the resulting `Unfinished` error lists those groups.
+    If the user specified a group (`only`), changes only that group, through `client`. If the change fails after some groups have been
+    changed, the resulting `Unfinished` error lists those groups.
     """
     further = [] if only else sorted(set((await client.status()).groups) - {DEFAULT_GROUP})
     if not further:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 NODES_DEFAULT = 3
 ENGINE_DEFAULT = "raft"
 DOWN_TIMEOUT_S = 30.0
-"""How long to wait for a `quorate up` in another process to stop its nodes and exit."""
+"""How long to wait for another `quorate up` process to stop its nodes and exit."""
 POLL_S = 0.05
 FAULT_SETTINGS = ("faults.files=true", "faults.admin=true")
 ENGINE_HELP = (
@@ -136,7 +136,7 @@ def _groups(words: str) -> dict[str, object]:
     if not words.strip().isdecimal():
         return {name: {} for name in re.split(r"\s*,\s*|\s+", words.strip())}
     if len(words) > LENGTH_MAX or int(words) > GROUPS_MAX:
-        raise UsageError(f"--groups must be at most {GROUPS_MAX:,}, got {words:.40}")
+        raise UsageError(f"--groups can create at most {GROUPS_MAX:,} groups, got {words:.40}")
     return {f"g{number}": {} for number in range(1, int(words) + 1)}
 
 
@@ -166,12 +166,14 @@ def _open_or_create(
             "--new`, start over with `quorate down --wipe`, or specify another directory with --data"
         )
     if engine is not None and engine != record.engine:
-        raise UsageError(f"the cluster in {path} runs {record.engine}, not {engine}: specify another directory with --data")
+        raise UsageError(f"the cluster in {path} uses the {record.engine} engine, not {engine}; specify another directory with --data")
     if proxied and record.proxy is None:
-        raise UsageError(f"the cluster in {path} was created without a proxy: specify another directory with --data")
+        raise UsageError(
+            f"the cluster in {path} was created without a proxy; to create one with a proxy, specify another directory with --data"
+        )
     if tls and record.certificates is None:
         if any(node.running for node in record.nodes.values()):
-            raise UsageError(f"the cluster in {path} is running without TLS: stop it first with `quorate down`")
+            raise UsageError(f"the cluster in {path} is running without TLS; to enable TLS, first stop the cluster with `quorate down`")
         cluster.secure()
     if wanted:
         _check(merged(cluster.record.settings, wanted), record.engine)

@@ -170,7 +170,7 @@ def _signal(cluster: "LocalCluster", node: str, name: str) -> str:
 
 def _resolve_node(cluster: "LocalCluster", node: str) -> str:
     if node not in cluster.names and node != "leader":
-        raise UsageError(f"no node {node!r}; specify one of {', '.join(cluster.names)}, or `leader`")
+        raise UsageError(f"there is no node named {node!r}; specify `leader` or one of {', '.join(cluster.names)}")
     if node != "leader":
         return node
     found = cluster.leader()

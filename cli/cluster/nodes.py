@@ -56,8 +56,8 @@ def node(
         loaded = load_config(options)
         if data or settings:
             raise UsageError(
-                "--print-unit cannot be combined with --data or --set; move those values into the configuration file, which is all "
-                "that the unit reads"
+                "--print-unit cannot be combined with --data or --set, because the systemd unit reads only the configuration "
+                "file; move those values into the file"
             )
         output.line(_unit(config, loaded).rstrip())
     elif check:
@@ -71,10 +71,12 @@ def _unit(file: Path | None, loaded: "LoadedConfig") -> str:
 
     config = loaded.config
     if file is None:
-        raise UsageError("--print-unit requires --config FILE, because the unit refers to that file")
+        raise UsageError("--print-unit requires --config FILE, because the systemd unit refers to that file")
     loaded.location.check()
     if config.data.is_absolute() and not loaded.location.is_absolute:
-        raise UsageError(f"data must not use `~`, because the systemd unit runs as another user; specify the absolute path {config.data}")
+        raise UsageError(
+            f"the `data` setting must not use `~`, because the systemd unit runs as another user; specify the absolute path {config.data}"
+        )
     if warning := loaded.location.warning():
         output.error_line(f"warning: {warning}")
     return unit(Path(sys.argv[0]).absolute(), file, data=config.data, node=config.node, cluster=config.cluster, user="quorate")

@@ -143,7 +143,7 @@ def finish(invocation: Invocation) -> None:
         if any(_state(identity) in (TOO_OLD, AHEAD) for identity in members.values()):
             raise ChangeRefused(advise(members).text)
         if older := [name for name, identity in members.items() if _state(identity) == OLDER]:
-            raise ChangeRefused(f"the older release is running on {', '.join(older)}: start every member with this release first")
+            raise ChangeRefused(f"an older release is still running on {', '.join(older)}; upgrade every member to this release first")
         await client.group(DEFAULT_GROUP).call("finish_upgrade")
 
     invocation.with_client(work)

@@ -226,7 +226,9 @@ def cas(
         raise UsageError("--absent and --delete are mutually exclusive, because there would be nothing to delete")
     wanted_count = (0 if absent or revision is not None else 1) + (0 if remove else 1)
     if len(words) != wanted_count:
-        raise UsageError("the arguments must be KEY EXPECTED NEW; omit EXPECTED with --absent or --revision, and omit NEW with --delete")
+        raise UsageError(
+            "expected the arguments KEY EXPECTED NEW; omit EXPECTED if you use --absent or --revision, and omit NEW if you use --delete"
+        )
     value = None if remove else bytes_of(words[-1])
     condition = None if absent else revision if revision is not None else bytes_of(words[0])
     result = invocation.with_client(lambda client: client.compare_and_swap(bytes_of(key), expected=condition, value=value, lease=lease))

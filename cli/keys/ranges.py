@@ -93,7 +93,9 @@ def list_range(
 
 @dataclass(frozen=True, slots=True)
 class RangeQuery:
-    """A query for the keys in [low, high). An empty `high` means no upper bound, and a `limit` of 0 means no limit."""
+    """A query for a range of keys, from `low` (inclusive) to `high` (exclusive). An empty `high` means no upper bound, and a `limit` of 0
+    means no limit.
+    """
 
     low: bytes
     high: bytes

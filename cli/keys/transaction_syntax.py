@@ -60,7 +60,7 @@ class ParsedTransaction:
 
     def add(self, section: str, phrase: str) -> None:
         if len(self.conditions) + len(self.then) + len(self.otherwise) >= TXN_OPERATIONS_MAX:
-            raise TooLarge(f"a transaction may have at most {TXN_OPERATIONS_MAX} conditions and operations")
+            raise TooLarge(f"the transaction exceeds the limit of {TXN_OPERATIONS_MAX} conditions and operations")
         match section:
             case "if":
                 self.conditions.append(condition(phrase))
@@ -102,8 +102,8 @@ def condition(phrase: str) -> Comparison:
             wanted = bytes_of(operand) if kind is Target.VALUE else _number(operand, phrase)
             return commands.compare(bytes_of(key), kind, RELATIONS[relation], wanted)
     raise UsageError(
-        f"not a condition: {phrase!r:.80}; write `value KEY = VALUE`, `version KEY > N`, `exists KEY` or `absent KEY` "
-        f"({', '.join(TARGETS)}; = != < >)"
+        f"not a condition: {phrase!r:.80}; write `exists KEY`, `absent KEY` or a comparison such as `version KEY > N`; a "
+        f"comparison starts with one of {', '.join(TARGETS)} and uses the operator `=`, `!=`, `<` or `>`"
     )
 
 
@@ -136,7 +136,9 @@ def split_words(phrase: str) -> Iterator[str]:
     for piece in _PIECE.finditer(phrase + " "):
         kind = piece.lastgroup
         if kind == "unfinished" or (kind == "escaped" and piece.end() > len(phrase)):
-            raise UsageError(f"{'No escaped character' if piece[0][0] == chr(92) else 'No closing quotation'} in {phrase!r:.80}")
+            raise UsageError(
+                f"{'nothing follows the backslash' if piece[0][0] == chr(92) else 'missing closing quotation mark'} in {phrase!r:.80}"
+            )
         if kind is not None:
             parts.append(re.sub(r'\\(["\\])', r"\1", piece[kind]) if kind == "double" else piece[kind])
         elif parts:

@@ -149,8 +149,8 @@ def _signal(group: int, number: int) -> None:
 
 
 def _resume_if_stopped(command: int) -> None:
-    """Resumes a command that was suspended with Ctrl-Z. The shell does not know about the suspension, so the terminal would
-    otherwise hang.
+    """Resumes a command that was suspended with Ctrl-Z. The shell is not notified of the suspension and would not take back the terminal,
+    so the terminal would hang.
     """
     with suppress(ChildProcessError):  # The command has exited.
         if os.waitid(os.P_PID, command, os.WSTOPPED | os.WNOHANG) is not None:

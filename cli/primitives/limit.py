@@ -100,7 +100,7 @@ def limit(
 
 
 def _exec(command: list[str]) -> None:
-    """Replaces this process with the command, so that signals, the terminal and the exit code need no forwarding."""
+    """Replaces this process with the command. The command then receives signals, uses the terminal and returns its exit code directly."""
     sys.stdout.flush()
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would otherwise inherit that setting.
     try:

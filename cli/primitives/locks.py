@@ -43,7 +43,7 @@ SHOWN_WAITERS_MAX = 3
 
 
 class CommandExit(IntEnum):
-    """The exit codes that replace the command's own exit code after a failure."""
+    """The exit codes that Quorate returns when the wrapped command cannot be started or cannot be run to completion."""
 
     NOT_OBTAINED = 124
     NO_LOCK = 125
@@ -150,7 +150,7 @@ def elect(
     - `quorate elect scheduler --watch`
     """
     if watch == bool(command):
-        raise UsageError("specify either a command after -- or --watch")
+        raise UsageError("specify either --watch or a command to run (after `--`), but not both")
 
     def campaign(backend: "KeyBackend") -> "Awaitable[Grant]":
         from quorate.primitives.coordination.election import Election
@@ -208,7 +208,8 @@ def locks(
         if take is not None:
             if len(wait_queues) > 1:
                 raise UsageError(
-                    f"several kinds of primitive have this name ({', '.join(each.kind for each in wait_queues)}); choose one with --kind"
+                    f"this name is used by several kinds of primitive ({', '.join(each.kind for each in wait_queues)}); choose "
+                    "one with --kind"
                 )
             for wait_queue in wait_queues:
                 await force_release(ClientStore(client), wait_queue)

@@ -347,7 +347,8 @@ def _grants(invocation: Invocation, words: str, prefix: str | None, key: str | N
     if Verb.OPERATE in verbs or Verb.ADMINISTER in verbs:
         if Verb.READ in verbs or Verb.WRITE in verbs or (prefix, key, end, group) != (None, None, None, None):
             raise UsageError(
-                "`operate` and `administer` apply to the whole cluster and cannot be combined with keys, a group, `read` or `write`"
+                "`operate` and `administer` apply to the whole cluster, so they cannot be limited to keys or a group; grant "
+                "`read` and `write` in a separate command"
             )
         return list(map(Grant, verbs))
     return [Grant(verb, group or invocation.group or DEFAULT_GROUP, *_bounds(prefix, key, end)) for verb in verbs]
@@ -364,7 +365,8 @@ def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes
         case None, str(first), str(after) if output.bytes_of(first) < output.bytes_of(after):
             return output.bytes_of(first), output.bytes_of(after)
     raise UsageError(
-        "specify the keys in one of these ways: --prefix PREFIX ('' for all keys), a single key, or a key with an --end that sorts after it"
+        "specify the keys in one of these ways: --prefix PREFIX ('' for all keys), a single KEY, or KEY --end END, where END "
+        "sorts after KEY"
     )
 
 

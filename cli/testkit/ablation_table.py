@@ -35,7 +35,9 @@ def rows(engine: str) -> tuple[Row, ...]:
 
 
 def detect(row: Row, seeds_max: int) -> RowResult:
-    """Searches for a seed that violates an invariant when the safeguard in `row` is removed. Tries `row.seed` first, if it is set."""
+    """Removes the safeguard that `row` names, and searches for a seed whose run violates an invariant. Tries `row.seed` first, if it is
+    set.
+    """
     own = [] if row.seed is None else [row.seed]
     seeds = [*own, *(seed for seed in range(seeds_max) if seed != row.seed)][:seeds_max]
     for tried, seed in enumerate(seeds, 1):

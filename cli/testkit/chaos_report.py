@@ -50,7 +50,7 @@ def report(
 
     page = to or record.with_suffix(".html")
     if page == record:
-        raise Misused(f"{page} is the record itself; specify another file with --output")
+        raise Misused(f"the report would overwrite its input file {page}; specify another file with --output")
     try:
         run = read(record)
     except (BadRecord, OSError) as error:

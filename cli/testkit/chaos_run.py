@@ -170,7 +170,7 @@ def _run_options(
     except OSError as error:
         raise Misused(f"cannot create {directory}: {error.strerror}") from None
     if (directory / HISTORY).exists():
-        raise Misused(f"{directory} contains the history of another run; specify a new directory with --out")
+        raise Misused(f"{directory} already contains the history of another run; specify a new directory with --out")
     budget = Budget(check_limit, STATES_MAX)
     return RunOptions(scenario, engine, chosen, duration_s, directory.absolute(), word, budget, workload or KEYS)
 

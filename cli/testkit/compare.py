@@ -154,7 +154,8 @@ def compare(
         raise UsageError("--elections runs in the simulator and cannot be combined with --live-only or --workload")
     if transactions and (elections or simulated_only or quick or engines or workload is not None):
         raise UsageError(
-            "--transactions does not compare engines or use the simulator; configure it only with --seconds, --rounds and --trials"
+            "--transactions cannot be combined with --elections, --simulated-only, --quick, --engines or --workload; configure "
+            "it with --seconds, --rounds and --trials"
         )
     for file in (json, html):
         _check(file)
@@ -192,7 +193,7 @@ def _check(file: Path | None) -> None:
 
 
 def _elections(engines: tuple[str, ...], seeds: int, workers: int | None) -> "Results":
-    """Compares the standalone election algorithms, which use no log, with the engines that elect a leader."""
+    """Compares standalone leader election algorithms, which use no log, with the leader election of the consensus engines."""
     from quorate.testkit.comparison.engines import fails_over_automatically, timing
     from quorate.testkit.comparison.results import ELECTIONS, Results
     from quorate.testkit.comparison.simulated import Effort, election_steps

@@ -55,7 +55,9 @@ class SeedTotals:
 
 
 def phase_letters() -> dict[str, str]:
-    """Returns a unique one-letter abbreviation for each cluster phase. It is the first letter of the phase's name that is not yet taken."""
+    """Returns a unique one-letter abbreviation for each cluster phase. Each phase gets the first letter in its name that no other phase has
+    taken.
+    """
     taken: dict[str, str] = {}
     for phase in PHASES:
         taken[next(letter for letter in phase.upper() if letter.isalpha() and letter not in taken)] = phase

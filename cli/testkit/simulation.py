@@ -168,7 +168,7 @@ def sim(
     else:
         reject_options(single, "applies to a single seed and requires --seed")
         if fresh and first_seed is not None:
-            raise UsageError("--fresh chooses the first seed; omit --first-seed")
+            raise UsageError("--fresh and --first-seed are mutually exclusive, because --fresh chooses the first seed")
         first = simulation_runs.fresh_seed() if fresh else first_seed or 0
         if fresh:
             output.error_line(f"first seed: {first}")  # Print this immediately, so that an interrupted run can be repeated.

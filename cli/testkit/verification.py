@@ -41,7 +41,7 @@ WORST_FIRST = (1, Exit.UNREADABLE, 2, 0)
 
 
 class VerifyCommand(TyperCommand):
-    """A command whose usage errors exit with code 64, because the usual code 2 would mean the verdict UNKNOWN."""
+    """A command that exits with code 64 on a usage error, because it uses the usual code, 2, for the verdict UNKNOWN."""
 
     def make_context(self, *words: object, **options: object) -> typer.Context:
         try:
@@ -175,7 +175,7 @@ def _check_file(file: str, model: str | None, level: str | None, budget: "Budget
     history = read_stream(sys.stdin.buffer, _name(file)) if file == STDIN else read(file)
     chosen = model or history.facts.get("model")
     if not isinstance(chosen, str):
-        raise BadRequest(f"{_name(file)} does not name its model; specify one with --model ({', '.join(CHECKS)})")
+        raise BadRequest(f"{_name(file)} does not specify a model to check against; use --model with one of {', '.join(CHECKS)}")
     verdict = check(history, chosen, budget, level=level)
     return CheckedHistory(history, verdict, shlex.join(["quorate", "verify", file, "--model", chosen, *options]))
 

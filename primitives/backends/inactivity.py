@@ -18,7 +18,9 @@ mistaken for an outage.
 
 
 class Watchdog(BlockCancellation):
-    """Cancels a block of code if `response_count()` stays unchanged for CHECK_COUNT consecutive checks, made `step_ms` apart."""
+    """Cancels a block of code if `response_count()` stays unchanged for CHECK_COUNT consecutive checks. The interval between checks is
+    `step_ms`.
+    """
 
     def __init__(self, timing: Timing, step_ms: int, response_count: Callable[[], int]) -> None:
         # `super()` is slower, and this runs for every decision of a distributed rate limiter.

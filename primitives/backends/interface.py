@@ -76,7 +76,7 @@ class Contender:
     entered_ms: int = 0
     """The Unix time in milliseconds at which the contender acquired the lock, or 0 if it did not wait or has not recorded the time yet."""
     permits: int = 1
-    """The maximum number of concurrent holders that this contender specified."""
+    """The limit on concurrent holders, as specified by this contender."""
     note: str = ""
     """The text that the contender has published, such as a leader's address."""
 

@@ -150,7 +150,9 @@ class MemoryStore:
         return self._tracker.describe(prefix, key)
 
     def notify(self, method: str, *params: object) -> None:
-        """Does nothing, because announcing a release saves no time when writes take effect immediately."""
+        """Does nothing. On a cluster, a release is announced to avoid waiting for the commit, but in-memory writes take effect
+        immediately.
+        """
 
     def subscribe(self, method: str, *params: object, end: str) -> "MemorySubscription":
         _, lease = params
@@ -231,7 +233,7 @@ class InMemoryBackend(KeyBackend, RenamedMembers):
     """
 
     caveat = "within this process only"
-    """A reminder, shown in `repr`, that other processes are not excluded."""
+    """A warning, shown in `repr`, that locks on this backend do not exclude other processes."""
     rules = None
     """An unused attribute that is kept for compatibility.
 

@@ -78,14 +78,14 @@ class SessionPool(ABC, Generic[S]):
 
     @abstractmethod
     async def _open(self, ttl: float) -> S:
-        """Opens a session with this TTL in seconds."""
+        """Opens a session with the given TTL in seconds."""
 
     @property
     def sessions(self) -> list[S]:
         return [slot.session for slot in self._slots.values() if slot.session is not None]
 
     async def get(self, ttl: float) -> S:
-        """Returns a session with this TTL or a slightly shorter one.
+        """Returns a session whose TTL equals the requested TTL or is slightly shorter.
 
         Concurrent callers share one attempt to open the session. If the attempt fails, they all get its error.
         """

@@ -77,7 +77,7 @@ class Panicking:
     available: int
     """The number of instances that are healthy and not ejected."""
     total: int
-    """The total number of instances that the balancer uses, whether or not they are available."""
+    """The number of instances that the balancer uses, including unavailable ones."""
 
     def __str__(self) -> str:
         return f"only {self.available} of {self.total} instances are available; entering panic mode and routing to all instances"
@@ -90,7 +90,7 @@ class PanicEnded:
     available: int
     """The number of instances that are healthy and not ejected."""
     total: int
-    """The total number of instances that the balancer uses, whether or not they are available."""
+    """The number of instances that the balancer uses, including unavailable ones."""
 
     def __str__(self) -> str:
         return f"{self.available} of {self.total} instances are available; leaving panic mode"
@@ -226,7 +226,9 @@ class Balancer:
         """Events that are logged once the state lock is released."""
         self._is_busy = False
         self._late_ends = deque[tuple[Member, int, bool | None]]()
-        """Calls whose `with` blocks the garbage collector closed during another balancer operation. They are recorded afterwards."""
+        """Finished calls that have not been recorded yet. If the garbage collector closes a call's `with` block during another balancer
+        operation, the call is recorded after that operation.
+        """
         call_in_forked_child(self)
         self.replace(instances)
         for member in self._members.values():
@@ -397,7 +399,7 @@ class Balancer:
         if self._policy.by_key and key is None:
             raise BadRequest(f"the policy {self._policy_name} requires a key; call pick(key)")
         if isinstance(avoid, str) and avoid:
-            raise BadRequest(f"avoid must be a list of addresses, got a single string; write [{avoid!r}]")
+            raise BadRequest(f"`avoid` must be a list of addresses, got a single string; write [{avoid!r}]")
         if self._readmissions:
             self._readmit()
         tier = self._all if self._is_panicking else self._available

@@ -41,8 +41,8 @@ class Member:
         """The peak EWMA (exponentially weighted moving average) of the latency, and the time at which it was last updated."""
 
     def begin(self, instance: Instance, warm_at_ns: int, *, is_healthy: bool) -> None:
-        """Resets the state when the instance is added to the balancer. The count of calls in flight is kept, in case it is
-        being re-added.
+        """Resets the state when the instance is added to the balancer. The in-flight count is kept, because a re-added instance may still
+        have unfinished calls.
         """
         self.instance = instance
         self.is_healthy = is_healthy

@@ -106,7 +106,8 @@ class PowerOfTwoChoices(BalancingPolicy[WeightedPool]):
 
 
 class PeakEwma(PowerOfTwoChoices):
-    """Chooses the cheaper of two random members, where the cost is latency times the number of calls in flight, as in Finagle.
+    """Picks two random members and chooses the one with the lower cost, as in Finagle. The cost is the latency multiplied by the number of
+    calls in flight.
 
     The latency estimate is an exponentially weighted moving average that jumps immediately to any higher sample.
     """
@@ -132,7 +133,7 @@ class PeakEwma(PowerOfTwoChoices):
 
 
 class RingHash(BalancingPolicy[SummingPool]):
-    """Chooses the first available member after the key on a hash ring."""
+    """Chooses the first available member that follows the key's position on a hash ring."""
 
     pool_type = SummingPool
     by_key = True

@@ -48,7 +48,7 @@ class Pool:
         del self.by_address[member.instance.address]
 
     def on_load_changed(self, member: Member, change: int) -> None:
-        """Updates the index after `member.in_flight` has changed by `change`."""
+        """Updates the index after a member's number of calls in flight has changed. `change` is the difference."""
 
 
 class WeightedPool(Pool):
@@ -60,7 +60,7 @@ class WeightedPool(Pool):
     def __init__(self) -> None:
         super().__init__()
         self._bags: dict[float, IndexedSet] = {}
-        """The members, grouped by the power of two that their weight rounds up to."""
+        """The members, grouped by their weight rounded up to a power of two."""
 
     def add(self, member: Member) -> None:
         super().add(member)

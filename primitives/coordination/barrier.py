@@ -4,8 +4,8 @@ Each use of the barrier is called a round. A round consists of one key whose ver
 that party's lease. Every arrival and every exit from the block increments the counter. When the counter reaches `parties`, all parties have
 arrived. When it reaches `2 * parties`, all parties are done and the round's keys are deleted.
 
-Invariant: a party's key is deleted earlier only if the party has died or given up. The round is then broken, and the next arrival starts a
-new round.
+Invariant: a party's key is deleted before the round ends only if the party has died or given up. The round is then broken, and the next
+arrival starts a new round.
 
 In a small barrier, every waiter watches all keys of the round. In a large barrier, that would cost one message per pair of parties, so the
 waiters of each phase form a chain. Each waiter writes a link key on its lease and watches only the previous waiter's link. The first waiter
@@ -39,7 +39,9 @@ from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import BarrierBroken, Busy
 
 SMALL_PARTIES_MAX = 16
-"""The largest barrier in which all parties watch the counter directly. This wakes them one write sooner than a chain of waiters does."""
+"""The maximum number of parties for which every party watches the counter directly. Larger barriers use a chain of waiters, which needs one
+more write to wake the parties.
+"""
 BEGIN, END = 1, 2
 """The two phases of a barrier, entry and exit. A phase is complete when the counter reaches `phase * parties`."""
 
@@ -101,7 +103,9 @@ class Barrier(RenamedMembers):
 
 
 class Round:
-    """The state of one use of the barrier at one revision, derived from the first few keys and the total key count."""
+    """The state of one use (round) of the barrier at one revision. It is derived from the round's first few keys and its total
+    key count.
+    """
 
     def __init__(self, barrier: Barrier, found: RangeResult) -> None:
         self.revision = found.revision
@@ -306,7 +310,9 @@ class Party:
         return item.version >= phase * self._barrier.parties
 
     def _chain(self, phase: int) -> bytes:
-        """Returns the key prefix of a phase's chain of waiters. The prefix is also a key, whose value is the ID of the last waiter."""
+        """Returns the key prefix for the chain of waiters in one phase. The prefix is also a key, whose value is the ID of the
+        last waiter.
+        """
         return self._links + b"%d/" % phase
 
     def _unlinking(self, phase: int) -> Operation:

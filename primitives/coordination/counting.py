@@ -21,7 +21,7 @@ from quorate.primitives.errors import Busy
 AMOUNT_BITS_MAX = 63
 """The maximum size of an amount in bits, excluding the sign. Amounts fit into a signed 64-bit integer, but their sum is unbounded."""
 WATCHED_COUNTS_MAX = 16
-"""The remaining count at or below which a latch's waiters watch every `count_down` call.
+"""The threshold for watching a latch. Once the remaining count is this low, waiters watch every `count_down` call.
 
 Watching a larger count would cost one message per waiter for each call.
 """
@@ -60,7 +60,7 @@ class Latch:
         self.count = checked_count("count", count)
         self._key = prefix_of("latch", name)
         self._opened = self._key + b"opened"
-        """The key that is written by the `count_down` call that opens the latch. Its value is the latch's count.
+        """The key that signals that the latch is open. The final `count_down` call writes it, with the latch's count as the value.
 
         A waiter that watches this key is not woken by earlier `count_down` calls.
         """

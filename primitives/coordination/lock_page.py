@@ -48,7 +48,9 @@ def route(node: HostingNode) -> web.RouteDef:
 
 
 async def _show(node: HostingNode, query: layout.Query) -> web.Response:
-    """Renders the locks whose names begin with the query parameter `name`, starting at the key in the query parameter `start`."""
+    """Renders the list of locks. The query parameter `name` filters the locks by name prefix, and `start` is the key at which the page
+    starts.
+    """
     reader, name, start = KeyReader(node, query), query.get("name", b""), query.get("start", b"")
     wanted = [commands.prefix(f"{PREFIX}{kind}/".encode() + name) for kind in KINDS]
     ranges = sorted(_intersections(wanted, reader.readable()))

@@ -45,7 +45,7 @@ class WaitEdge:
 
 
 async def list_wait_queues(store: KeyStore) -> tuple[list[WaitQueue], bool]:
-    """Returns a pair: the wait queues of all locks, and True if that list was truncated."""
+    """Returns a pair: the wait queues of all locks, and a flag that is True if the list was truncated."""
     items: list[KeyValue] = []
     for kind in KINDS:
         start, end = commands.prefix(f"{PREFIX}{kind}/".encode())
@@ -122,7 +122,7 @@ def _is_blocked(waiter: Contender, older: Sequence[Contender]) -> bool:
 
 
 def _blocked_waiters(wait_queue: WaitQueue, tasks: set[str]) -> Iterator[tuple[Contender, list[Contender]]]:
-    """Yields a pair for each waiter whose task is in `tasks`: the waiter, and the older contenders whose tasks are also in `tasks`.
+    """Yields each waiter that belongs to one of the given tasks, paired with the older contenders that also belong to those tasks.
 
     The caller is allowed to remove tasks from the set during the iteration.
     """

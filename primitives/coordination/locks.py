@@ -125,7 +125,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
 
     def __init__(self, wanted: LockRequest, on: Client | Backend, *, owner: Grant | None, on_loss: OnLoss) -> None:
         if owner is not None and not _may_reenter(owner.wanted, wanted):
-            raise BadRequest(f"owner must be a grant that already holds {wanted} in a compatible mode, got {owner!r}")
+            raise BadRequest(f"`owner` must be a grant of {wanted}, and a read grant cannot be used for a write lock; got {owner!r}")
         self._wanted = wanted
         self._backend = backend_of(on)
         self._owner = owner

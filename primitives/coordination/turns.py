@@ -29,9 +29,10 @@ T = TypeVar("T")
 
 
 async def run_in_turn(backend: KeyBackend, kind: str, name: str, ttl: float, work: Callable[[KeyHandle], Awaitable[T]]) -> T:
-    """Waits until all earlier waiters have left the queue, runs `work`, and leaves the queue.
+    """Waits until all earlier waiters have left the queue, calls the given function (`work`), and leaves the queue.
 
-    `work` can save a log entry by adding the handle's `removal` to its last transaction and then calling the handle's `end`.
+    The function can save a log entry by leaving the queue in its own last transaction. To do so, it adds the lock handle's `removal`
+    operations to that transaction and then calls the handle's `end` method.
     """
     while True:
         try:

@@ -67,8 +67,8 @@ class ServiceConnector(aiohttp.TCPConnector):
 
 
 def expire(request: ClientRequest, connection: Connection, message: TimeoutMessage) -> None:
-    """Fails a request with TimeoutError if its response has not begun. As with httpx, a service's timeouts do not cover reading
-    the body.
+    """Fails a request with TimeoutError if its response has not begun. The timeouts of a `ServiceClient` do not cover reading the body,
+    with either aiohttp or httpx.
     """
     if connection.protocol is not None and getattr(request.response, "status", None) is None:
         connection.protocol.set_exception(TimeoutError(message))

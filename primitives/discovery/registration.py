@@ -204,7 +204,7 @@ def check_of(check: str | Callable[[], object]) -> Callable[[], Awaitable[bool]]
     """
     if isinstance(check, str):
         if not check.startswith(("http://", "https://")):
-            raise BadRequest(f"check must be a function or a URL that starts with http:// or https://, got {check!r}")
+            raise BadRequest(f"`check` must be a function or a URL that starts with http:// or https://, got {check!r}")
         url = check
 
         async def request_url() -> object:

@@ -95,7 +95,7 @@ class ServiceClient:
         rng: Random | None = None,
     ) -> None:
         if isinstance(on, str):
-            raise BadRequest(f"on must be a client or a list of addresses, got a single string; write [{on!r}]")
+            raise BadRequest(f"`on` must be a client or a list of addresses, got a single string; write [{on!r}]")
         self.name = check_service(name)
         self.balancer = balancer or Balancer(name=name, clock=clock, rng=rng)
         """The `Balancer` that chooses the instance for each attempt."""

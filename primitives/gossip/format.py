@@ -61,7 +61,7 @@ def decode(data: bytes) -> Packet:
     except ValueError as error:
         raise ValueError(f"invalid msgpack: {error or type(error).__name__}") from None
     if type(rows) is not tuple or not rows or rows[0] != FORMAT:
-        raise ValueError(f"expected a packet of format {FORMAT}")
+        raise ValueError(f"the packet is not in gossip wire format version {FORMAT}")
     return Packet(tuple(message for row in rows[1:] if (message := _message(row)) is not None))
 
 
@@ -103,14 +103,14 @@ def _message(row: object) -> Message | None:
 
 def _check_claim(claim: Claim) -> None:
     if not (0 < len(claim.name.encode()) <= NAME_BYTES_MAX and is_reachable(claim.address) and tags_bytes(claim.tags) <= TAGS_BYTES_MAX):
-        raise ValueError("a Claim must have a name, a reachable address and tags within the size limits")
+        raise ValueError("a membership record (Claim) must have a name, a reachable address and tags within the size limits")
     if not (0 <= claim.incarnation < NUMBER_MAX and 0 <= claim.boot < NUMBER_MAX * 2):
-        raise ValueError("the incarnation or boot number of a Claim is out of range")
+        raise ValueError("the incarnation or boot number of a membership record (Claim) is out of range")
 
 
 def _check_cell(cell: Cell) -> None:
     if not (0 <= cell.rank <= cell.stamp < NUMBER_MAX and cell.age_s >= 0):
-        raise ValueError("the rank, stamp or age of a Cell is out of range")
+        raise ValueError("the rank, timestamp or age of a shared data entry (Cell) is out of range")
     # Applications read a whole map or set, so one undecodable entry would make all other entries unreadable.
     match cell.kind, cell.value:
         case Kind.MAP, bytes(value):

@@ -185,7 +185,7 @@ class Gossip:
     # --- Life cycle ---
 
     async def __aenter__(self) -> "Gossip":
-        """Joins the cluster. Entering again after the block has exited is a restart, which begins with no members and no shared data."""
+        """Joins the cluster. Entering the block a second time restarts the member with an empty member list and no shared data."""
         if self._timer is not None:
             raise BadRequest("this Gossip is already running; exit its block first, or create another Gossip")
         self._node, self._has_left = None, asyncio.Event()
@@ -195,7 +195,7 @@ class Gossip:
             address = await self._network.open(listen, self._receive)
             address = self._advertise or address
             if not is_reachable(address):
-                raise BadRequest(f"other members cannot reach {address}; set advertise to the IP address and port that they should use")
+                raise BadRequest(f"other members cannot reach {address}; set `advertise` to the IP address and port that they should use")
         except BaseException:
             await self._network.close()
             raise

@@ -86,7 +86,8 @@ class Keyring:
         now_ms = self._unix_ms()
         if abs(now_ms - sent_ms) > AGE_MS_MAX:
             raise ValueError(
-                f"the packet's timestamp is {abs(now_ms - sent_ms) // 1000} s from the local time, which indicates a replay or clock skew"
+                f"the packet's timestamp differs from the local time by {abs(now_ms - sent_ms) // 1000} s, which indicates a "
+                "replay or clock skew"
             )
         self._seen = {period: salts for period, salts in self._seen.items() if period >= now_ms // AGE_MS_MAX - 1}
         seen = self._seen.setdefault(sent_ms // AGE_MS_MAX, set())

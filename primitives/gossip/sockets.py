@@ -76,7 +76,7 @@ class Sockets:
                 continue
             self._datagrams = transport
             return join_address(host, port)
-        raise AssertionError("the last attempt returns or raises")
+        raise AssertionError("unreachable: the last attempt to bind a port must return or raise")
 
     def send(self, to: str, data: bytes, *, is_stream: bool) -> None:
         if not is_stream:

@@ -22,7 +22,9 @@ COLD_FACTOR = 3
 
 
 class Algorithm(ABC, Generic[S]):
-    """An algorithm that admits `count` units per `period` ticks. The state of an unused or long-idle key is None."""
+    """The base class of algorithms that admit a number of units (`count`) per period (`period`, in ticks). The state of an unused or
+    long-idle key is None.
+    """
 
     def __init__(self, count: int, period: int, burst: int) -> None:
         self.count = count
@@ -67,7 +69,7 @@ class Meter(Algorithm[S]):
 
     @abstractmethod
     def used(self, state: S | None, now: int) -> int:
-        """Returns the current usage, from 0 to `full`."""
+        """Returns the current usage, which is between 0 and the capacity (`full`)."""
 
     def remaining(self, state: S | None, now: int) -> int:
         return (self.full - self.used(state, now)) // self.period
@@ -94,7 +96,9 @@ class Gcra(Meter[int]):
         return max(0, (state or 0) - now * self.count)
 
     def divided(self, parts: int) -> "Gcra":
-        """Returns a limit that is 1/`parts` of this limit. The new limit uses the same time unit, so existing states stay valid."""
+        """Returns one equal share of this limit, given the number of shares (`parts`). The new limit uses the same time unit, so existing
+        states stay valid.
+        """
         share = copy(self)
         share.burst, share.period = max(1, self.burst // parts), self.period * parts
         share.full = share.burst * share.period
@@ -184,7 +188,9 @@ class SlidingCounter(Algorithm[tuple[int, int, int]]):
         return self.period - now % self.period + (self.period if used else 0) if used or before else 0
 
     def _covered(self, before: int, room: int) -> int:
-        """Returns the longest overlap with the previous window, in ticks, at which that window's weighted usage does not exceed `room`."""
+        """Returns how many ticks of the previous window can still lie within the last period before that window's weighted usage exceeds
+        the available capacity (`room`).
+        """
         return min(self.period, room * self.period // before) if before else self.period
 
     def _at(self, state: tuple[int, int, int] | None, now: int) -> tuple[int, int, int]:
@@ -250,9 +256,10 @@ class WarmUp(Algorithm[tuple[int, int]]):
         return now + cost * self.period + self._extra(coldness) - self._extra(warmer), warmer
 
     def _extra(self, coldness: int) -> int:
-        """Returns the extra time needed to warm up from `coldness`.
+        """Returns the extra time that is needed to warm up fully from the given coldness.
 
-        The extra delay per request rises linearly from zero at half of `cold`, and the result is the area under that line.
+        The extra delay per request is zero at half of the maximum coldness, and rises linearly above that. The result is the area under
+        that line.
         """
         above = max(0, 2 * coldness - self.cold)
         return (COLD_FACTOR - 1) * above * above // (4 * self.cold)

@@ -59,7 +59,9 @@ WAITERS_MAX = 100_000
 KEYS_MAX = 1_000_000
 """The default for `max_keys`. That many short keys take about 130 MB."""
 UNKNOWN_REFUSED_MAX = 100
-"""The limit on tracking rejected keys that were never admitted, for reporting events. `max_keys` does not cover such keys."""
+"""Bounds the memory used to track rejections for events. A key that was never admitted is tracked only while fewer than this many keys are
+being rejected, because `max_keys` does not cover such a key.
+"""
 KEY_LENGTH_MAX = 200
 """The maximum length of a key in a distributed limiter. A longer key is replaced by its hash."""
 
@@ -197,15 +199,15 @@ class RateLimiter(WaitingLimiter):
         if algorithm not in ALGORITHMS:
             raise BadRequest(f"algorithm must be one of {', '.join(ALGORITHMS)}, got {algorithm!r}")
         if exact and algorithm != "sliding-log":
-            raise BadRequest(f"exact=True requires the algorithm sliding-log, got {algorithm}; omit one of the two arguments")
+            raise BadRequest(f'exact=True requires algorithm="sliding-log", got {algorithm!r}; omit one of the two arguments')
         if burst is not None and algorithm not in WITH_BURST:
-            raise BadRequest(f"burst requires one of the algorithms {', '.join(WITH_BURST)}, got {algorithm}")
+            raise BadRequest(f"burst is not supported by the {algorithm} algorithm; use one of {', '.join(WITH_BURST)}")
         if burst is not None and burst < 1:
             raise BadRequest(f"burst must be at least 1, got {burst}")
         if warm_up is None and algorithm == "warm-up":
-            raise BadRequest("the algorithm warm-up requires the warm_up argument")
+            raise BadRequest('algorithm="warm-up" requires the `warm_up` argument')
         if warm_up is not None and algorithm != "warm-up":
-            raise BadRequest(f"warm_up requires the algorithm warm-up, got {algorithm}")
+            raise BadRequest(f'the `warm_up` argument requires algorithm="warm-up", got {algorithm!r}')
         if warm_up is not None and warm_up <= 0:
             raise BadRequest(f"warm_up must be greater than 0, got {warm_up}")
         # A caller-supplied clock ticks in milliseconds. Counting in that clock's ticks keeps the reported times exact.
@@ -407,7 +409,7 @@ class RateLimiter(WaitingLimiter):
         with self._lock:
             wait_queue = self._wait_queues.setdefault(key, OrderedDict())
             if len(wait_queue) >= WAITERS_MAX:
-                raise Overloaded(f"{self.name}: {WAITERS_MAX:,} tasks are already waiting{f' for {key}' if key else ''}")
+                raise Overloaded(f"{self.name}: the limit of {WAITERS_MAX:,} waiting tasks has been reached{f' for {key}' if key else ''}")
             if not wait_queue:
                 wake(turn)
             wait_queue[turn] = None

@@ -27,13 +27,15 @@ TTL_S = 10.0
 RETRY_MS = 500
 """The backoff after an error from the cluster."""
 WATCHING_MAX = 16
-"""The largest number of processes that use watches rather than polling. Above it, one more process changes each share by less than 6%."""
+"""The largest number of processes that use watches rather than polling. With more processes, a delayed update matters little, because one
+additional process changes each share by less than 6%.
+"""
 POLL_MS = 3_000
 """The interval for polling the process count. It roughly equals the lease renewal interval, so polling at most doubles idle traffic."""
 
 
 class LocalShare(RateLimiter):
-    """A local rate limiter that enforces one of `parts` equal shares of a limit."""
+    """A local rate limiter that enforces this process's equal share of a limit. `parts` is the number of shares."""
 
     parts = 1
 
@@ -42,7 +44,7 @@ class LocalShare(RateLimiter):
         self._whole = Gcra(rate.count, rate.period_s * self._second, burst)
 
     def divide(self, parts: int) -> None:
-        """Makes this limiter one of `parts` equal shares. Existing usage is preserved."""
+        """Sets the number of equal shares into which the limit is divided. Existing usage is preserved."""
         with self._lock:
             self.parts = parts
             self._use(self._whole.divided(parts))
@@ -78,7 +80,7 @@ class ShareMembership:
             raise copy(self._refusal)
 
     def on_session_lost(self) -> None:
-        """Does nothing, because `_count` detects the loss of the lease itself."""
+        """Does nothing. The `_count` method already notices when the lease is lost."""
 
     def _on_forked(self) -> None:
         """Makes a forked child join as a separate process."""

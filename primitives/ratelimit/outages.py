@@ -31,7 +31,9 @@ Further requests wait in this process, where they do not delay keep-alives or ru
 PENDING_MAX = 100_000
 """The maximum number of rate limit requests that are in flight or queued. Each request holds a task of a few kilobytes."""
 BACKLOG_MS = 30_000
-"""How long a request can wait behind other requests, unless the limiter's timeout is longer. Few callers still need a result later."""
+"""How long a request can wait behind other requests. Few callers still need a result after this time. If the limiter's timeout is longer,
+that timeout applies instead.
+"""
 
 
 class KeyedLocks:
@@ -73,7 +75,7 @@ class OutageMonitor:
         this attempt has been queued for too long.
         """
         if self._pending_count >= PENDING_MAX:
-            raise Overloaded(f"{PENDING_MAX:,} requests of this rate limiter are already waiting for the cluster")
+            raise Overloaded(f"this rate limiter has reached its limit of {PENDING_MAX:,} requests waiting for the cluster")
         in_flight, verdict, due_ms = self._in_flight.get(), self._verdict, self._timing.now_ms() + self._backlog_ms
         self._pending_count += 1
         try:
@@ -121,7 +123,9 @@ class OutageMonitor:
 
 
 class AttemptWatchdog(Watchdog):
-    """Cancels one attempt if the cluster sends no response for the whole timeout, or at `due_ms` if it responds only to other attempts."""
+    """Cancels an attempt if the cluster sends no response for the whole timeout. If the cluster responds only to other attempts, the
+    attempt is cancelled at its deadline (`due_ms`).
+    """
 
     def __init__(self, monitor: OutageMonitor, due_ms: int) -> None:
         Watchdog.__init__(self, monitor._timing, monitor._step_ms, lambda: monitor.response_count)

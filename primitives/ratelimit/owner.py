@@ -116,7 +116,9 @@ class OwnedLimits:
 
 
 def _permissions(group: str, name: str, *_: object) -> tuple[Permission, ...]:
-    """Returns the permissions needed to use a rate limit. They are the same as in the other modes, which store the limit in keys."""
+    """Returns the permissions needed to use a rate limit. Owner mode stores no keys, but requires the same key permissions as the other
+    modes.
+    """
     return (Permission.of_key(Verb.WRITE, group, prefix_of("limit", name)),)
 
 

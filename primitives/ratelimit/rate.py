@@ -28,7 +28,9 @@ NOTATION = re.compile(
 COUNT_MAX = 1_000_000_000
 """The largest count that a rate can have. A larger count is either a mistake or effectively unlimited."""
 PERIOD_S_MAX = 300 * 86_400
-"""The longest period that a rate can have. Shared usage is stored on leases that last 1.1 times the period, and at most one year."""
+"""The longest period that a rate can have. Shared usage is stored on a lease that lasts 1.1 times the period, and a lease can last at most
+one year.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +84,7 @@ def parse_rate(text: str | Rate) -> Rate:
     count, multiple = Fraction(match["count"].replace(",", "")), Fraction(match["multiple"] or 1)
     unit = match["unit"].lower()
     if match["unit"] == "M" and not compact.endswith("RPM"):
-        raise _not_a_rate(text, f'M can mean minutes or months, so write "{count}/min" or "{count}/30days"')
+        raise _not_a_rate(text, f'"M" can mean minutes or months, so write "{count}/min" or "{count}/30days"')
     if unit in CALENDAR_DAYS:
         days = multiple * CALENDAR_DAYS[unit]
         advice = (
@@ -96,7 +98,7 @@ def parse_rate(text: str | Rate) -> Rate:
         # Converting the rate silently would admit a whole second's requests at once.
         per_s = count / period_s
         same = f"{per_s.numerator}/{per_s.denominator if per_s.denominator > 1 else ''}s"
-        raise _not_a_rate(text, f'the period must be whole seconds, so write "{same}", with a burst of {count}')
+        raise _not_a_rate(text, f'the period must be a whole number of seconds; write "{same}" and set the burst to {count}')
     return Rate(count.numerator, int(period_s) * count.denominator)
 
 

@@ -135,7 +135,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         if mode not in get_args(Mode):
             raise BadRequest(f"mode must be one of {', '.join(get_args(Mode))}, got {mode!r}")
         if burst is not None and mode in ("quota", "strict"):
-            raise BadRequest(f"burst requires local or owner mode, got {mode} mode")
+            raise BadRequest(f'burst requires mode="local" or mode="owner", got {mode!r}')
         if burst is not None and not 1 <= burst <= COUNT_MAX:
             raise BadRequest(f"burst must be from 1 to {COUNT_MAX:,}, got {burst}")
         if mode == "strict" and self.rate.count > STRICT_COUNT_MAX:
@@ -143,7 +143,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
                 f"rate must be at most {STRICT_COUNT_MAX:,} per period in strict mode, got {self.rate.count:,}; use quota mode"
             )
         if groups and mode != "owner":
-            raise BadRequest(f"the groups argument requires owner mode, got {mode} mode")
+            raise BadRequest(f'the `groups` argument requires mode="owner", got {mode!r}')
         store = self._backend.store
         client = store.client if isinstance(store, ClientStore) else None
         if mode == "owner" and client is None:
@@ -349,8 +349,8 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             return await self._take_chunks(key, cost)
 
     async def _take_chunks(self, key: str, cost: int) -> RateLimitDecision:
-        """Reserves quota for the key until the request can be admitted. Meanwhile, other requests can use up the previously
-        reserved quota.
+        """Reserves quota for the key until the request can be admitted. This can take several reservations, because other requests can use
+        up the reserved quota in the meantime.
         """
         while (left := self._use_chunk(key, cost)) is None:
             number, chunks = ceil((cost - self._left_of(key)) / self._chunk_size), ceil(self.rate.count / self._chunk_size)

@@ -78,7 +78,7 @@ class UsageLog:
         """The time at which to count the stored keys again, or None if the rate limit has fewer than USES_MAX stored keys."""
 
     async def add(self, key: str, number: int, count_max: int) -> int | None:
-        """Records `number` uses of `key`, unless the key's total would exceed `count_max`.
+        """Records a number of uses of a rate limit key, unless the key's total would exceed `count_max`.
 
         Returns how many more uses are allowed, or None if the uses were rejected. Raises Overloaded if the cluster cannot store the uses.
         """
@@ -102,8 +102,8 @@ class UsageLog:
             if left is not None:
                 return left
         raise Overloaded(
-            f"the cluster is too slow to record rate limit usage: {WRITES_MAX} consecutive writes completed too close to their "
-            "lease's expiry"
+            f"the cluster is too slow to record rate limit usage: {WRITES_MAX} consecutive writes took so long that their "
+            "leases would have expired too early"
         )
 
     async def _count(self, prefix: bytes) -> int:
@@ -126,7 +126,7 @@ class UsageLog:
         self._crowded_until_ms = self._timing.now_ms() + self.batch_ms // RECHECKS_PER_BATCH if total >= USES_MAX else None
 
     async def _write(self, prefix: bytes, number: int, count_max: int) -> int | None:
-        """Writes `number` uses, and returns how many more uses are allowed.
+        """Writes the given number of uses, and returns how many more uses are allowed.
 
         A negative result means that the limit was exceeded and the uses are rejected. None means that the write must be retried.
         """
@@ -170,7 +170,7 @@ class UsageLog:
         return is_fresh and batch.key_count + number <= BATCH_KEYS_MAX
 
     async def _open_batch(self, number: int) -> Batch:
-        """Returns a batch that has room for `number` more keys."""
+        """Returns a batch that has room for the given number of additional keys."""
         if not self._has_open_batch(number):
             async with self._granting.of():
                 if not self._has_open_batch(number):

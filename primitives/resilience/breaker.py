@@ -132,7 +132,7 @@ class CircuitBreaker(BlockPolicy):
             if count < 1:
                 raise BadRequest(f"{what} must be at least 1, got {count}")
         if period is None and window < minimum:
-            raise BadRequest(f"window must be at least as large as minimum ({minimum}), got {window}")
+            raise BadRequest(f"`window` must be at least as large as `minimum` ({minimum}), got {window}")
         self.name = name
         self._failure_rate, self._slow_rate = failure_rate, slow_rate
         self._size, self._period, self._minimum = window, period, minimum
@@ -374,7 +374,9 @@ class CircuitBreaker(BlockPolicy):
             self._open(self._explain(error), self._now())
 
     def _evaluate_trials(self, error: BaseException | None) -> None:
-        """Opens or closes the breaker as soon as the unfinished trials can no longer change the outcome."""
+        """Opens or closes the breaker as soon as the finished trial calls determine the outcome, without waiting for the
+        remaining trials.
+        """
         ended, failed, slow = self._window.count()
         missing = self._trials - ended
         if self._exceeds_threshold(self._trials, failed, slow):

@@ -31,7 +31,8 @@ _collect_at_ns = 0
 
 
 def collect_abandoned_streams() -> bool:
-    """Runs the garbage collector to free slots held by abandoned generators, unless it ran too recently. Returns True if it ran.
+    """Runs the garbage collector to free the slots that abandoned generators hold. Returns False without doing so if the last collection
+    was too recent, and True otherwise.
 
     When a client disconnects, Starlette leaves the generator of the streaming response suspended in a reference cycle. The generator holds
     its slot until the next full collection, which may not happen for hours in a large process.

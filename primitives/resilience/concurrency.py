@@ -221,7 +221,7 @@ class ConcurrencyLimiter(BlockPolicy):
         request, began = LimitedRequest(), self._now()
         with STATE_LOCK:
             if (count := len(self._in_flight)) >= self.limit:
-                raise BulkheadFull(f"{self.name} has reached its current concurrency limit, with {count} in flight")
+                raise BulkheadFull(f"{self.name} has reached its current concurrency limit (requests in flight: {count})")
             self._in_flight.add(request)
         has_completed = False
         try:

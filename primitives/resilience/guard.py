@@ -161,7 +161,8 @@ class Guard(BlockPolicy):
             attempts = Retry(on=on, attempts=attempts, backoff_max=backoff_max, clock=clock, rng=rng)
         elif retry_on is not None:
             raise BadRequest(
-                f"retry_on requires attempts to be a number, got attempts={attempts!r}; with a Retry, pass on= to the Retry instead"
+                f"`retry_on` requires `attempts` to be a number, got attempts={attempts!r}; if you use a Retry, set its `on` "
+                "argument instead"
             )
         if isinstance(rate, str | Rate | int | float):
             rate = RateLimiter(name, rate=rate, clock=clock)
@@ -184,7 +185,8 @@ class Guard(BlockPolicy):
         self._blocks: Blocks[AsyncExitStack] = Blocks()
         if not self._parts:
             raise BadRequest(
-                f"{name}: a Guard requires at least one of timeout, attempts, rate, breaker, concurrency, attempt_timeout and fallback"
+                f"{name}: a Guard requires at least one of these arguments: timeout, attempts, rate, breaker, concurrency, "
+                "attempt_timeout, fallback"
             )
 
     def __repr__(self) -> str:

@@ -68,7 +68,9 @@ class Throttle(BlockPolicy):
         if self._rng.random() < self.refused_share:
             requests, not_accepted, _ = self._window.count()
             self._window.add(failed=True)
-            raise Throttled(f"{self.name} accepted only {requests - not_accepted} of {self._window}, so this call was not made")
+            raise Throttled(
+                f"the call was throttled locally, because {self.name} accepted only {requests - not_accepted} of {self._window}"
+            )
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -65,7 +65,7 @@ def has_failed(error: BaseException | None, failures: type[Exception] | tuple[ty
 
 
 class TimeoutPolicy(BlockPolicy):
-    """Cancels a call after `seconds` and raises TimeoutError."""
+    """Cancels a call after the given number of seconds and raises TimeoutError."""
 
     def __init__(self, what: str, seconds: float, timing: Timing) -> None:
         self._timeout_ms = to_ms(seconds)
@@ -92,7 +92,7 @@ class TimedBlock:
         self._timeout_ms = timeout_ms
         self._message = message
         self.cancellation: BlockCancellation | None = None
-        """The block's cancellation while the block is open, and otherwise None."""
+        """The object that cancels the block on timeout, or None while the block is not running."""
         self.enclosing: TimedBlock | None = None
 
     async def __aenter__(self) -> None:

@@ -22,9 +22,9 @@ class Counts(NamedTuple):
 
 
 class CallWindow:
-    """A sliding window of the last `size` calls.
+    """A sliding window that covers a fixed number of recent calls (`size`).
 
-    The window stores only the sequence numbers of failed and slow calls, so recording a success only increments `made`.
+    The window stores only the sequence numbers of failed and slow calls, so a success is recorded by incrementing a single counter.
     """
 
     def __init__(self, size: int) -> None:

@@ -75,8 +75,8 @@ class KeyBackend(Backend):
 
 
 def backend_of(on: Client | Backend) -> Backend:
-    """Returns `on` if it is a backend, and otherwise the client's backend. A client has only one backend, so that its locks
-    share leases.
+    """Returns the backend for a primitive's `on` argument, which is either a backend or a client. Each client has only one backend, so that
+    its locks share leases.
     """
     if isinstance(on, Backend):
         return on
@@ -89,7 +89,9 @@ def backend_of(on: Client | Backend) -> Backend:
 
 
 def key_backend(on: Client | Backend) -> KeyBackend:
-    """Returns the `KeyBackend` for `on`. Raises BadRequest if `on` is a backend without a key-value store, such as Redis."""
+    """Returns the `KeyBackend` for a primitive's `on` argument. Raises BadRequest for a backend without Quorate's key-value store, such as
+    Redis.
+    """
     backend = backend_of(on)
     if not isinstance(backend, KeyBackend):
         raise BadRequest(f"this primitive requires a Quorate cluster or an InMemoryBackend, got {backend!r}")

@@ -32,7 +32,9 @@ class QueueEntry:
         self.writing: WriteBatch | None = None
         """The most recent batch in which this key was written."""
         self.is_repeated = False
-        """True if an earlier attempt may have written the key. The revision of the last write then may not be the key's queue position."""
+        """True if an earlier attempt may have written the key. In that case, the key's queue position can differ from the revision of the
+        last write.
+        """
         self._sessions = sessions
 
     async def put_on_lease(self, waiter: Waiter) -> RangeResult:
@@ -66,7 +68,9 @@ class QueueEntry:
                 return found
 
     def attach(self, owner: Dependent) -> None:
-        """Makes `owner` the object to notify if the lease is lost. The lock handle calls this method to replace the waiter."""
+        """Sets the object to notify if the lease is lost. Once the lock is acquired, the lock handle calls this method to take over from
+        the waiter.
+        """
         self.detach()
         self.owner = owner
         self.session.dependents[owner] = None

@@ -12,7 +12,7 @@ from quorate.primitives.backends.waiter import FORCE_RELEASED, SETTLED_MS
 
 
 class WatchedHandle(KeyHandle):
-    """A lock handle that starts to watch its key for a force-release after `settled_ms`.
+    """A lock handle that watches its key to detect a force-release. The watch starts once the lock has been held for `settled_ms`.
 
     If the lock is held for less time than that, a force-release is detected only when the holder releases the lock.
     """

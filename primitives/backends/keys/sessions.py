@@ -154,7 +154,7 @@ class LeaseSession:
         *,
         after: WriteBatch | None = None,
     ) -> "asyncio.Task[None]":
-        """Runs `write` in the background. If `after` is given, first waits until that batch has succeeded or failed."""
+        """Runs `write` in the background. If an earlier batch is given (`after`), first waits until that batch has succeeded or failed."""
 
         async def write() -> None:
             if after is not None:

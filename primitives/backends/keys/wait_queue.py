@@ -47,7 +47,7 @@ async def read_since(store: KeyStore, prefix: bytes, revision: int) -> RangeResu
 
 
 async def wait_for_one_of(store: KeyStore, prefix: bytes, keys: set[bytes], revision: int) -> RangeResult:
-    """Waits until one of `keys` leaves the queue after `revision`, and returns the queue as it is then."""
+    """Waits until any of the given keys leaves the queue after the given revision, and returns the updated queue."""
     try:
         async with store.watch(start=min(keys), end=max(keys) + b"\0", from_revision=revision + 1, from_leader=True) as changes:
             async for event in changes:
@@ -60,7 +60,7 @@ async def wait_for_one_of(store: KeyStore, prefix: bytes, keys: set[bytes], revi
 
 
 async def describe(store: KeyStore, prefix: bytes, key: bytes = b"") -> QueueState:
-    """Returns the current state of a queue, as the contender with this key sees it."""
+    """Returns the current state of a wait queue, from the point of view of the contender that owns `key`."""
     found = await store.range(prefix=prefix, limit=SAMPLE_COUNT)
     if found.more:
         with suppress(BadRequest):  # The node runs an older release.

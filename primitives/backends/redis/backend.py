@@ -150,7 +150,7 @@ class RedisBackend(Backend):
 
     @property
     def news(self) -> object:
-        """Internal state that is exposed under this name for compatibility.
+        """The object that wakes this backend's waiters. This name is kept for backward compatibility.
 
         :meta private:
         """
@@ -242,7 +242,7 @@ class EntryStatus(NamedTuple):
     number: int = 0
     """The fencing token if the entry holds the lock, and otherwise the number of contenders ahead of the entry."""
     next_ms: int = 0
-    """The time in milliseconds until the entry of a contender ahead of this one could expire."""
+    """The time in milliseconds until an earlier contender's entry could expire."""
     first: str | bytes = ""
     """The description of the oldest holder."""
 
@@ -262,7 +262,7 @@ class RedisEntry:
         self._keys = backend._keys_of(wanted.kind, wanted.name)
         self._priority = Priority.NEWCOMER
         self._joining: Request | None = None
-        """The request to join the queue, until its reply arrives."""
+        """The pending request to join the queue. It is kept until its reply arrives."""
         self._valid_until_ms = 0
         self._expiry: Cancellable | None = None
 

@@ -39,7 +39,10 @@ class Notifications:
         *,
         has_list: bool,
     ) -> None:
-        """`on_refused` is called with the server's reason when SUBSCRIBE is refused. `has_list` is False on Redis Cluster."""
+        """Initializes the listener. If the server refuses SUBSCRIBE, `on_refused` is called with the reason.
+
+        `has_list` says whether the listener can fall back to reading a list with BLPOP. It is False on Redis Cluster.
+        """
         self.id = f"{SystemRandom().getrandbits(64):016x}"
         """A random ID that is used as the prefix of this process's queue entry IDs and as the suffix of its channel name."""
         self.is_refused = False

@@ -26,8 +26,8 @@ with suppress(ModuleNotFoundError):  # RedisBackend reports a missing redis-py w
     from redis.backoff import NoBackoff
 
 BATCH_COUNT_MAX = 128
-"""The maximum number of requests in a batch. Redis runs this many scripts in a few milliseconds, so a burst of requests cannot delay a
-renewal for long.
+"""The maximum number of requests in a batch. Redis runs a full batch in a few milliseconds, so a burst of requests cannot delay a renewal
+for long.
 """
 SOCKET_TIMEOUT_S = 5.0
 """The socket timeout to use if the application's client sets none. Without a timeout, a dead connection would never be replaced."""
@@ -35,8 +35,8 @@ IDLE_MS_MIN = 50
 IDLE_MS_MAX = 10_000
 """The bounds on how long an idle connection stays open.
 
-Within these bounds, the idle timeout equals the age of the pipeline. A program that creates a client for each request therefore does not
-accumulate connections.
+Within these bounds, the idle timeout equals the age of the pipeline, so a briefly used pipeline closes its connection quickly. A program
+that creates a client for each request therefore does not accumulate connections.
 """
 
 

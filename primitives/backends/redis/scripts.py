@@ -15,7 +15,7 @@ PREFIX = "quorate"
 CONTENDERS_MAX = 100_000
 """The maximum length of a wait queue. Joining a full queue raises Overloaded. Each entry takes a few hundred bytes in Redis."""
 WAKE_LIST_MS = 10_000
-"""A list of notifications that no process reads expires after this time."""
+"""The time after which an unread list of notifications expires."""
 
 COMMON = f"""
 local queue, deadlines, descriptions, counter = KEYS[1], KEYS[2], KEYS[3], KEYS[4]

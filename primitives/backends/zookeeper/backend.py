@@ -33,7 +33,9 @@ with suppress(ModuleNotFoundError):  # `from quorate import *` must work without
     from kazoo import exceptions
 
 SESSION_COUNT_MAX = 3
-"""The maximum number of sessions that a contender opens when its sessions keep expiring before it has joined the queue."""
+"""The maximum number of sessions that a contender tries. A contender opens another session if its session expires before it has joined the
+queue.
+"""
 
 
 class ZooKeeperBackend(Backend):
@@ -81,7 +83,7 @@ class ZooKeeperBackend(Backend):
 
     @property
     def sessions(self) -> object:
-        """Internal state that is exposed under this name for compatibility.
+        """The session pool of the running event loop. This name is kept for backward compatibility.
 
         :meta private:
         """
@@ -149,7 +151,7 @@ class Creation(NamedTuple):
     call: Call
     prefix: str
     folder: Node
-    """The lock's parent node, with its stat from before the request and the data that the request writes."""
+    """The lock's parent node. Its stat was read before the request, and its data is the value that the request writes."""
     lowest_number: int
 
 

@@ -43,8 +43,8 @@ class Listener(Protocol):
     """Receives the events of a ThreadedClient. Its methods are called on the event loop."""
 
     def on_granted(self, asked_ms: int, granted_ms: int) -> None:
-        """Called when the server accepts a connection. `asked_ms` is when the connection was opened, and `granted_ms` is the session
-        timeout.
+        """Called when the server accepts a connection. Receives the time at which the connection was opened (`asked_ms`) and the session
+        timeout (`granted_ms`).
         """
 
     def on_connected(self) -> None: ...

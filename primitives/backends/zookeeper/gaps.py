@@ -28,7 +28,7 @@ class Gaps:
     """The gaps in ascending order. They are never adjacent."""
 
     def add(self, start: int, end: int) -> None:
-        """Records that the nodes from `start` up to but excluding `end` are deleted."""
+        """Records that the nodes in a range of sequence numbers are deleted. The range includes `start` and excludes `end`."""
         if start < end:
             low = bisect_left(self.ranges, start, key=attrgetter("end"))
             high = bisect_right(self.ranges, end, key=attrgetter("start"))
@@ -37,7 +37,7 @@ class Gaps:
             self.ranges[low:high] = [Gap(start, end)]
 
     def descending(self, below: int) -> Iterator[int]:
-        """Yields, in descending order, the sequence numbers less than `below` whose nodes may still exist."""
+        """Yields the sequence numbers of the nodes that may still exist, in descending order. `below` is the exclusive upper bound."""
         for gap in reversed([Gap(0, 0), *self.ranges]):
             yield from range(below - 1, gap.end - 1, -1)
             below = min(below, gap.start)
@@ -48,7 +48,7 @@ class Gaps:
         return self.ranges[0].end if self.ranges and self.ranges[0].start == 0 else 0
 
     def encode(self, count_max: int) -> bytes:
-        """Serializes the first gap and the `count_max` longest of the remaining gaps."""
+        """Serializes the first gap and the longest of the other gaps. At most `count_max` other gaps are included."""
         longest = sorted(self.ranges[1:], key=lambda gap: gap.start - gap.end)[:count_max]
         stored = {"folder": self.folder_id, "foreign": self.foreign_count, "gone": self.ranges[:1] + sorted(longest)}
         return json.dumps(stored, separators=(",", ":")).encode()

@@ -36,9 +36,11 @@ IS_CONTENDER = re.compile(rf"[0-9a-f]{{{PREFIX_CHARS}}}--?[0-9]+")
 NUMBERS = 2**32
 """Sequence numbers are signed 32-bit integers."""
 REGULAR_NUMBER_MAX = 2**31 - 2**20
-"""The sequence number at which name computation stops, shortly before the counter overflows. Later nodes are found by listing."""
+"""The sequence number from which node names are no longer computed, shortly before the counter overflows. Later nodes are found by listing
+the queue.
+"""
 SHORT_COUNT = 16
-"""A queue with up to this many waiters is read by listing its nodes, which takes one small request."""
+"""The maximum number of waiters in a short queue. A short queue is read by listing its nodes, which takes one small request."""
 MISS_COUNT_MIN = 4
 """The minimum number of failed probes per permit before a search falls back to listing the queue."""
 NAMES_PER_PROBE = 16
@@ -47,7 +49,7 @@ NAMES_PER_PROBE = 16
 A search switches to listing the queue once its probes have cost as much as a listing would.
 """
 SPARE_GAP_COUNT = 8
-"""The number of gaps that are cached for waiters that gave up.
+"""The number of extra cache entries for the gaps that waiters leave in the sequence numbers when they give up.
 
 The cache also holds one gap per permit, because holders can release in any order.
 """
@@ -86,8 +88,8 @@ class QueueView:
         return self.count <= self._permits + SHORT_COUNT
 
     def folder_data(self) -> bytes:
-        """Returns the data that a new contender writes to the parent node. The data lists the gaps as of the last time the
-        queue was empty.
+        """Returns the data that a new contender writes to the parent node. The data records which sequence numbers were known to be deleted
+        when the queue was last empty.
         """
         if self.count:
             return self._data

@@ -30,7 +30,7 @@ with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo 
 
 RENEWALS_PER_TTL = 3
 READER_TTL_S = 10.0
-"""The TTL of a session that is opened only to read."""
+"""The TTL of a session that is used only for reads."""
 RETRY_MS = 100
 """The backoff before an interrupted request is retried."""
 IN_FLIGHT_MAX = 64
@@ -313,7 +313,7 @@ class ZooKeeperSession:
 
 class _Reader:
     def on_session_lost(self) -> None:
-        """Does nothing, because a reader's requests fail when the session ends."""
+        """Does nothing. A reader needs no notification, because its pending requests fail when the session ends."""
 
 
 class ZooKeeperSessionPool(SessionPool[ZooKeeperSession]):

@@ -38,8 +38,8 @@ class Claim:
 
     @property
     def is_valid(self) -> bool:
-        """True if the lease is still valid according to this process's clock, even when a blocked event loop has delayed the
-        expiry timer.
+        """True if the lease is still valid. The check reads this process's clock, so it is correct even if a blocked event loop has delayed
+        the expiry timer.
         """
         return self._session.lease.left_ms > 0
 
@@ -60,8 +60,8 @@ class Claim:
         self._session.dependents.pop(self, None)
 
     async def end(self, writes: list[Operation]) -> bool:
-        """Deletes the claim key and applies `writes` atomically. Returns False if the claim was lost, so another worker may
-        have the job.
+        """Atomically deletes the claim key and applies the given writes. Returns False if the claim was lost, in which case another worker
+        may have the job.
         """
         deletes = [commands.delete(self.key), commands.delete(self._layout.held + self.job)]
         read_job = commands.range(*single(self._layout.jobs + self.job), keys_only=True)

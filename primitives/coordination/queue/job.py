@@ -1,4 +1,6 @@
-"""A job that a worker has taken. How its `async with` block exits decides whether it is completed, retried, requeued or dead-lettered."""
+"""A job that a worker has taken. The job is completed, retried, requeued or dead-lettered, depending on how its `async with`
+block exits.
+"""
 
 import asyncio
 from contextlib import suppress

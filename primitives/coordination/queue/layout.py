@@ -50,7 +50,7 @@ NAME_BYTES = 33
 POSITIONED = b"n"
 """The prefix of job names that sort by queue position. It sorts after the hexadecimal names that the previous version writes."""
 IDS_KEPT = 8_192
-"""The minimum number of later puts for which a job's idempotency key is remembered. The maximum is twice this number."""
+"""A job's idempotency key is remembered for at least this many subsequent puts, and for at most twice as many."""
 OVERVIEW_ITEMS = 4
 """The number of keys that are read to build an `Overview`, namely the three counters and the first index entry."""
 
@@ -146,5 +146,7 @@ def now_ms(timing: Timing) -> int:
 
 
 def due_ms_after(timing: Timing, seconds: float) -> int:
-    """Returns the due time that is `seconds` from now. Unix time is rounded down, so a millisecond is added to keep the full delay."""
+    """Returns the due time for a delay of the given number of seconds. One millisecond is added, because the current time is rounded down
+    and the delay must not be shortened.
+    """
     return now_ms(timing) + round(seconds * 1000) + isinstance(timing, LoopTiming)

@@ -32,12 +32,14 @@ BATCH_JOBS_MAX = 32
 BATCH_BYTES_MAX = 262_144
 """The maximum total payload size of a batch. A single job that is larger than this is sent in a batch of its own."""
 IDS_DELETED_MAX = 2 * BATCH_JOBS_MAX
-"""The maximum number of expired idempotency keys that one batch deletes. It exceeds the number that a batch adds, but is still cheap."""
+"""The maximum number of expired idempotency keys that one batch deletes. The limit is higher than the number of keys that a batch adds, but
+low enough to keep the batch cheap.
+"""
 UNCONTENDED_BATCHES = 8
 """The number of consecutive uncontended batches after which the producer stops reading the put counter before each batch.
 
-The producer then assumes that the counter is unchanged. A wrong assumption wastes a log entry, which this threshold limits to one batch in
-eight.
+The producer then assumes that no other producer has changed the counter. A wrong assumption wastes a log entry. With this threshold, that
+happens for at most one batch in eight.
 """
 
 
@@ -180,7 +182,7 @@ class Producer:
     async def _write_batch(self, count_max: int, turn: KeyHandle | None = None) -> int | None:
         """Writes the oldest pending jobs, and returns how many were written.
 
-        If the queue is full, fails the puts that must not wait and returns None.
+        If the queue is full, returns None. Any `put` call that is not allowed to wait then fails.
         """
         layout, previous = self._layout, self._latest
         self._covered_count = self._call_count

@@ -46,8 +46,8 @@ class QueueStats:
 class Queue:
     """A distributed work queue with delayed jobs, retries and dead letters.
 
-    Add jobs with `put`, and process them in any number of processes. The arguments from `ttl` onwards apply to the jobs that this object
-    takes.
+    Add jobs with `put`, and process them in any number of processes. `ttl`, `max_attempts` and the backoff arguments apply only to the
+    jobs that are taken through this object.
 
     Args:
         name: The name of the queue.

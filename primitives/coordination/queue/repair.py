@@ -59,7 +59,8 @@ async def scan(store: KeyStore, layout: Layout, missing_count: int) -> Unclaimed
 
 
 async def sweep(store: KeyStore, layout: Layout) -> None:
-    """Deletes stale entries at the front of the index, left by jobs that workers of the previous version have finished.
+    """Deletes stale entries at the front of the index. Workers of the previous Quorate version leave such entries behind when they finish a
+    job.
 
     Job names are never reused, so the deletion can be unconditional.
     """

@@ -61,14 +61,14 @@ class Worker:
         self._turn = PerLoop(asyncio.Lock)
         self._first_delayed: KeyValue | None = None
         self._delayed_revision = 0
-        """The `Overview.delayed_revision` at which `_first_delayed` was read. While it is unchanged, no job is due before
-        `_first_delayed`.
+        """The value of `Overview.delayed_revision` when `_first_delayed` was read. As long as that revision is unchanged, `_first_delayed`
+        is still the next job to become due.
         """
         self._stale_entry = b""
         """The key of an index entry under free/ whose job was already taken by a worker of the previous version."""
 
     async def take(self, *, waits: bool) -> ClaimedJob | None:
-        """Claims the next job. Returns None if no job is available and `waits` is false."""
+        """Claims the next job. In non-blocking mode (`waits=False`), returns None if no job is available."""
         if not waits:
             return await self._take(waits=False)
         async with self._turn.get():  # Tasks in the same process take jobs one at a time, so that they do not compete.

@@ -99,7 +99,7 @@ class DnsServer:
         except (ValueError, DNSException) as error:
             raise BadRequest(f"domain must be a DNS name, got {domain!r:.80}: {error}") from None
         if ip_of(self._host) is None:
-            raise BadRequest(f"listen must be an IP address and a port, got {listen}")
+            raise BadRequest(f"`listen` must use an IP address rather than a host name, got {listen}")
         if ttl < 0:
             raise BadRequest(f"ttl must be at least 0, got {ttl}")
         if min((ttls or {}).values(), default=0) < 0:

@@ -176,5 +176,5 @@ def test_every_unit_of_the_memory_limit_is_a_power_of_1024() -> None:
 
 def test_the_directory_of_a_local_cluster_is_read_as_people_give_it() -> None:
     assert Path("/srv/local") == Invocation(environment={"QUORATE_LOCAL": "/srv/local\r"}).directory()
-    with pytest.raises(UsageError, match="cannot find the home directory in '~nobody-of-this-name/x'"):
+    with pytest.raises(UsageError, match="cannot expand `~` in '~nobody-of-this-name/x'"):
         Invocation(environment={}, data="~nobody-of-this-name/x").directory()

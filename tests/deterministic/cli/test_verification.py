@@ -150,7 +150,7 @@ def test_an_unknown_model_in_a_header_is_the_file_s_fault(quorate: Command, tmp_
 def test_a_file_that_says_no_model_needs_one(quorate: Command) -> None:
     ran = quorate("verify", str(Path(__file__).parents[1] / "testkit" / "checkers" / "fixtures" / "cas-register.edn"))
 
-    assert (65, True) == (ran.code, "specify one with --model (" in ran.err)
+    assert (65, True) == (ran.code, "use --model with one of " in ran.err)
 
 
 @pytest.mark.parametrize(

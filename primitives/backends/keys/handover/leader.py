@@ -157,9 +157,11 @@ class TurnTracker:
             self._admit(queue)
 
     def describe(self, prefix: bytes, key: bytes) -> QueueState:
-        """Returns the state of the queue with this prefix, as the contender with this key sees it."""
+        """Returns the state of the wait queue under `prefix`, from the point of view of the contender that owns `key`."""
         if not prefix.startswith(_PREFIX) or _prefix_of(prefix) != prefix:
-            raise BadRequest(f"prefix must start with {PREFIX!r} and contain exactly one NUL byte, at the end, got {prefix!r:.100}")
+            raise BadRequest(
+                f"prefix must start with {PREFIX!r} and end with a NUL byte, and must contain no other NUL byte, got {prefix!r:.100}"
+            )
         self.advance()
         return self._queue(prefix).state(self._revision, key, self._description)
 

@@ -12,7 +12,7 @@ from quorate.primitives.backends.interface import ANNOUNCE, DELETED, SUBSCRIBE, 
 from quorate.primitives.backends.keys.store import KeyStore
 
 IDLE_MS = 1_000
-"""The subscription ends after this long without a waiter. Until then, waiting for a contended lock needs no further request."""
+"""The subscription ends after this long without a waiter. While it stays open, new waiters reuse it instead of subscribing again."""
 
 
 class TurnSubscription:

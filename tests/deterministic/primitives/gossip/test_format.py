@@ -81,8 +81,8 @@ def test_damaged_and_foreign_bytes_are_refused_or_a_packet(foreign: bytes, at: i
 @pytest.mark.parametrize(
     ("rows", "why"),
     [
-        ([2, [1, 1, "a", 2]], "format 1"),
-        ([], "format 1"),
+        ([2, [1, 1, "a", 2]], "format version 1"),
+        ([], "format version 1"),
         ([1, "ping"], "begins with its tag"),
         ([1, [1, "one", "a", 2]], "Ping.number"),
         ([1, [2, 1, "a", "nowhere"]], "address"),

@@ -32,7 +32,7 @@ def test_the_usual_notations_are_understood(rate: Rate) -> None:
         ("1000/month", '"1000/30days"'),
         ("1000 per year", "at most 300 days"),
         ("5/M", '"5/min" or "5/30days"'),
-        ("1/500ms", '"2/s", with a burst of 1'),
+        ("1/500ms", '"2/s" and set the burst to 1'),
         ("1/1.5s", '"2/3s"'),
         ("10/second;100/minute", "a separate limiter for each"),
         ("10 per hour, 100 per day", "a separate limiter for each"),

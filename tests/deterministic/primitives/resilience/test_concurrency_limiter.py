@@ -76,7 +76,7 @@ def test_it_does_not_grow_while_little_is_asked() -> None:
 def test_more_than_the_limit_is_refused() -> None:
     limiter = ConcurrencyLimiter("server", initial=1)
 
-    with limiter.request(), pytest.raises(BulkheadFull, match="current concurrency limit, with 1 in flight"), limiter.request():
+    with limiter.request(), pytest.raises(BulkheadFull, match=r"concurrency limit \(requests in flight: 1\)"), limiter.request():
         pass
 
 

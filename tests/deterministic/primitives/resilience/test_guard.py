@@ -277,7 +277,7 @@ def test_a_selection_that_cannot_work_is_refused(on):
 def test_a_misplaced_selection_is_refused():
     with pytest.raises(BadRequest, match=r"write retry\(on=OSError\)"):
         retry(OSError)
-    with pytest.raises(BadRequest, match="retry_on requires attempts to be a number"):
+    with pytest.raises(BadRequest, match="`retry_on` requires `attempts` to be a number"):
         Guard("x", timeout=1, retry_on=OSError)
 
 

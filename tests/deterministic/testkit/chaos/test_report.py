@@ -184,7 +184,7 @@ def test_a_page_that_cannot_be_written_is_said_and_a_record_is_never_written_ove
 
     with pytest.raises(Misused, match="cannot write"):
         report(tmp_path / "run.json", tmp_path / "none" / "page.html")
-    with pytest.raises(Misused, match="is the record itself"):
+    with pytest.raises(Misused, match="would overwrite its input file"):
         report(tmp_path / "run.json", tmp_path / "run.json")
     assert passed() == record.read(tmp_path / "run.json")
 

@@ -220,7 +220,7 @@ async def test_mistakes_at_the_start_are_explained() -> None:
         Gossip("one", listen="127.0.0.1:0", tags={"port": 80})  # type: ignore[dict-item]
     with pytest.raises(BadRequest, match="async with"):
         _ = Gossip("one", listen="127.0.0.1:0").members
-    with pytest.raises(BadRequest, match="set advertise to"):
+    with pytest.raises(BadRequest, match="set `advertise` to"):
         async with Gossip("one", listen="0.0.0.0:0"):
             pass
     async with Gossip("one", listen="0.0.0.0:0", advertise="127.0.0.1:7946", rng=Random(1)) as one:
