@@ -154,7 +154,7 @@ def test_other_servers_reopen_their_log(tmp_path, server):
     as_ada = ["--authority", "tls/authority.pem", "--certificate", "tls/ada.pem", "-e", address]
     words, started = {
         "proxy": (["proxy", "proxy.toml"], "Control"),
-        "dns": ([*as_ada, "dns", "--listen", listen], "answering"),
+        "dns": ([*as_ada, "dns", "--listen", listen], "serving"),
         "work": ([*as_ada, "transactions", "work", "--database", "shop=file:shop.url"], "finishing"),
     }[server]
     with running(tmp_path, "node", "--config", "n1.toml", log="n1.log"):
