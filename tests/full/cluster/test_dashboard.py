@@ -78,6 +78,7 @@ async def test_nodes_of_this_and_the_latest_release_show_each_other(tmp_path: Pa
         async with connect(cluster.endpoints, timeout=60) as client:
             await client.put("greeting", "hello")
 
-        await until(lambda: all("<b>1</b> more can fail" in fetch(cluster, name) for name in cluster.names), "all are shown", blocking=True)
+        expected = {"n1": "<b>1</b> more can fail", "n2": "<b>1</b> more may fail", "n3": "<b>1</b> more may fail"}  # The wording differs.
+        await until(lambda: all(text in fetch(cluster, name) for name, text in expected.items()), "all are shown", blocking=True)
         await until(lambda: "No recent history from n2, n3." in fetch(cluster, "n1"), "the older nodes are named", blocking=True)
         await until(lambda: "hello" in fetch(cluster, "n1", "/dashboard/keys"), "the key is listed", blocking=True)

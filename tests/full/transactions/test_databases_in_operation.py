@@ -138,7 +138,7 @@ async def test_the_worker_finishes_what_a_dead_process_has_left(bank: Bank, node
     worker = await asyncio.create_subprocess_exec(*command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:
         assert worker.stdout is not None
-        assert b"finishing branches in bank; Ctrl-C ends it\n" == await worker.stdout.readline()
+        assert b"finishing branches in bank; press Ctrl-C to stop\n" == await worker.stdout.readline()
         await nodes[0].finished(gid)
     finally:
         worker.send_signal(signal.SIGINT)
