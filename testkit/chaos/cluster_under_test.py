@@ -42,8 +42,8 @@ FRAMES_PER_S = 800
 LOAD_S = 60.0
 """The time allowed for the load phases before and after the faults."""
 BEFORE_MS, AFTER_MS = 400.0, 200.0
-"""The time before and after a violation for which captured frames are fetched. The cause of a violation either lies within the last few
-heartbeats or is too far back to show in a diagram.
+"""The time before and after a violation for which captured frames are fetched. The window is short, because a cause that lies more than a
+few heartbeats before the violation would not fit in the diagram.
 """
 FRAMES_MAX = 3_000
 FATES: tuple[Fate, ...] = get_args(Fate)

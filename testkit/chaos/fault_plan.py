@@ -125,7 +125,7 @@ class FaultPlan:
         return True
 
     def _note_attempt(self, planned: PlannedFault, start_ms: float) -> None:
-        """Records a failed injection. The fault might have affected any node before it was undone, so no node counts as healthy during the
+        """Records a failed injection. The partly injected fault might have affected any node, so no node counts as healthy during the
         attempt.
         """
         if planned.drawn:

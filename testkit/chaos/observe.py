@@ -157,9 +157,9 @@ class ClusterMonitor:
     async def wait_ready(self, name: str, within_s: float) -> None:
         """Waits until a restarted node is ready and has caught up with the other nodes, or until the timeout.
 
-        The node must apply every entry that the other nodes had committed when it first reported ready. Its own status is not enough,
+        The node must apply every entry that the other nodes had committed when it first reported ready. Readiness alone is not enough,
         because a node reports ready as soon as it has all the entries that it knows about. Nodes in older terms are ignored, because a
-        primary that was replaced manually can hold entries that no other node will ever have.
+        manually replaced primary can hold entries that no other node will ever have.
         """
         goal = 0
         with suppress(TimeoutError):

@@ -117,7 +117,7 @@ class RoleSpan:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A node's commit index and applied index at one time."""
+    """A sample of a node's commit index and applied index."""
 
     at_ms: Ms
     commit: int
@@ -126,7 +126,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class ResourceSample:
-    """The resident memory and the number of open files of a process at one time."""
+    """A sample of a process's resident memory and number of open files."""
 
     at_ms: Ms
     memory_mib: float
@@ -139,7 +139,9 @@ class ResourceSample:
 
 @dataclass(frozen=True, slots=True)
 class Reachability:
-    """The state of each directed link, valid from the recorded time until the next change. Links that are not listed were open."""
+    """A snapshot of the states of all directed links. It is valid from the recorded time until the next change. Links that are not listed
+    were open.
+    """
 
     at_ms: Ms
     links: Mapping[str, LinkState]
@@ -179,7 +181,7 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDigest:
-    """A node's final state. Nodes at the same index must have the same digest."""
+    """The digest of a node's final state. Nodes at the same log index must have the same digest."""
 
     index: int
     digest: str
@@ -267,8 +269,8 @@ class RunRecord:
     checks: tuple[CheckVerdict, ...] = ()
     """The verdict of each checker. Operation times are in ns since the start of the run."""
     names: Mapping[int, str] = field(default_factory=dict)
-    """The names (T1, T2, ...) that findings use for transactions, keyed by the position of the transaction's invocation in the history. See
-    `reports.formatting`.
+    """The names (T1, T2, ...) by which the checkers' findings refer to transactions. Each key is the position in the history at which the
+    transaction was invoked. See `reports.formatting`.
     """
     violation_ms: Ms | None = None
     """The time of the first violation, if there was one. The frame diagram is centred on it."""

@@ -36,8 +36,8 @@ class Checkpoint:
 
 
 class Compactor:
-    """Compacts the store periodically and checks the results. The `key` argument is a function that returns the name of a key that clients
-    write frequently.
+    """Compacts the store periodically and checks the results. The `key` argument is a function that returns the name of a frequently
+    written key.
     """
 
     def __init__(self, client: Client, key: Callable[[], str]) -> None:

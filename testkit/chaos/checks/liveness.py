@@ -69,7 +69,7 @@ def responsive_fault_intervals(
     """Returns the periods in which a fault was active and a majority could respond, however slowly.
 
     A link counts as blocked only if the ID of its fault is listed in the `severing` argument. Other link faults merely delay, drop or
-    corrupt some frames, so the cluster must still acknowledge operations even if they affect every link.
+    corrupt some frames. The cluster must keep acknowledging operations even if such faults affect every link.
     """
     passing = [band if band.id in severing else replace(band, links=()) for band in bands]
     return [stretch for stretch, is_faulty, is_healthy in split_at_faults(nodes, passing, within) if is_faulty and is_healthy]

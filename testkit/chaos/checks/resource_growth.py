@@ -25,8 +25,8 @@ CHECKED_MS_MIN = 120_000.0
 would take only one or two snapshots in each third, which is too few to show a trend.
 """
 AGES_MS: tuple[tuple[Ms, Ms], ...] = ((10_000.0, 20_000.0), (20_000.0, 40_000.0), (40_000.0, 80_000.0))
-"""The ranges of process age (time since the process started) in which resource usage is compared. A restarted node has caught up by these
-ages. Even if a node is killed every few seconds, many processes live this long.
+"""The ranges of process age (time since the process started) in which resource usage is compared. The ages are high enough that a restarted
+node has caught up, and low enough that many processes reach them even if a node is killed every few seconds.
 """
 SAMPLES_MIN = 5
 """The minimum number of samples on each side of a comparison, because one or two samples could be outliers."""
@@ -51,8 +51,8 @@ Pair = tuple[Sequence[ResourceSample], Sequence[ResourceSample]]
 
 @dataclass(frozen=True, slots=True)
 class UsageChange:
-    """How much of one resource a process used. The fields `first` and `last` hold the earlier and later usage from the comparison that
-    shows the most growth. The field `highest` holds the peak usage.
+    """The change in one process's usage of one resource. The fields `first` and `last` hold the earlier and later usage, taken from the
+    comparison that shows the most growth. The field `highest` holds the peak usage.
     """
 
     first: float

@@ -41,7 +41,9 @@ def _time(line: str) -> datetime | None:
 
 
 def missing(bands: Sequence[FaultBand], restored: Mapping[str, Sequence[Ms]]) -> Iterator[str]:
-    """Yields a message for each node that did not restore a snapshot after a fault and before the next fault on that node."""
+    """Yields a message for each outage after which the affected node did not restore a snapshot. A snapshot counts only if the node
+    restored it before its next outage.
+    """
     hits = [(band, name) for band in bands for name in band.nodes]
     if not hits:
         yield "No fault took a node down, so no node could catch up from a snapshot."

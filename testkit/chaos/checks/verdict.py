@@ -23,8 +23,8 @@ class Evidence:
     checks: tuple[Verdict, ...] = ()
     bands: tuple[FaultBand, ...] = ()
     drawn: frozenset[str] = frozenset()
-    """The IDs of the randomly chosen faults. Such a fault is allowed to have no effect, for example when it tears frames on an idle link,
-    as long as at least one fault in the run has an effect.
+    """The IDs of the randomly chosen faults. Such a fault may have no effect, for example if it truncates frames on a link that is idle.
+    That is acceptable as long as at least one fault in the run has an effect.
     """
     idle: frozenset[str] = frozenset()
     """The IDs of the faults that had no effect. A combination of faults is included if any of its parts had no effect."""

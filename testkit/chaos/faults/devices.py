@@ -41,7 +41,7 @@ class DeviceState:
     files: bool
     """True if disk faults are enabled on the node."""
     disk: Mapping[str, object] = field(default_factory=dict)
-    """The active disk faults, keyed by the field names of the fault settings in `cluster.storage.faulty`."""
+    """The active disk faults. The keys are the names of the fault settings in `cluster.storage.faulty`."""
     disk_ends_in_ms: int = 0
     suffered: Mapping[str, int] = field(default_factory=dict)
     """The number of times that each disk fault took effect."""
@@ -75,8 +75,8 @@ class NodeFaults:
         await self._call(name, "fault_clock", offset_ms, drift_ppm, round(ttl_s * 1000), by)
 
     async def heal(self, name: str, *, disk: bool = True, clock: bool = True, by: str = "") -> None:
-        """Ends a node's disk and clock faults. If a fault ID is given (`by`), only that fault is ended. Nothing happens if a newer fault
-        has already replaced it.
+        """Ends a node's disk and clock faults. If a fault ID is given (`by`), only that fault is ended, and nothing happens if a newer
+        fault has already replaced that one.
         """
         await self._call(name, "fault_heal", disk, clock, by)
 

@@ -30,7 +30,7 @@ END_TIMEOUT_S, RETRY_S = 600.0, 1.0
 
 
 class FaultWatchdog:
-    """Starts a child process that ends a fault if the current process is killed before it has ended the fault itself."""
+    """Starts a child process that ends a fault on behalf of the current process if the current process is killed."""
 
     def __init__(self, cluster: "LocalCluster") -> None:
         self._cluster = cluster

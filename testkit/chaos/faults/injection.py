@@ -112,8 +112,8 @@ class Injector:
 
 
 async def finish(work: Coroutine[object, object, T]) -> T:
-    """Waits for an awaitable (`work`) to complete, even if the calling task is cancelled. Until it has completed, the caller cannot know
-    which changes to undo.
+    """Waits for an awaitable (`work`) to complete, even if the calling task is cancelled. The caller needs the outcome to know which
+    changes to undo.
     """
     task = asyncio.ensure_future(work)
     try:

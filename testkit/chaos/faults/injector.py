@@ -53,7 +53,7 @@ class NodeView:
 
 @dataclass(slots=True)
 class ClusterView:
-    """The current state of the whole cluster."""
+    """A view of the whole cluster's current state."""
 
     nodes: dict[str, NodeView]
     links: dict[str, LinkView] = field(default_factory=dict)

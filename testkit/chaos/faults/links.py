@@ -74,17 +74,17 @@ class ProxyClient:
             self._session = None
 
     async def put(self, id: str, fault: Mapping[str, object], *, ttl_s: float, seed: int) -> Document:
-        """Starts one fault as a proxy transaction. The response lists the affected links, including those on which the new fault replaced
-        an older fault.
+        """Sends one fault to the proxy, which applies it to all of its links atomically. The response lists the affected links, including
+        those on which the new fault replaced an older fault.
         """
         return await self._document("PUT", "/faults", {"id": id, "ttl_s": ttl_s, "seed": seed, "faults": [fault]})
 
     async def faults(self) -> list[Document]:
-        """Returns the proxy's active fault transactions."""
+        """Returns the proxy's active transactions. A transaction is a set of link faults that is applied atomically."""
         return _documents(await self._request("GET", "/faults"))
 
     async def heal(self, id: str | None = None, *, verify: bool = True) -> Document:
-        """Ends the fault transaction with the given ID, or all transactions if `id` is None. Raises BadRequest if the ID is unknown."""
+        """Ends the set of link faults that has the given ID, or all link faults if `id` is None. Raises BadRequest if the ID is unknown."""
         return await self._document("POST", "/heal", {"verify": verify} | ({} if id is None else {"id": id}))
 
     async def links(self) -> dict[str, LinkView]:
@@ -96,8 +96,8 @@ class ProxyClient:
         return await self._document("POST", "/calibrate", {"rounds": rounds})
 
     async def keep_frames(self, count: int) -> None:
-        """Makes the proxy capture the frames between nodes and whether each frame was delivered. Only the most recent frames are kept, up
-        to the given count.
+        """Makes the proxy capture the frames between nodes and record whether each frame was delivered. Only the most recent frames are
+        kept, up to the given count.
         """
         await self._request("PUT", "/frames", {"keep": count, "links": ["*"]})
 

@@ -1,8 +1,8 @@
 """Injects membership changes and disk losses. After a disk loss, the member is replaced.
 
-A disk is destroyed only if the other nodes can form a quorum without its node, because data lost by a majority cannot be recovered. The
-simulator follows the same rule. A corrupt disk is moved aside and never deleted, whereas a wiped disk is deleted. A membership change is
-applied to every replication group. The default group comes last, because it determines which nodes belong to the cluster.
+A node's disk is destroyed only if the other nodes can form a quorum, because data lost by a majority cannot be recovered. The simulator
+follows the same rule. A corrupt disk is moved aside and never deleted, whereas a wiped disk is deleted. A membership change is applied to
+every replication group. The default group is changed last, because it determines which nodes belong to the cluster.
 """
 
 import asyncio

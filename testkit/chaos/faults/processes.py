@@ -114,9 +114,10 @@ class ProcessInjector(Injector):
 
 
 async def _unless_unavailable(work: Coroutine[object, object, T]) -> T | None:
-    """Awaits a request to a node and returns the result, or None if the node does not respond.
+    """Awaits a request to a node that is about to be killed. Returns the result, or None if the node does not respond.
 
-    The node might still be starting or be affected by another fault. The caller kills the node in either case.
+    A node might not respond because it is still starting or is affected by another fault. The caller kills the node whether or not it
+    responds.
     """
     try:
         return await work

@@ -55,8 +55,8 @@ def faults(record: RunRecord, scale: Scale, top: float) -> tuple[Panel, int]:
 
 
 def family(band: FaultBand) -> str:
-    """Returns the colour family of a fault. A combined fault such as "jitter 5ms±1ms + drop 5%" uses whichever of its parts is listed first
-    in `FAMILY`.
+    """Returns the colour family of a fault. A combined fault such as "jitter 5ms±1ms + drop 5%" takes the family of the part that comes
+    first in `FAMILY`.
     """
     verbs = {band.kind, *(part.split(maxsplit=1)[0] for part in band.text.split(" + ") if band.kind == "mix" and part.strip())}
     return next((family for verb, family in FAMILY.items() if verb in verbs), "other")

@@ -187,7 +187,7 @@ def memory(record: RunRecord, scale: Scale, top: float) -> Panel:
 
 
 def colour(record: RunRecord, process: str) -> int:
-    """Returns the colour index of a process. The proxy gets the first colour that follows those of the nodes."""
+    """Returns the colour index of a process. The nodes get the first colours, and the proxy gets the next one."""
     return (record.nodes.index(process) if process in record.nodes else len(record.nodes)) % COLOURS
 
 

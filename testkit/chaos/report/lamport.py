@@ -26,8 +26,8 @@ from quorate.units import format_duration
 FRAMES_MAX = 60
 """The maximum number of arrows. More would be unreadable."""
 BEFORE = 0.75
-"""The fraction of the arrows that show frames sent before the violation. Most arrows are used for those frames, because the cause precedes
-the violation.
+"""The fraction of the arrows that is reserved for frames sent before the violation. These frames get most of the arrows, because the cause
+precedes the violation.
 """
 PROCESSES_MAX = 6
 """The maximum number of clients that get their own lifeline."""

@@ -1,6 +1,7 @@
 """Shows which nodes could reach each other at any time in the run, as a matrix of links with a time slider.
 
-The page embeds the link states as compact JSON. Without JavaScript, it shows only the time at which the links were at their worst.
+The page embeds the link states as compact JSON. Without JavaScript, the page shows the matrix only for the moment at which the links were
+most impaired.
 """
 
 import json

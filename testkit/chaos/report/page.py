@@ -57,7 +57,7 @@ class CheckView:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """The drawing of the run on the time axis, and the number of rows that did not fit."""
+    """The timeline drawing of a run, together with the number of rows that did not fit in it."""
 
     drawing: Markup
     hidden_rows: int

@@ -39,7 +39,7 @@ class Scale:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """One panel of the drawing, and the y coordinate of its bottom edge."""
+    """One panel of the report's timeline drawing, together with the y coordinate of the panel's bottom edge."""
 
     drawn: Markup
     bottom: float
