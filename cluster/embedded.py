@@ -45,12 +45,14 @@ NAME = "embedded"
 PLACEHOLDER_ADDRESS = f"{NAME}:1"
 """A placeholder for the addresses that the configuration requires. Nothing listens on it."""
 LOG = LogConfig(segment_mib=4, snapshot_mib=8, keep_mib=0)
-"""The log settings of an embedded node. The sizes are small, because segments are preallocated and a single program stores little data. No
-entries are retained for followers.
+"""The settings of an embedded node's replicated log. The sizes are small, because log segments are preallocated and a single program stores
+little data. No entries are retained for followers.
 """
 
 TIMER_TICKS = 10
-"""The timer interval in ticks, equal to a tenth of a second. There are no peers, so only leases and other deadlines depend on the timer."""
+"""The interval of the node's timer, in ticks. It equals a tenth of a second. The timer can be this slow because the node has no peers, so
+only leases and other deadlines depend on it.
+"""
 T = TypeVar("T")
 
 
@@ -153,8 +155,8 @@ class EmbeddedClient(Client):
             await self._stop_node()
 
     async def _run(self, node: Node) -> None:
-        """Runs the node. When the node exits for any reason, including a shutdown of the event loop, the client is closed first so that it
-        does not try to reconnect.
+        """Runs the node. The client is closed before the node exits, so that the client does not try to reconnect. This applies to every
+        kind of exit, including a shutdown of the event loop.
         """
         running = asyncio.create_task(node.run())
         try:
@@ -204,8 +206,8 @@ class EmbeddedClient(Client):
 
 
 def _warn_of_relative_path(config: NodeConfig) -> None:
-    """Logs a warning if a relative data path looks like a mistake. A standalone node refuses to start in this situation. An embedded node
-    only warns, because a program might intentionally keep separate data in each working directory.
+    """Logs a warning if a relative data path looks like a mistake. A standalone node refuses to start in this situation. For an embedded
+    node this is only a warning, because a program might intentionally keep separate data in each working directory.
     """
     main_file = getattr(sys.modules.get("__main__"), "__file__", None)
     script = Path(main_file).resolve() if main_file else None

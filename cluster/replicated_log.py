@@ -32,8 +32,8 @@ A release that adds commands or groups, or changes the effect of a command, must
 
 OLDER_COMMANDS_VERSION = 1
 OLDER_OWN_GROUPS = ("_topics", "_transactions")
-"""The command version of the previous release, and the groups that its built-in services use. Newer commands and groups are not used until
-the rolling upgrade is finished (see node/upgrade.py).
+"""The command version of the previous release, and the groups that the built-in services of that release use. Newer commands and groups are
+not used until the rolling upgrade is finished (see node/upgrade.py).
 """
 
 COMMAND_BYTES_MAX = 2 * 1_048_576

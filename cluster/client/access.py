@@ -15,7 +15,7 @@ from quorate.errors import BadRequest, ProtocolError, QuorateError
 
 
 class UserInfo(NamedTuple):
-    """A user's roles, credentials and limits. The limits apply per node, and 0 means unlimited."""
+    """The description of one user: roles, credentials and limits. The limits apply per node, and 0 means unlimited."""
 
     roles: tuple[str, ...] = ()
     token_count: int = 0

@@ -97,7 +97,9 @@ class Administration:
             raise Uncertain(f"{change.name} may have become the primary: {reason}; check `quorate status` before retrying") from None
 
     async def add(self, member: Member, deadline_ms: int) -> Member:
-        """Adds a learner and returns the added member. If `member` has no storage ID or member number, this method fills it in."""
+        """Adds a node as a learner and returns the added member. If `member` lacks a storage ID or a member number, this method fills in
+        the missing value.
+        """
         group = await self._group(deadline_ms)
         if any(other.name == member.name for other in group.members):
             raise ChangeRefused(f"{member.name} is already a member; if it has lost its disk, run: quorate member replace {member.name}")
@@ -183,7 +185,9 @@ class Administration:
         return found
 
     def _halfway_ms(self, deadline_ms: int) -> int:
-        """Returns the time halfway to the deadline. Waiting for a leader only until then leaves time to query another node."""
+        """Returns the time halfway between now and the deadline. The client waits for a leader only until then, so that it still has time
+        to query another node.
+        """
         now_ms = self._requests.timing.now_ms()
         return now_ms + max(1, (deadline_ms - now_ms) // 2)
 

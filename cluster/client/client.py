@@ -92,7 +92,7 @@ class Internals:
     timing: Timing
     """The client's clock and timers."""
     rng: Random
-    """The client's random number generator. It is reseeded in a forked child."""
+    """The client's random number generator. It is reseeded in a forked child process."""
     background: BackgroundTasks
     """Tasks that are cancelled when the client closes."""
     last_overload: Callable[[], Overloaded | None]
@@ -102,7 +102,7 @@ class Internals:
     kept: dict[object, object] = field(default_factory=dict)
     """State that other packages attach to the client. Each package uses its own key."""
     at_close: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
-    """Cleanup functions that run when the client closes, provided that the cluster is reachable. They run with a time limit."""
+    """Cleanup functions that run, with a time limit, when the client closes. They are skipped if the cluster is unreachable."""
 
 
 class AwaitableClient:
@@ -281,8 +281,8 @@ class Client(AwaitableClient):
         return await self.start() if self._starts_on_enter or self._network.is_closed else self
 
     def _reopen_if_loop_closed(self) -> None:
-        """Replaces the connections if their event loop was closed while the client was still open, for example between two `asyncio.run`
-        calls.
+        """Replaces the client's connections if their event loop was closed while the client was still open. This happens, for example,
+        between two `asyncio.run` calls.
         """
         network = self._network
         if network.loop is not None and network.loop.is_closed() and not network.is_closed:

@@ -17,8 +17,8 @@ from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MA
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
-"""The maximum number of requests in flight on one connection. It is lower than the node's limit on requests per connection, and lower than
-its limit on stored results per session.
+"""The maximum number of requests in flight on one connection. It is lower than two limits that the node enforces: the number of requests
+per connection, and the number of stored results per session.
 """
 QUEUE_MAX = 100_000
 """The maximum number of callers that can wait to send a request. Each waiting caller is a coroutine that uses about two kilobytes."""
@@ -29,8 +29,8 @@ PING_MS_MAX = 750
 second, which is well within an operation's timeout.
 """
 IGNORED_ID = 0
-"""The request ID for requests whose response is ignored. For example, a ping uses this ID, because any data from the node proves that it is
-alive. Other request IDs start at 1.
+"""The ID that is given to requests whose response is ignored. Pings use this ID, because the client needs only to receive some data to know
+that the node is alive. Other request IDs start at 1.
 """
 
 T = TypeVar("T")
@@ -194,8 +194,8 @@ class Connection(Stream):
         self._quiet_since_ms, self._pinged_ms = now_ms, 0
 
     def close(self, because: str) -> None:
-        """Closes the connection without waiting for the TLS shutdown handshake. If the node were paused, that handshake would block, and
-        the requests in flight would not fail promptly.
+        """Closes the connection without waiting for the TLS shutdown handshake. A paused node would never complete that handshake, so the
+        requests in flight would not fail promptly.
         """
         super().close(because)
         if self._transport is not None and is_encrypted(self._transport):
@@ -215,8 +215,8 @@ class Connection(Stream):
 
 
 def _request_frame(request_id: int, method: str, params: tuple[object, ...]) -> bytes:
-    """Encodes a request. Raises BadRequest or TooLarge if the request is invalid or too large to send. The node would close the connection
-    on receiving such a request, and the outcome of all other requests in flight would then be unknown.
+    """Encodes a request. Raises BadRequest or TooLarge if the request is invalid or too large to send. If such a request were sent, the
+    node would close the connection, and the outcome of all other requests in flight would be unknown.
     """
     try:
         frame = pack((REQUEST, request_id, method, params))

@@ -35,8 +35,8 @@ class Leader:
     def __init__(self, network: Network, group: str) -> None:
         self.connection: Connection | None = None
         self.term = 0
-        """The highest term that is known to have had a leader. Any leader of a lower term has been replaced. A term in which no leader has
-        been elected yet is ignored, because that term might not be durable on any node and could be used again.
+        """The highest term that is known to have had a leader. Any leader of a lower term has been replaced. Terms without an elected
+        leader are ignored, because such a term might not be stored on any node's disk yet, and its number could then be used again.
         """
         self._leading_term = 0
         """The term in which the current leader was found, or a lower bound for that term."""
@@ -62,8 +62,8 @@ class Leader:
         network.on_sweep.append(lambda now_ms: self._node_waiters.sweep(now_ms, self.no_leader_error))
 
     def no_leader_error(self) -> QuorateError:
-        """Returns the error for a request that found no leader. If the nodes reject this client, their error is returned. Otherwise the
-        result is an Unavailable error that describes the state of each node.
+        """Returns the error for a request that found no leader. If the nodes reject this client, the result is the error that they sent.
+        Otherwise it is an Unavailable error that describes the state of each node.
         """
         if (refusal := self._network.refusal) is not None:
             return type(refusal)(refusal.message)
@@ -96,7 +96,7 @@ class Leader:
         await found
 
     def close(self) -> None:
-        """Fails all waiters."""
+        """Fails all requests that are waiting for a connection."""
         self.connection = None
         self._leader_waiters.fail(self._network.closed)
         self._node_waiters.fail(self._network.closed)
@@ -142,7 +142,7 @@ class Leader:
     # Leader search
 
     async def _run_search(self) -> None:
-        """Polls every node, with backoff, until a leader is found or no waiters remain."""
+        """Polls every node, with backoff, until a leader is found or no request is waiting for one."""
         attempt = 0
         while self.connection is None and (self._leader_waiters or self._node_waiters or attempt == 0):
             for endpoint in list(self._network.endpoints):

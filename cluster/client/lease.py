@@ -20,8 +20,8 @@ from quorate.errors import LeaseNotFound, QuorateError
 from quorate.forks import call_in_forked_child
 
 ROUNDING_MS = 1
-"""The allowance for rounding. The client's and the leader's clocks are rounded down to whole milliseconds, so a lease can expire this much
-earlier than its TTL implies.
+"""The safety margin for clock rounding. The client and the leader both round times down to whole milliseconds, so a lease can expire this
+much earlier than its TTL implies.
 """
 KEEP_ALIVES_PER_TTL = 3
 """The number of keep-alives per TTL. With three, the lease survives lost keep-alives or a failover that takes a third of the TTL."""
@@ -129,7 +129,7 @@ class Lease:
             self._expiry = self._requests.timing.call_later(left_ms, self._watch_expiry)
 
     def _on_forked(self) -> None:
-        """Marks the lease as lost in a forked child, which neither renews the lease nor learns when it expires."""
+        """Marks the lease as lost in a forked child process, because the child neither renews the lease nor learns when it expires."""
         # A task that waits for `lost` belongs to an event loop that is closed, or whose thread does not exist in the child.
         with suppress(RuntimeError):
             self.lost.set()

@@ -39,8 +39,8 @@ OTHER_CLUSTER = "belongs to another cluster with the same name: its ID is {}, ex
 AVOID_MS = 1000
 """How long the client avoids a node that appears to be partitioned. This applies only to reads that any node can serve."""
 REOPEN_SWEEPS = 40
-"""While requests are pending, lost connections are reopened after this many timeout checks (about two seconds), because the client might
-soon need another node.
+"""The number of periodic timeout checks (about two seconds' worth) after which lost connections are reopened. They are reopened only while
+requests are pending, because the client might then soon need another node.
 """
 
 
@@ -117,8 +117,8 @@ class Network:
         self.on_silent: list[Callable[[Connection], None]] = []
         """Callbacks that run during each periodic timeout check, once for each connection with an outstanding ping."""
         self.on_sweep: list[Callable[[int], bool]] = []
-        """Callbacks that run during each periodic timeout check. Each callback receives the current time and returns True if it still has
-        waiting requests.
+        """Callbacks that run during each periodic timeout check. Each callback receives the current time, and returns True if any of the
+        requests that it tracks is still waiting.
         """
 
         self._resolve = resolve
@@ -173,8 +173,8 @@ class Network:
         return avoided
 
     def avoid(self, connection: Connection) -> None:
-        """Makes the client prefer other nodes for a while. It is called when this node has failed a request that any node should be able to
-        serve.
+        """Makes the client prefer other nodes to the given one for a while. It is called when the given node has failed to serve a request
+        that any node should be able to serve.
         """
         for endpoint in self.endpoints:
             if endpoint.connection is connection:
@@ -232,9 +232,9 @@ class Network:
         """Returns True if the client is allowed to use the node at `endpoint`.
 
         A cluster that was restored from a backup can have the same name as the original, and the client uses only one of the two clusters.
-        The client switches clusters when no node of its current cluster responds. It also switches if it has not found a leader yet and
-        then finds one in the other cluster. In that case, the first node that responded might be left over from a cluster that is no longer
-        in use.
+        The client switches clusters when no node of its current cluster responds. It also switches if it has never found a leader in its
+        current cluster and finds one in the other cluster. In that case, the client probably chose its current cluster because a leftover
+        node of an abandoned cluster responded first.
         """
         if cluster_id and self.cluster_id not in ("", cluster_id):
             others = [each for each in self.endpoints if each.is_responsive and each is not endpoint]
@@ -280,7 +280,7 @@ class Network:
             self.open(endpoint)
 
     async def _connect(self, endpoint: Endpoint) -> None:
-        """Makes one connection attempt. Name resolution has no timeout, because it blocks only this background task."""
+        """Makes one connection attempt. Name resolution needs no timeout here, because a slow lookup blocks only this background task."""
         problem, endpoint.problem = endpoint.problem, "the host name has not been resolved yet; check that the DNS server is responding"
         try:
             try:
@@ -368,8 +368,8 @@ class Network:
     # Deadline and liveness checks for all connections
 
     def begin_sweeping(self) -> None:
-        """Starts the timer for the periodic timeout check. Hot paths test `is_sweeping` first, which is cheaper than calling
-        this method.
+        """Starts the timer for the periodic timeout check. Performance-critical callers first check the `is_sweeping` attribute, which is
+        cheaper than calling this method.
         """
         if not self.is_sweeping and not self.is_closed:
             self.is_sweeping = True
@@ -412,7 +412,9 @@ class Network:
         return BadRequest(self.closed_because)
 
     def leave_to_parent(self) -> None:
-        """Detaches the connections in a forked child. The child never uses them, and they stay open for the parent."""
+        """Detaches the client from its connections in a forked child process. The child never uses the connections, and they stay open for
+        the parent.
+        """
         self.is_closed = True
         self.closed_because = (
             "this client was connected before fork(), and its connections belong to the parent process; reconnect in the child"

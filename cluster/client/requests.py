@@ -14,8 +14,8 @@ from quorate.errors import ChangeRefused, Forbidden, NotLeader, Overloaded, Quor
 IMMEDIATE_RETRIES = 2
 """The number of retries without backoff. A redirect or a lost connection should not add a delay."""
 LEADER_WAIT_MS = 300
-"""How long a read that any node can serve waits for the leader before it is sent to another node. This is about the duration of
-a failover.
+"""How long the client waits for the leader before it sends a read to another node. This applies only to reads that any node can serve. The
+value is about the duration of a failover.
 """
 ATTEMPT_MS_MAX = 2_000
 """The timeout of each attempt when a request can be served by any node. After a timeout, the next attempt goes to another node."""

@@ -13,8 +13,8 @@ from quorate.backoff import Backoff
 from quorate.errors import Overloaded, QuorateError
 
 FAILOVER_STEP_MS = 10
-"""The increase in the retry delay from one attempt to the next, during the first attempts. It is small, because an election takes only tens
-of milliseconds and longer delays would prolong the outage that callers see.
+"""The amount by which the retry delay grows with each of the first few attempts. It is small, because an election takes only tens of
+milliseconds and longer delays would prolong the outage that callers see.
 """
 FAILOVER_ATTEMPT_COUNT = 25
 """The number of attempts that use short retry delays. Together they take about a second. A failure that lasts longer is treated as an

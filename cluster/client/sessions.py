@@ -35,7 +35,9 @@ complete. The nodes store a result for each sequence number in that range.
 
 
 class Session:
-    """An open session. For each write, call `begin` once, then `envelope` for every attempt to send the write, and finally `end` once."""
+    """An open client session. For each write, call `begin` once, then call `envelope` for every attempt to send the write, and finally call
+    `end` once.
+    """
 
     is_exactly_once = True
 
@@ -78,7 +80,9 @@ class Session:
 
 
 class NoSession:
-    """A stand-in for Session when `exactly_once` is false. A write with an unknown outcome cannot be retried."""
+    """A stand-in for Session that is used when `exactly_once` is false. Without a session, a write with an unknown outcome cannot be
+    retried.
+    """
 
     is_exactly_once = False
     is_full = False
@@ -135,7 +139,9 @@ class SessionKeeper:
             self.current = None
 
     async def close(self, deadline_ms: int) -> None:
-        """Asks the cluster to close the session if the deadline has not passed. Otherwise the session is left to expire."""
+        """Asks the cluster to close the session. If the deadline has already passed, no request is sent and the session is left
+        to expire.
+        """
         session, self.current = self.current, None
         if isinstance(session, Session) and self._requests.timing.now_ms() < deadline_ms:
             with suppress(QuorateError):

@@ -73,8 +73,8 @@ class GroupStatus:
     refuses_writes: bool = False
     """True if the group rejects writes because a majority of its voters are low on disk space."""
     caught_up: bool | None = None
-    """True if the node has caught up with the group's leader, which is a condition of the `/ready` endpoint. It is `None` if the node does
-    not report this field.
+    """True if the node has caught up with the group's leader. The `/ready` endpoint succeeds only if this is the case. The value is `None`
+    if the node does not report this field.
     """
 
 
@@ -143,8 +143,8 @@ class NodeStatus:
     store_bytes: int = 0
     """The memory used by the data and history of all groups."""
     quota_bytes: int = 0
-    """The effective storage quota, which is the smallest quota that is configured on this node or on any voter. It is 0 if there is no
-    quota.
+    """The effective storage quota, which is the smallest of the quotas that are configured on this node and on the voters. It is 0 if there
+    is no quota.
     """
     quota_node: str = ""
     """The name of the node whose quota determines `quota_bytes`."""

@@ -123,7 +123,7 @@ def value(key: Text) -> Subject:
 
 
 def version(key: Text) -> Subject:
-    """Selects the version of `key` for a comparison. The version counts the puts since the key was created, and is 0 if the key does not
+    """Selects the version of `key` for a comparison. The version is the number of puts since the key was created, or 0 if the key does not
     exist.
     """
     return Subject(key, Target.VERSION)

@@ -32,7 +32,9 @@ it once the caller has read the buffered events.
 BUFFER_BYTES_MAX = 16 << 20
 """The maximum size of the events that are buffered for a slow caller."""
 STATUS_POLL_MS = 1_500
-"""The interval for polling the nodes that serve watches. The client moves its watches off a partitioned node after about two intervals."""
+"""The interval for polling the status of the nodes that serve watches. The client moves its watches off a partitioned node after about two
+intervals.
+"""
 UNREADY_COUNT_MAX = 2
 """The number of consecutive "not ready" reports after which the client moves its watches to another node. A single report is not enough,
 because a brief election should not move every watch.
@@ -68,7 +70,7 @@ class Watch:
         self._timeout_ms = timeout_ms
         self._has_started = False
         self._partial = 0
-        """The revision of the last received event. That revision may be incomplete."""
+        """The revision of the last received event. More events of that revision may still arrive."""
         self._seen = 0
         """The number of events received for revision `_partial`."""
         self._skip = 0
@@ -131,7 +133,9 @@ class Watch:
     # Notifications from the node
 
     def _on_events(self, payload: bytes) -> None:
-        """Buffers one batch. An empty batch only advances the revision and does not wake the reader."""
+        """Buffers one batch of events. An empty batch only advances the watch's revision, and does not wake the task that is waiting for an
+        event.
+        """
         batch = decode_batch(payload)
         events = self._events
         held = len(events)
@@ -215,8 +219,8 @@ class Watches:
         # The references are weak, so that a watch ends when its caller drops it without closing it.
         self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
         self.awaited: set[Watch] = set()
-        """Strong references to the watches on which a task is waiting for an event. Without these references, the garbage collector could
-        destroy the waiting task.
+        """Strong references to each watch that a task is currently awaiting. Without these references, the garbage collector could destroy
+        the waiting task.
         """
         self._is_polling = False
         self._unready: dict[Connection, int] = {}
@@ -252,7 +256,7 @@ class Watches:
         connection.notify_threadsafe("unwatch", (self._requests.group, id))
 
     def leave_to_parent(self) -> None:
-        """Detaches the watches in a forked child, which receives no events."""
+        """Detaches the watches in a forked child process. The child receives no events."""
         for watch in list(self._active.values()):
             watch.connection = None
 

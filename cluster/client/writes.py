@@ -21,7 +21,9 @@ WINDOW_POLL_MS = 5
 reached only when one write is stuck and thousands of later writes have completed.
 """
 LOCKED_BACKOFF_MS = Backoff(2, 50)
-"""The upper bounds of the retry delays for a locked key. Each delay is random, so that writers of the same key do not retry together."""
+"""The upper bounds of the delays between retries of a write to a locked key. Each delay is random, so that clients that write the same key
+do not retry at the same time.
+"""
 
 
 class Writes:

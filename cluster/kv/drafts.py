@@ -141,8 +141,8 @@ class Draft:
             raise Refusal(LIMIT_REACHED, StoredMessage.LEASE_FULL.format(id=id, limit=LEASE_KEYS_MAX), LEASE_KEYS_MAX)
 
     def _count_result(self, partial: PartialResult) -> PartialResult:
-        """Checks that the results of a transaction still fit in one response after another result is added. The first result is accepted
-        regardless of its size.
+        """Adds a result to the size of a transaction's response, and checks that the response is still within the size limit. The first
+        result is accepted regardless of its size.
         """
         size = len(partial[1])
         if self._result_bytes and self._result_bytes + size > RANGE_BYTES_MAX:
@@ -168,8 +168,8 @@ def _invalid_operation() -> Refusal:
 
 
 def transact(store: Store, queues: Queues | None, comparisons: object, then: object, otherwise: object) -> bytes:
-    """Executes a transaction and returns the encoded TxnResult. The wait queue cache (`queues`) is None as long as a node that runs an
-    older release might replay the log.
+    """Executes a transaction and returns the encoded TxnResult. The `queues` argument is the cache of lock wait queues. It is None as long
+    as the log might be replayed by a node that runs an older release.
     """
     if type(comparisons) is not list or type(then) is not list or type(otherwise) is not list:
         raise bad_request(StoredMessage.INVALID_TRANSACTION.format())
@@ -241,7 +241,7 @@ def _evaluate(store: Store, comparison: object) -> bool:
 
 
 def _target(record: bytes | None, target: int) -> bytes | int:
-    """Returns the field that a comparison tests, or a zero value if the key does not exist."""
+    """Returns the attribute of a key that a comparison tests, such as the key's version. Returns a zero value if the key does not exist."""
     value, created, modified, version, lease = (b"", 0, 0, 0, 0) if record is None else fields(record)
     return (value, version, created, modified, lease)[target]
 

@@ -1,4 +1,4 @@
-"""Encodes the results of key-value operations directly from the store's packed records."""
+"""Encodes the results of key-value operations directly from the store's records, which are already encoded as msgpack."""
 
 from itertools import islice
 
@@ -9,8 +9,8 @@ from quorate.cluster.kv_api.codes import OK
 from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 
 PartialResult = tuple[int, bytes]
-"""An encoded result that lacks its revision, because the revision is known only at the end of a transaction. It is a pair: the size of the
-result array, and the packed fields that follow the revision.
+"""An encoded result that lacks its revision, because the revision is known only at the end of a transaction. It is a pair: the length of
+the result array, and the encoded fields that follow the revision.
 """
 
 NIL = b"\xc0"
@@ -18,24 +18,24 @@ NIL = b"\xc0"
 
 _PAIR = b"\x92"
 _HEADERS = [bytes((0x90 + size, OK)) for size in range(16)]
-"""For each array size, the packed array header followed by the OK status."""
+"""The encoded start of a successful result, for each array length: the msgpack array header, followed by the OK status."""
 EMPTY_RANGE: PartialResult = 5, pack(0) + pack(False) + pack(())
 
 
 def result_of(partial: PartialResult, revision: int) -> bytes:
-    """Completes a partial result and returns the packed array [0, revision, ...]."""
+    """Inserts the revision into a `PartialResult` and returns the encoded array [0, revision, ...]."""
     size, rest = partial
     result: bytes = _HEADERS[size] + pack(revision) + rest
     return result
 
 
 def pack_pair(key: bytes, record: bytes | None) -> bytes:
-    """Packs [key, record], or nil if there is no record."""
+    """Encodes a [key, record] pair as msgpack. Returns the encoding of nil if there is no record."""
     return NIL if record is None else _PAIR + pack(key) + record
 
 
 def pack_pairs(parts: list[bytes]) -> bytes:
-    """Combines packed pairs into a packed array."""
+    """Combines encoded [key, record] pairs into one encoded array."""
     header: bytes = packer.pack_array_header(len(parts))
     return header + b"".join(parts)
 
@@ -45,8 +45,8 @@ def get_result(key: bytes, record: bytes | None) -> PartialResult:
 
 
 def range_result(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Overlay) -> PartialResult:
-    """Returns the `PartialResult` of a range read. Records in the overlay take precedence over the store's records. The overlay holds
-    either historical records or the pending writes of a transaction.
+    """Returns the `PartialResult` of a range read. The `overlay` argument holds either historical records or the pending writes of a
+    transaction. Its records take precedence over the store's records.
     """
     total = store.count(start, end, overlay)
     if not total:

@@ -24,7 +24,9 @@ history close to its actual memory use.
 """
 
 Event = tuple[int, bytes, bytes | None, bytes | None]
-"""A change: (revision, key, new record or None if deleted, previous record or None). The records are in the store's packed format."""
+"""One change to a key, as the tuple (revision, key, new record, previous record). The new record is None if the key was deleted, and the
+previous record is None if the key did not exist. Both records are encoded as in the store.
+"""
 
 Segment = list[Event]
 
@@ -36,7 +38,9 @@ def event_size(event: Event) -> int:
 
 
 class History:
-    """The changes in revision order. All changes of one revision are in the same segment."""
+    """The recent changes to a store, in revision order. The changes are kept in segments, and all changes of one revision are in the same
+    segment.
+    """
 
     def __init__(self, compacted: int = 0) -> None:
         self.compacted = compacted
@@ -73,7 +77,9 @@ class History:
         return revision
 
     def seal(self) -> None:
-        """Closes the open segment at the end of a revision, and evicts the oldest segments while the history exceeds its limits."""
+        """Closes the segment that is being filled, and evicts the oldest segments until the history is within its limits. It is called at
+        the end of a revision.
+        """
         assert self.tail, self.compacted
         self._firsts.append(self.tail[0][0])
         self._sizes.append(self.tail_bytes)
@@ -142,7 +148,7 @@ class History:
             self.seal()
 
     def _since(self, revision: int) -> list[Segment]:
-        """Returns the segments that contain changes after `revision`, with earlier changes trimmed from the first one."""
+        """Returns the segments that contain changes after `revision`. Any earlier changes are trimmed from the first segment."""
         assert revision >= self.compacted, (revision, self.compacted)
         at = max(0, bisect_right(self._firsts, revision) - 1)
         segments = self._segments[at:]

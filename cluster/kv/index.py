@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
 CHUNK_KEYS_MAX = 1_024
-"""The number of keys above which a chunk is split. Larger chunks make insertions move more memory, and smaller chunks make the list of
-chunks longer.
+"""The number of keys above which a chunk is split. With larger chunks, each insertion moves more memory. With smaller chunks, the list of
+chunks is longer.
 """
 
 

@@ -53,7 +53,9 @@ KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 
 
 
 class KeyValueMachine:
-    """The StateMachine for the operations in kv_api/commands.py. `deadlines` holds the lease expiry times, which only the leader tracks."""
+    """The state machine of the key-value store. It executes the operations in kv_api/commands.py. The `deadlines` attribute holds the lease
+    expiry times, which only the leader tracks.
+    """
 
     newest_version = max(codes.VERSIONS.values())
     older_version = OLDER_COMMANDS_VERSION
@@ -61,8 +63,8 @@ class KeyValueMachine:
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules
         self.on_prepared: Callable[[], None] | None = None
-        """A callback that runs whenever a branch of a distributed transaction is prepared. The node uses it to ensure that the branch is
-        eventually committed or rolled back.
+        """A callback that runs whenever a branch of a distributed transaction is prepared. The node uses this callback to ensure that the
+        branch is eventually committed or rolled back.
         """
         self.version: int | None = None
         self._adopt(Store(rules))
@@ -335,8 +337,8 @@ def _packed(*fields: object) -> bytes:
 
 
 class _EncodedKeys(KeyValueMachine):
-    """A state machine that keeps a snapshot in encoded form and only changes its revision to `index`. Decoding and re-encoding a million
-    keys would take seconds.
+    """A state machine that is used only to rewrite a snapshot. It sets the snapshot's revision to `index` and leaves the keys encoded,
+    because decoding and re-encoding a million keys would take seconds.
     """
 
     def __init__(self, index: int) -> None:

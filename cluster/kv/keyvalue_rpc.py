@@ -34,15 +34,17 @@ if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
-"""The maximum number of keep-alive requests that can wait for a proposed lease expiry to be applied or to fail. A lease usually has only
-one or two clients.
+"""The maximum number of waiting keep-alive requests. A request waits if the leader has already proposed to expire its lease and the outcome
+of that proposal is not known yet. A lease usually has only one or two clients.
 """
 BLOCKED_POLL_S = 0.02
-"""The interval for checking whether the clients of blocked watches have read their pending data."""
+"""The interval for checking whether a watch that was paused by a full send buffer can resume."""
 PROGRESS_S = 1.0
 """The interval at which idle watches receive the current revision when the store changes slowly."""
 PROGRESS_WATCHES_MAX = 1_000
-"""The target number of progress notifications per PROGRESS_S. A group with more watches than this reports progress less often."""
+"""The target number of progress notifications per PROGRESS_S. If a group has more watches than this number, each watch is notified less
+often.
+"""
 WATCHES_PER_USER_MAX = WATCHERS_MAX // 2
 """The maximum number of watches per user, so that one user cannot exhaust the node's limit."""
 GAUGES = {
@@ -53,7 +55,7 @@ GAUGES = {
 """The name and help text of each per-group metric."""
 
 TRIM_S = 5.0
-"""The timeout for a compaction that is proposed to keep the store within its quota."""
+"""The timeout for the automatic compaction that keeps the store within its quota."""
 
 
 class KeyValueService(Service):
@@ -190,8 +192,8 @@ class KeepAlives:
         return found.ttl_ms
 
     def _retry(self) -> None:
-        """Retries the waiting keep-alive requests. Each request is waiting for a proposed lease expiry, which may have been
-        applied by now.
+        """Retries the waiting keep-alive requests. Each request is waiting for the outcome of a proposal to expire its lease, and that
+        outcome may be known by now.
         """
         pending, self._pending = self._pending, []
         for connection, id, lease in pending:
@@ -370,7 +372,7 @@ class _PendingWatch:
 
 
 class _Sink:
-    """Sends the events of one watch to its client."""
+    """Sends the events of one watch to the client that started the watch."""
 
     def __init__(self, watching: GroupWatches, connection: ServerConnection, id: int) -> None:
         self._watching = watching

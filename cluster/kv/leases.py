@@ -18,13 +18,13 @@ from heapq import heapify, heappop, heappush
 from quorate.cluster.kv_api.commands import encode, lease_expire
 
 EXPIRIES_PER_CALL = 256
-"""The maximum number of lease expiries that are proposed at once, because deleting the leases' keys delays other commands. The remaining
-expiries are proposed 100 ms later.
+"""The maximum number of lease expiries that the leader proposes at once. The number is limited because deleting the leases' keys delays
+other commands. The remaining expiries are proposed 100 ms later.
 """
 
 EXPIRED_KEYS_PER_CALL = 10_000
-"""The number of attached keys at which no more leases are added to a batch of expiries. The limit exists because other requests wait while
-the keys are deleted.
+"""The limit on the number of keys that one batch of lease expiries deletes. Once the batch reaches this number, no more leases are added to
+it. The limit exists because other requests wait while the keys are deleted.
 """
 
 RETRY_MS = 2_000
@@ -33,13 +33,15 @@ proposed again.
 """
 
 QUEUE_SLACK = 1_024
-"""Removed leases stay in the deadline heap until their deadlines pass. The heap is rebuilt when its length exceeds `2 * lease count +
-QUEUE_SLACK`.
+"""The number of extra entries that the heap of lease deadlines can hold before it is rebuilt. Removed leases stay in the heap until their
+deadlines pass. The heap is rebuilt when its length exceeds `2 * lease count + QUEUE_SLACK`.
 """
 
 
 class Lease:
-    """A lease. `granted` is the log index of its grant, which distinguishes it from a later lease with the same ID."""
+    """The replicated state of one lease. `granted` is the log index of the command that granted the lease. This index distinguishes the
+    lease from a later lease with the same ID.
+    """
 
     __slots__ = ("granted", "id", "keys", "owner", "ttl_ms")
 
@@ -143,7 +145,7 @@ class Deadlines:
         return max(0, known[1] - now_ms)
 
     def overdue(self, now_ms: int, term: int) -> Iterable[bytes]:
-        """Returns the expiry commands to propose now."""
+        """Returns the commands that the leader should propose now to expire overdue leases."""
         if term < self._term:
             return []
         self._observe(now_ms, term)

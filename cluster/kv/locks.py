@@ -22,9 +22,9 @@ from quorate.cluster.kv_api.limits import Refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
 
 ENDED_MAX = 20_000
-"""The maximum number of finished branches whose outcome is remembered (about 4 MB). Only branches that had been prepared are counted. The
-outcomes are used to respond to retried FINISH commands. A retried PREPARE command does not need them, because its client session already
-ensures that it is applied only once.
+"""The maximum number of finished branches whose outcome is remembered. This many outcomes take about 4 MB. Only branches that had been
+prepared are counted. The outcomes are used to respond to retried FINISH commands. They are not needed for a retried PREPARE command,
+because the client session already ensures that the command is applied only once.
 """
 ROLLBACKS_MAX = 100_000
 """The maximum number of remembered rollbacks of branches that were never prepared in this store (about 20 MB).
@@ -34,7 +34,7 @@ From then on, the store prepares a transaction only if it started later than eve
 rollback is therefore always rejected.
 """
 OLDEST_COUNT = 1_000
-"""The number of eviction candidates that are fetched at once from the remembered branch outcomes, oldest first."""
+"""The number of branch IDs that are selected at once for eviction from the remembered outcomes. The oldest branches are selected first."""
 
 ITEM_BYTES = 400
 """The approximate memory overhead of one locked key or range."""
@@ -57,8 +57,8 @@ class Branch(NamedTuple):
     """A prepared branch, which is the part of a distributed transaction that uses this store."""
 
     began: int
-    """The start time of the transaction, by the coordinator's clock. When two transactions conflict, the older one is allowed to retry for
-    longer.
+    """The start time of the transaction, by the coordinator's clock. When two transactions conflict, the older one keeps retrying longer
+    than the newer one.
     """
     reads: tuple[KeyRead, ...]
     ranges: tuple[RangeRead, ...]
@@ -99,7 +99,9 @@ class Locks:
         self._leases: dict[int, Holders] = {}
 
     def add(self, id: str, branch: Branch) -> None:
-        """Acquires the locks of a branch. The caller must have checked that they do not conflict with other branches."""
+        """Acquires the locks of a branch. The caller must have checked that these locks do not conflict with the locks of other
+        branches.
+        """
         self.branches[id] = branch
         self.byte_count += branch.size
         if not self.rules.locks():
@@ -115,7 +117,7 @@ class Locks:
                 self._leases.setdefault(lease, {})[id] = None
 
     def remove(self, id: str) -> Branch | None:
-        """Releases the locks of a branch and returns the branch, or None if it is not prepared."""
+        """Releases the locks of a branch and returns the branch. Returns None if no prepared branch has this ID."""
         branch = self.branches.pop(id, None)
         if branch is None:
             return None
@@ -192,8 +194,8 @@ class Outcomes:
         self.forgotten_rolled_back = 0
         """The latest start time among the branches that were evicted from `rolled_back`."""
         self._oldest: deque[str] = deque()
-        """The IDs of the oldest branches in `ended`, which are evicted next. They are fetched in batches, because a dict has to scan all of
-        its deleted slots to find its first key.
+        """The IDs of the oldest branches in `ended`, which are evicted next. The IDs are fetched in batches, because finding the first key
+        of a Python dict is slow after many deletions.
         """
 
     def add(self, id: str, began: int, revision: int) -> None:

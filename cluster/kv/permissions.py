@@ -58,8 +58,8 @@ def written_key(command: bytes) -> bytes | None:
 
 
 def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
-    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command. It also returns None until a rolling
-    upgrade is finished, because the previous release does not support lease owners.
+    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command. During a rolling upgrade, it always
+    returns None, because the previous release does not support lease owners.
     """
     if not isinstance(machine := replica.machine, KeyValueMachine):
         return None
@@ -98,8 +98,8 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
 def redacted(group: str, result: bytes, caller: Caller) -> bytes:
     """Removes the name of a locked key from an error if the caller is not allowed to read that key.
 
-    Such an error can occur when deleting a range or revoking a lease. The state machine cannot omit the name itself. Its results are stored
-    in client sessions, so they must be identical on all replicas, whichever release they run.
+    Such an error can occur when deleting a range or revoking a lease. The state machine itself cannot omit the name, because its results
+    are stored in client sessions and must be identical on all replicas, even on replicas that run an older release.
     """
     if not result.startswith(_LOCKED):
         return result

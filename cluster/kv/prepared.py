@@ -1,7 +1,8 @@
-"""Branches of distributed transactions in one store. PREPARE validates and locks a branch, and FINISH commits or rolls it back.
+"""Branches of distributed transactions in one store. PREPARE validates a branch and locks its keys, and FINISH commits the branch or rolls
+it back.
 
 A prepared branch must always be able to commit, so all checks happen during PREPARE. Both commands are idempotent and can arrive in any
-order. See locks.py for the locks that are held in between.
+order. See locks.py for the locks that are held between the two commands.
 """
 
 from quorate.cluster.kv.locks import Branch, Outcomes
@@ -110,7 +111,7 @@ def _write(store: Store, branch: Branch) -> int:
 
 
 def _validate(store: Store, branch: Branch) -> None:
-    """Rejects a branch if anything that it has read has changed."""
+    """Rejects a branch if any key or range has changed since the branch read it."""
     for key, revision in branch.reads:
         record = store.records.get(key)
         if (0 if record is None else fields(record)[2]) != revision:
@@ -134,7 +135,7 @@ def _changed(key: bytes) -> Refusal:
 
 
 def _check_lease(store: Store, id: int) -> None:
-    """Rejects a write whose lease has ended or has reached its key limit."""
+    """Rejects a write that would attach a key to a lease, if the lease has ended or already has the maximum number of keys."""
     if not id:
         return
     lease = store.leases.get(id)

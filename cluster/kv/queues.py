@@ -53,8 +53,8 @@ class Queues:
         return {key: created for created, key in found if created}
 
     def _update(self, order: Order, start: bytes, end: bytes, revision: int, changes_max: int) -> bool:
-        """Updates the cached key order of a queue from the history. Returns False if the queue must be reread instead. That happens if
-        there are more than `changes_max` changes, or if a new key does not belong at the end of the queue.
+        """Updates the cached key order of a queue from the history. Returns False if the queue must be reread instead. Rereading is
+        necessary if there are more than `changes_max` changes, or if a new key would have to be inserted before the end of the queue.
         """
         for count, (_, key, record, _) in enumerate(self._store.history.since(revision)):
             if count >= changes_max:

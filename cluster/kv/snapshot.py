@@ -35,14 +35,12 @@ END = 5
 PREPARED = 6
 OUTCOMES = 7
 OWNED_LEASES = 8
-"""The type tag of a snapshot array that holds leases with owners. It is written only if a lease has an owner, which cannot happen until the
-rolling upgrade from the previous release is finished.
+"""The type tag of a snapshot array that holds leases with owners. Such an array is written only if a lease has an owner. Leases get owners
+only after the rolling upgrade from the previous release is finished.
 """
 
 SLICE_BYTES = 262_144
-"""The target size of each array in a snapshot. Together with SLICE_ITEMS, this size keeps each encoding or restoring step well
-below 2 ms.
-"""
+"""The target size of each array in a snapshot. This size and SLICE_ITEMS keep the time to encode or restore one array well below 2 ms."""
 
 SLICE_ITEMS = 1_000
 ITEM_WEIGHT = SLICE_BYTES // SLICE_ITEMS
@@ -59,7 +57,7 @@ class FrozenView:
     def __init__(self, store: Store) -> None:
         self.head = (VERSION, store.revision, store.history.compacted)
         self.leases = list(store.leases)
-        """The leases. The view reads only their immutable fields."""
+        """The store's leases. The view reads only the immutable fields of each lease."""
         self.segments = store.history.freeze()
         self.branches = list(store.locks.branches.items())
         self.outcomes = store.locks.outcomes.copy()

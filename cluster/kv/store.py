@@ -19,13 +19,13 @@ from quorate.cluster.kv.locks import Locks, Rules
 from quorate.cluster.kv.records import SHARD_MASK, Records
 
 HAS_LEASE = 0x95
-"""The first byte of a record that has a lease, which is the header of a five-element array."""
+"""The first byte of a record that has a lease. This byte is the msgpack header of a five-element array."""
 
 Fields = tuple[bytes, int, int, int, int]
 """An unpacked record: (value, create revision, mod revision, version, lease ID)."""
 
 KEYS_FREED_PER_STEP = 2_000
-"""The number of keys freed per step, which takes about 0.3 ms."""
+"""The number of keys that `Store.free` frees in one step. A step takes about 0.3 ms."""
 
 packer = Packer(autoreset=True, use_bin_type=True)
 pack = packer.pack
@@ -57,8 +57,8 @@ def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> b
 
 
 class SavedRecords:
-    """The original records of keys that were replaced or deleted after a `FrozenView` was created. Only records that the view has not read
-    yet are saved.
+    """The original records of keys that were replaced or deleted after a `FrozenView` was created. A record is saved only if the view has
+    not read it yet.
     """
 
     __slots__ = ("read", "records")
@@ -89,7 +89,7 @@ class Store:
         """The original records that the store has saved for each open `FrozenView`."""
 
     def put(self, key: bytes, value: bytes) -> int:
-        """Writes one key without a lease and returns the new revision. This is an inlined version of `write` for the hot path."""
+        """Writes one key without a lease and returns the new revision. This method is a faster, specialized version of `write`."""
         revision = self.revision = self.revision + 1
         shard = self.records.shards[hash(key) & SHARD_MASK]
         old = shard.get(key)
@@ -116,8 +116,8 @@ class Store:
         return revision
 
     def delete(self, key: bytes) -> int:
-        """Deletes one key and returns the number of deleted keys (0 or 1). This is an inlined version of `write`, because deletes are
-        frequent: every lock release is a delete.
+        """Deletes one key and returns the number of deleted keys (0 or 1). This method is a faster, specialized version of `write`. Its
+        speed matters because every lock release is a delete.
         """
         old = self.records.pop(key)
         if old is None:
@@ -165,8 +165,8 @@ class Store:
         return previous if changed else record
 
     def overlay_at(self, start: bytes, end: bytes, revision: int) -> "Overlay":
-        """Returns the past records of the keys in a range that have changed since `revision`. Applying this overlay to the store gives the
-        range's state at that revision.
+        """Finds the keys in a range that have changed since `revision`, and returns the record that each key had at that revision.
+        Overlaying these records on the store gives the range's state at that revision.
         """
         return self.history.before(start, end, revision) if 0 < revision < self.revision else {}
 

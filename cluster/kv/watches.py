@@ -37,8 +37,8 @@ from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Compacted, QuorateError
 
 PROGRESS_PER_HISTORY = 4
-"""The number of progress reports that are sent in the time that it takes new events to fill the whole history. With four reports, a
-disconnected client can still resume until three quarters of the history has been overwritten.
+"""The number of progress reports that are sent while new events replace the entire history once. With four reports, a disconnected client
+can still resume until three quarters of the history has been overwritten.
 """
 PROGRESS_BATCHES_MAX = 500
 """The maximum number of empty batches that one call of `advance` sends. Sending this many takes about 1 ms."""
@@ -66,7 +66,7 @@ class Watcher:
         self.cursor = cursor
         """The revision up to which all changes have been delivered."""
         self.skip = 0
-        """The number of events that have already been delivered from an incomplete revision. That revision is later than `cursor`."""
+        """The number of events that have already been delivered from a partly delivered revision. That revision is later than `cursor`."""
         self.reported = cursor
         """The revision of the last batch that was sent. The client would resume from this revision."""
         self.sink = sink
@@ -79,12 +79,12 @@ class Watcher:
         return f"<Watcher {self.start!r}..{self.end!r} at {self.cursor}+{self.skip} {state}>"
 
     def resume(self) -> None:
-        """Resumes deliveries to a sink that was full. The caller must call `advance` soon afterwards."""
+        """Resumes deliveries to a sink that was full. The caller must call `WatchHub.advance` soon after this method."""
         self._hub._resume(self)
 
     def progress(self) -> None:
         """Requests a progress report. Once the watcher has caught up, it receives a batch even if there are no events. The caller must call
-        `advance` soon afterwards.
+        `WatchHub.advance` soon after this method.
         """
         self._hub._request_progress(self)
 
@@ -156,7 +156,7 @@ class WatchHub:
 
     @property
     def is_progress_urgent(self) -> bool:
-        """True if the last reported revision is about to be evicted from the history or has been compacted."""
+        """True if the revision in the last progress report is about to be evicted from the history, or has already been compacted."""
         return (
             self._unreported_count * PROGRESS_PER_HISTORY >= HISTORY_EVENTS_MAX
             or self._unreported_bytes * PROGRESS_PER_HISTORY >= HISTORY_BYTES_MAX
@@ -199,8 +199,8 @@ class WatchHub:
                 self._fall_behind(watcher)
 
     def _end_after_rollback(self, revision: int) -> None:
-        """Ends every watch that has delivered a change that was later rolled back by a failover of the log shipping engine. The revisions
-        of the lost changes will be reused for other changes.
+        """Ends the watches that have delivered changes that no longer exist. With the log shipping engine, a failover can roll back changes
+        that were already applied, and their revisions are then reused for other changes.
         """
         self._progress_revision = min(self._progress_revision, revision)
         for watcher in [watcher for watcher in self._watchers if watcher.cursor > revision]:

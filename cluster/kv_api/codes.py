@@ -63,10 +63,11 @@ COUNT_ONLY = 2
 DESCENDING = 4
 """Range flag: return the keys in descending order."""
 QUEUE_ENDS = 8
-"""A range flag that the lock clients of older releases send in a transaction, before any write.
+"""A range flag that requests only the two ends of a lock's wait queue. Clients of older releases set this flag on a range read that
+precedes all writes in a transaction.
 
-Only the keys that have a lease and a value are considered. The result contains the oldest and the newest of those keys, and `total` is
-their count. The node is allowed to return a plain range result instead, and always does so before command version 2.
+Only the keys that have a lease and a value are considered. The result contains the oldest and the newest of those keys, and `total` is the
+number of such keys. The node is allowed to return a plain range result instead, and always does so before command version 2.
 """
 
 

@@ -25,8 +25,8 @@ Text = str | bytes
 """The type of keys and values. Text is encoded as UTF-8."""
 
 _pack: Callable[[object], bytes] = Packer(autoreset=True, use_bin_type=True).pack
-"""The `pack` method of a shared Packer. Sharing is thread-safe, because the Packer never calls back into Python and calls therefore cannot
-interleave.
+"""The `pack` method of a shared msgpack Packer. Sharing is thread-safe, because the Packer never calls back into Python, so two calls can
+never overlap.
 """
 
 
@@ -222,7 +222,9 @@ def lease_grant(ttl_ms: int, *, id: int = 0) -> Operation:
 
 
 def lease_grant_to(owner: bytes, ttl_ms: int, *, id: int) -> Operation:
-    """Returns the command that a node proposes in place of `lease_grant` to record the lease's owner."""
+    """Returns a command that grants a lease and records its owner. A node proposes this command in place of the client's `lease_grant`
+    command.
+    """
     return codes.LEASE_GRANT_TO, ttl_ms, id, owner
 
 
@@ -254,9 +256,9 @@ def leases(*, after: int = 0) -> Operation:
 # Branches of distributed transactions
 
 KeyRead = tuple[bytes, int]
-"""A key that was read and its mod revision at that time, which is 0 if the key did not exist."""
+"""The record of a key read, as the tuple (key, mod revision at the time of the read). The mod revision is 0 if the key did not exist."""
 RangeRead = tuple[bytes, bytes, int, int]
-"""A range that was read: its start, its end, the revision of the read, and the number of keys that it contained."""
+"""The record of a range read, as the tuple (start, end, revision of the read, number of keys that the range contained)."""
 Write = tuple[bytes, bytes | None, int]
 """A write: the key, the new value (None to delete the key), and the lease ID (0 for no lease)."""
 

@@ -40,7 +40,9 @@ def _error(status: int, message: str = "", number: int | None = None, *_: object
 
 Record = tuple[bytes, int, int, int] | tuple[bytes, int, int, int, int]
 Pair = tuple[bytes, Record]
-"""A key and its record in a decoded result. The structure is not validated, because it comes from a node that has passed the handshake."""
+"""A key and its record in a decoded result. The structure is not validated, because the client trusts any node that has completed the
+handshake.
+"""
 
 _new_tuple = tuple.__new__
 

@@ -18,7 +18,9 @@ KEY_BYTES_MAX = 4_096
 """The maximum size of a key. It is limited because every index entry, event and comparison copies or scans a key."""
 
 VALUE_BYTES_MAX = 1_048_576
-"""The maximum size of a value. The store is for coordination data, and one value must never delay heartbeats on a slow link."""
+"""The maximum size of a value. The limit is low because the store is meant for coordination data, and because sending one value must never
+delay heartbeats on a slow link.
+"""
 
 TXN_OPERATIONS_MAX = 512
 """The maximum total number of comparisons and operations in a transaction, including both the `then` and the `otherwise` operations. It is
@@ -34,13 +36,13 @@ PREPARED_ITEMS_MAX = TXN_OPERATIONS_MAX
 """The maximum number of keys and ranges that a branch of a distributed transaction can read and write."""
 
 PREPARED_KEYS_MAX = DELETED_KEYS_MAX
-"""The maximum total number of keys in the ranges that one branch of a distributed transaction has read. Each key is validated when the
-branch is prepared.
+"""The maximum total number of keys in all range reads of one branch of a distributed transaction. Each key is validated when the branch is
+prepared.
 """
 
 PREPARED_BYTES_MAX = 64 * 1_048_576
-"""The maximum total size of the prepared branches, in memory and in each snapshot. A branch normally stays prepared for milliseconds, so
-the limit is reached only while no coordinator is making decisions.
+"""The maximum total size of the prepared branches of distributed transactions, in memory and in each snapshot. A branch normally stays
+prepared for milliseconds, so the limit is reached only while no coordinator is committing or rolling back transactions.
 """
 
 BRANCH_ID_LENGTH_MAX = 200
@@ -50,7 +52,9 @@ LEASE_KEYS_MAX = DELETED_KEYS_MAX
 """The maximum number of keys attached to one lease. They are all deleted in one revision when the lease expires."""
 
 LEASES_MAX = 100_000
-"""The maximum number of leases. The leader tracks every deadline in memory. A lease is meant to represent a process, not a single key."""
+"""The maximum number of leases. It is limited because the leader tracks the deadline of every lease in memory. Applications should use one
+lease per process, not one per key.
+"""
 
 LEASE_TTL_MS_MIN = 100
 """The minimum TTL. The leader checks for expired leases every 100 ms, so a shorter TTL could not be enforced."""
@@ -75,8 +79,8 @@ this size is still returned.
 """
 
 HISTORY_EVENTS_MAX = 100_000
-"""The maximum number of events that are kept for historical reads and for resuming watches. At full load, the history therefore reaches
-back a few seconds. In normal use, it reaches back hours.
+"""The maximum number of events that are kept for historical reads and for resuming watches. This number corresponds to a few seconds of
+writes at full load, and to hours of writes in normal use.
 """
 
 HISTORY_BYTES_MAX = 64 * 1_048_576
@@ -150,8 +154,8 @@ def checked_bound(bound: object) -> bytes:
 
 
 def checked_number(number: object, name: str) -> int:
-    """Validates a non-negative integer. `name` appears in an error message that is stored in replicated state, so callers must never change
-    the wording of `name`.
+    """Validates a non-negative integer. The `name` argument appears in an error message that is stored in replicated state, so the text
+    that a caller passes must never change between releases.
     """
     if type(number) is not int or not 0 <= number <= INTEGER_MAX:
         raise bad_request(StoredMessage.INVALID_NUMBER.format(name=name))

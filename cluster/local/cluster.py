@@ -175,7 +175,7 @@ class LocalCluster(RenamedMembers):
 
     def _on_forked(self) -> None:
         """Detaches from the nodes in a forked child process. The nodes belong to the parent, so they must not be killed when the child
-        exits the `with` block.
+        exits the cluster's `with` block.
         """
         self._kills_on_exit = False
         self.proxy.leave_to_parent()

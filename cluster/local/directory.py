@@ -237,7 +237,7 @@ class Directory:
 
     @property
     def lock_path(self) -> Path:
-        """The path of the lock file, which exists for as long as the cluster does."""
+        """The path of the lock file. The file exists for as long as the cluster does."""
         return self.path / "lock"
 
     def create(self, make: Callable[[], ClusterRecord]) -> None:
@@ -314,8 +314,8 @@ class Directory:
 
 
 def _find_process(record: NodeRecord | ProxyRecord, config: Path) -> None:
-    """Searches for a node or proxy process whose pid was never recorded because the command that started it was interrupted. Updates the
-    record if the process is found.
+    """Searches for a node or proxy process whose pid is missing from cluster.json. The pid is missing if the command that started the
+    process was interrupted. If the process is found, its record is updated.
     """
     if record.spawning and (found := process_of(config)) is not None:
         (record.pid, record.started), record.spawning = found, False

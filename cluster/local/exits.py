@@ -14,7 +14,9 @@ from quorate.cluster.local.logs import is_error, readable, tail
 from quorate.cluster.local.process import Identity, is_running
 
 LINES = 8
-"""The number of log lines to keep. It is enough for the last error, its context, and the connection losses that follow it."""
+"""The number of log lines that are kept for an unexpected exit. It is enough for the last error, the lines before it, and the messages
+about lost connections that follow it.
+"""
 LINE_CHARS_MAX = 500
 """The maximum length of a kept log line. A single line can contain a whole traceback."""
 

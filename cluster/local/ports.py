@@ -27,8 +27,8 @@ class NoFreePorts(QuorateError):
 
 
 def free_ports(count: int, owner: Path) -> list[int]:
-    """Reserves and returns the given number of ports, none of which is in use or already reserved. The ports stay reserved until the file
-    or directory that owns the reservation (`owner`) is removed.
+    """Reserves and returns the given number of ports, none of which is in use or already reserved. The `owner` argument is the path of a
+    file or directory. The ports stay reserved until that path is removed.
     """
     RESERVATIONS.mkdir(mode=0o700, exist_ok=True)
     lock = os.open(RESERVATIONS, os.O_RDONLY | os.O_CLOEXEC)

@@ -1,8 +1,8 @@
-"""The fault proxy of a local cluster, which is one process that relays all traffic between the nodes. The proxy starts before the nodes and
-stops after them.
+"""The fault proxy of a local cluster. The proxy is a single process that relays all traffic between the nodes. It starts before the nodes
+and stops after them.
 
-Each node is configured with one route per peer. A route is a proxy port that only this pair of nodes uses. Only the proxy connects to the
-nodes' real peer addresses.
+Each node is configured with one route per peer. A route is a proxy port that is used only by that node to reach that peer. Only the proxy
+connects to the nodes' real peer addresses.
 """
 
 import shutil
@@ -59,8 +59,8 @@ class LocalProxy:
 
     @property
     def end_reason(self) -> str:
-        """A message saying that the proxy has exited, which explains why the nodes cannot connect to each other. The message is empty if
-        the proxy is running or is not configured.
+        """A message that reports that the proxy has exited. It is used to explain why the nodes cannot connect to each other. The message
+        is empty if the proxy is running or is not configured.
         """
         if self._directory.read().proxy is None or self.pid:
             return ""

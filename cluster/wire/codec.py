@@ -23,8 +23,8 @@ from msgpack import Packer, unpackb
 from quorate.protocols.core import TAGS, Message
 
 ACCEPTED_ROWS_MAX = 64
-"""The maximum number of valid field type combinations that are precomputed for a class. A class with n optional fields has 2**n
-combinations. A class that exceeds this limit is validated field by field.
+"""The maximum number of combinations of field types that are precomputed as valid for a message class. A class with n optional fields has
+2**n combinations. A class that exceeds this limit is validated field by field.
 """
 QUOTE_CHARACTERS_MAX = 40
 """The maximum length of an invalid value that is quoted in an error message. The limit leaves enough text to recognize the value, but
@@ -82,7 +82,7 @@ class FieldType:
 
     @property
     def types(self) -> frozenset[type]:
-        """The types whose values are valid without further checks. The set is empty if each value must be inspected."""
+        """The Python types for which every value is valid in this field. The set is empty if each value must be inspected."""
         return frozenset()
 
     def accept(self, value: object) -> object:

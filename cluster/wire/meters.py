@@ -53,8 +53,8 @@ class Meter:
         self.sum_ns += elapsed_ns * timing.weight
 
     def adapt(self) -> None:
-        """Adjusts the sampling interval to the load since the last call. The interval is always odd, so that the timed request is not
-        always at the same position in a batch.
+        """Adjusts the sampling interval according to the load since the last call. The interval is always an odd number of requests, so
+        that the timed request is not always at the same position in a batch.
         """
         self._stride = (self.count - self._adapted_count) // TIMED_COUNT | 1
         self._adapted_count = self.count
@@ -70,7 +70,9 @@ class Timing(NamedTuple):
 
 
 class RequestMeters:
-    """The meters of one node. Only reads and writes are timed, because some other requests block by design."""
+    """The request counters and latency histograms of one node. Only reads and writes are timed, because some other requests block by
+    design.
+    """
 
     def __init__(self, now_ns: Callable[[], int]) -> None:
         self.writes = Meter(now_ns)

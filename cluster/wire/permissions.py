@@ -75,7 +75,9 @@ class Permission(NamedTuple):
 
 
 class LeaseKeyPermission(Permission):
-    """A permission on the keys attached to a lease. The request did not name these keys, so an error must not reveal them."""
+    """A permission on the keys attached to a lease. The client's request names only the lease, so an error must not reveal the names of
+    these keys.
+    """
 
     __slots__ = ()
 

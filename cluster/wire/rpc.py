@@ -26,7 +26,9 @@ CLOSING_ID = -1
 """The ID of the error response that tells a client why its connection is being closed. No request uses this ID."""
 
 CLIENT_FRAME_MAX = 4 << 20
-"""The maximum size of a client frame. It is large enough for the largest command, which services limit to 2 MiB, plus the RPC headers."""
+"""The maximum size of a client frame. It is large enough for the RPC headers plus the largest command. Services limit their commands to 2
+MiB.
+"""
 PEER_FRAME_MAX = 32 << 20
 """The maximum size of a frame between nodes. It is large enough for one snapshot chunk or one batch of log entries. The engine and the
 service limit the size of such a batch.
@@ -38,8 +40,8 @@ WRITE_BUFFER_MAX = 256 << 20
 to earlier requests can still accumulate, and this limit bounds their size.
 """
 DECODER_BYTES = 64 << 10
-"""The initial size of a decoder's buffer, which grows as needed. With msgpack's default size, a connection would keep 1 MiB of memory
-resident once it had received that much data in total.
+"""The initial size of a decoder's buffer, which grows as needed. With msgpack's default buffer size, every connection that had received a
+total of 1 MiB would keep 1 MiB of memory resident.
 """
 CLIENT_ELEMENTS_MAX = 256
 """The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
@@ -54,8 +56,8 @@ CLIENT_KEEPALIVE_S = 60
 watches and its unsent responses.
 """
 FEED_BYTES_MAX = 1 << 20
-"""The maximum amount of data that is fed to the decoder at once. If it were given more data, the decoder would mistake many small frames
-for one oversized frame.
+"""The maximum amount of data that is fed to the decoder at once. The decoder's size limit applies to all of its buffered data, so with more
+data it would mistake many small frames for one oversized frame.
 """
 HEAD_BYTES = 16
 """The number of bytes at the start of a request that are needed to read its ID."""
@@ -79,8 +81,8 @@ class Flushable(Protocol):
 
 
 class Outbox:
-    """The streams that have data to write in this event loop iteration. If `flush` is not called explicitly, a scheduled callback flushes
-    them.
+    """Collects the streams that have data to write in this event loop iteration, and flushes them together. If `flush` is not called
+    explicitly, a scheduled callback calls it.
     """
 
     def __init__(self) -> None:
@@ -298,10 +300,10 @@ class Stream(asyncio.Protocol):
             self._transport.abort()
 
     def leave_to_parent(self, because: str) -> None:
-        """Closes the connection in a forked child while leaving it open for the parent.
+        """Closes the connection in a forked child process while leaving it open for the parent.
 
-        The shared socket is first replaced with an unconnected one. Removing the shared socket from the event loop would also remove it
-        from the parent's loop, because both use the same epoll instance.
+        The child first replaces its copy of the socket with an unconnected socket. Otherwise, removing the socket from the child's event
+        loop would also remove it from the parent's loop, because both loops use the same epoll instance.
         """
         shared = self._transport.get_extra_info("socket") if self._transport is not None and self.is_open else None
         if shared is not None and shared.fileno() >= 0:
@@ -345,8 +347,8 @@ class Method(NamedTuple):
     *params)` and returns the rewritten parameters for the handler.
     """
     written_key: Callable[..., tuple[str, bytes] | None] | None = None
-    """An optional fast path for authorization, called as `written_key(owner, *params)`. If the request only writes one key and does not
-    need the `claim` function, it returns the group and that key. Otherwise it returns `None`.
+    """An optional fast path for authorization, called as `written_key(owner, *params)`. The function returns a (group, key) pair if the
+    request does nothing but write that one key and does not need the `claim` function. Otherwise the function returns `None`.
     """
 
 

@@ -32,7 +32,9 @@ SOURCE, DESTINATION = "calibration", "echo"
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """The direct and proxied round-trip times and the proxy's one-way overhead, in microseconds."""
+    """The result of measuring the proxy's overhead: the direct and proxied round-trip times and the one-way overhead, all in
+    microseconds.
+    """
 
     rounds: int
     frame_bytes: int

@@ -13,8 +13,8 @@ from msgpack import Packer, unpackb
 from quorate.clock import PreciseTiming
 
 EVENTS_KEPT = 20_000
-"""The capacity of the ring buffer. A full buffer holds several minutes of events from a busy, faulty link and takes about 4 MB
-as msgpack.
+"""The capacity of the ring buffer of events. A full buffer takes about 4 MB, and holds several minutes of events from a busy link with
+faults.
 """
 READ_AT_ONCE = 500
 

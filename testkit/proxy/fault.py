@@ -59,8 +59,8 @@ class Fault:
     refuse: bool = False
     """True if new connections from the source to the destination are refused."""
     black_hole: bool = False
-    """True if connections open and accept data, but no data is delivered. A stream connection that lost data is reset when the
-    fault ends.
+    """True if connections can be opened and accept data, but no data is delivered. In stream mode, a connection that has lost data is reset
+    when the fault ends.
     """
     half_open: bool = False
     """True if the destination sees its connections reset, while the source gets no error and keeps sending."""
@@ -91,7 +91,9 @@ def no_fault(mode: Mode) -> Fault:
 
 
 def merged(faults: Sequence[Fault]) -> Fault:
-    """Combines faults that apply to the same direction. Delays add up, the lowest limit applies, and a flag is set if any fault sets it."""
+    """Combines faults that apply to the same direction of a link. Their delays are added up, the lowest of their limits applies, and a flag
+    is set if any of the faults sets it.
+    """
     rules = [fault.rule for fault in faults]
     rule = replace(
         rules[0],

@@ -28,8 +28,8 @@ MESSAGES = known_messages()
 ENCRYPTED = "encrypted"
 """The frame type for data on a TLS connection, where each read counts as one frame."""
 KIND_CHARACTERS_MAX = 40
-"""The maximum length of a frame type's name. The names are keys in tables and metrics, so clients must not be able to make them arbitrarily
-long.
+"""The maximum length of a frame type's name. The length is limited because clients choose method names, and these names become keys in
+tables and metrics.
 """
 _INT_SIZES = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
 """The sizes of msgpack's unsigned integers (uint8 to uint64), by marker byte."""
@@ -47,8 +47,8 @@ class Frame:
     payload_size: int = 0
     """The size of the message inside the frame. The message is at the end of the frame and is covered by the checksum."""
     handshake: object = None
-    """The content of a handshake frame (hello or welcome). Such a frame is never duplicated, corrupted or delivered on another
-    connection.
+    """The content of the frame if it is a handshake frame (hello or welcome). Handshake frames are never duplicated, corrupted or delivered
+    on another connection.
     """
     tapped_frame: TappedFrame | None = None
     """A handle to the frame's record in the link's `Tap`, or None if frames on the link are not being recorded."""
@@ -156,7 +156,7 @@ class ClientFramer(RpcFramer):
 
 
 class ReplyFramer(ClientFramer):
-    """The framer for replies to a client, which may be larger than requests."""
+    """The framer for a node's replies to a client. Replies can be larger than requests."""
 
     def __init__(self) -> None:
         RpcFramer.__init__(self, PEER_FRAME_MAX, PEER_FRAME_MAX)

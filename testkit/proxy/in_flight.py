@@ -1,8 +1,8 @@
 """Frames in flight, including those that are delivered after their original connection has closed.
 
 On a link in message mode, frames that are in flight when a connection closes are delivered on the next connection between the same two
-nodes. Both storage IDs and the source's incarnation must match, because a replaced disk must not receive messages that were meant for the
-old one.
+nodes. This happens only if both nodes still have the same storage IDs and the source has not restarted. A node whose disk was replaced must
+not receive messages that were sent before the replacement.
 """
 
 from collections.abc import Iterable

@@ -44,7 +44,7 @@ class LinkCounters:
     """The number of frames that were sent in slices."""
     resets: int = 0
     closes: int = 0
-    """The number of connections for which a fault either caused or delayed the close."""
+    """The number of connections that a fault closed, or whose closing a fault delayed."""
     intended_ns: int = 0
     actual_ns: int = 0
     """The sum of the actual delays of all delivered frames. `intended_ns` is the sum of their intended delays."""
@@ -79,7 +79,9 @@ class Link:
         self.fault = no_fault(mode)
         self.layers: tuple[Layer, ...] = ()
         self.by = ""
-        """The ID of the transaction that set the fault, or an empty string if there is none."""
+        """The ID of the `FaultTransaction` (a set of faults that is applied atomically) that set this link's fault, or an empty string if
+        there is none.
+        """
         self.policy = DirectedLink(link_key(seed, *pair), self.fault.rule)
         self.counts = LinkCounters()
         self.pipes: list[OpenPipe] = []
@@ -96,7 +98,7 @@ class Link:
         return self.fault.is_none and not self.layers
 
     def set(self, fault: Fault, seed: int, by: str) -> None:
-        """Sets the fault for all later frames. Decisions about earlier frames are not changed."""
+        """Sets the fault that applies to all later frames. Earlier frames are still delivered or dropped as was already decided."""
         self.fault, self.seed, self.by = fault, seed, by
         self.policy = DirectedLink(link_key(seed, *self.pair), fault.rule)
         self.changed()

@@ -1,7 +1,7 @@
-"""The proxy's ports. Each port is the address at which one source reaches one destination, together with the listener on that address.
+"""The proxy's ports. A `Port` is a listener at the address that one source uses to reach one destination.
 
-A port stays reserved while it refuses connections. A socket that is bound but never listens holds the port, so that clients get
-ECONNREFUSED and no other process can bind to the port.
+A port stays reserved while a fault makes it refuse connections. During that time, the port is held by a socket that is bound but does not
+listen. Clients therefore get ECONNREFUSED, and no other process can bind to the port.
 """
 
 import asyncio
@@ -158,7 +158,7 @@ class Port(Route):
 def _is_listening(host: str, port: int) -> bool:
     """Returns True if a process is listening on the address.
 
-    A failed bind cannot be used to detect another proxy, because all proxies set SO_REUSEPORT.
+    Trying to bind to the address would not detect another proxy. All proxies set SO_REUSEPORT, so the bind would succeed.
     """
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as caller:
         caller.settimeout(CONNECT_TIMEOUT_S)

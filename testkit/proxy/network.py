@@ -30,7 +30,9 @@ class Upstream:
     peer: str
     client: str = ""
     tls: NodeTls | None = None
-    """The node's TLS identity, if any. It lets the proxy impersonate the node towards its peers and read their frames."""
+    """The node's TLS identity, if any. With this identity, the proxy can impersonate the node to the node's peers and decrypt
+    their frames.
+    """
 
 
 class ProxyNetwork:

@@ -27,7 +27,7 @@ limit.
 HELD_FRAMES_MAX = 100_000
 """The number of in-flight frames at which a pipe stops reading. Each frame has a few hundred bytes of overhead."""
 LINE_RETRY_NS = 5_000_000
-"""The interval between attempts to queue a frame while the queue of a bandwidth-limited stream is full. Reading from the source is paused
+"""The interval between attempts to queue a frame on a bandwidth-limited connection whose queue is full. Reading from the source is paused
 in the meantime.
 """
 
@@ -139,8 +139,8 @@ class Pipe:
         self._finish_if_done()
 
     def _release_early(self) -> None:
-        """Reschedules the frames that were delayed by the link's previous fault. A stream delivers frames in order, so all later frames
-        would otherwise wait behind them.
+        """Reschedules the frames that were delayed by the link's previous fault. In stream mode, frames are delivered in order, so the
+        delayed frames would otherwise hold up all later frames.
         """
         latest_ns = self._timing.now_ns() + self.fault.rule.delay_ns
         self._heap = sorted((min(due_ns, latest_ns), order, frame_copy) for due_ns, order, frame_copy in self._heap)
@@ -172,7 +172,9 @@ class Pipe:
         self._flush()
 
     def source_ended(self) -> None:
-        """Called when the source has no more data. The sink is closed once it has received all frames, but not while the link is cut."""
+        """Called when the source has no more data. The sink is closed once it has received all frames. If the link is cut, closing waits
+        until the link is healed.
+        """
         self._finishing = True
         self._finish_if_done()
 
@@ -342,7 +344,7 @@ class Pipe:
         return True
 
     def _write_pieces(self, now_ns: int, out: list[bytes]) -> None:
-        """Writes each due slice separately, so that the receiver sees the same slices."""
+        """Writes each slice of a frame when it is due. Each slice is written separately, so that the receiver gets the frame in pieces."""
         while self._pieces and self._pieces[0][0] <= now_ns and self._sink.writable:
             if out:
                 self._sink.write(b"".join(out))
@@ -371,7 +373,7 @@ class Pipe:
         return len(self._input) + len(self._heap) + len(self._held)
 
     def _adjust_reading(self) -> None:
-        """Pauses reading when a queue limit is exceeded or the sink is blocked, and resumes reading when the queue is down to half of the
+        """Pauses reading when a queue limit is exceeded or the sink is blocked. Resumes reading once the queue has drained to half of its
         limits.
         """
         most = HELD_BYTES_MAX // 2 if self._stopped_reading else HELD_BYTES_MAX

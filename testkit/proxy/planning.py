@@ -1,4 +1,6 @@
-"""Computes and validates the faults that a fault transaction sets on each link, without applying them. No running proxy is required."""
+"""Validates a set of faults (the body of PUT /faults) and computes the resulting fault of each link, without applying anything. No running
+proxy is required.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,8 +1,8 @@
 """Checks that a link is open by sending a probe frame to the link's port. The check succeeds if the frame passes through the proxy and
 comes back.
 
-The probe takes the same path through the proxy as the nodes' frames, but is echoed instead of being sent to the destination. Whether the
-destination is up is reported separately, because a stopped node is not a fault in the proxy.
+The probe takes the same path through the proxy as the nodes' frames, but is echoed instead of being sent to the destination. The check
+reports separately whether the destination is running, because a stopped node does not mean that the link has a fault.
 """
 
 import asyncio

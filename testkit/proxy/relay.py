@@ -29,7 +29,7 @@ DIAL_S_MAX = 2.0
 PEER_SILENT_S = 10
 """The time without TCP acknowledgements after which a side of the connection is considered dead."""
 HELLO_SOURCE, HELLO_DESTINATION, HELLO_INCARNATION, HELLO_STORAGE = 2, 3, 4, 5
-"""Positions in the parameter list of the hello request (cluster/peers/hello.py)."""
+"""The positions of fields in the parameter list of the hello request (cluster/peers/hello.py)."""
 PROBE = "proxy.probe"
 """The RPC method of the first frame on a probe connection."""
 _NO_LINGER = struct.pack("ii", 1, 0)

@@ -1,10 +1,10 @@
 """Selectors for nodes (by name, role or set) and for the links between them.
 
-A node selector is a name such as `n1`, or `leader`, `follower` (all nodes except the leader), `one-follower`, `random`, `minority`,
-`majority` or `*`. The seed determines all random choices. Examples of link selectors are `n1>n2`, `leader>*`, `n1,n2>n3`, `*` (all links
-between nodes), `client>n1` and `n1>client`.
+A node selector is either a node name such as `n1`, or one of `leader`, `follower` (all nodes except the leader), `one-follower`, `random`,
+`minority`, `majority` and `*`. The seed determines all random choices. Examples of link selectors are `n1>n2`, `leader>*`, `n1,n2>n3`, `*`
+(all links between nodes), `client>n1` and `n1>client`.
 
-Roles are resolved once, when a transaction begins. Later elections do not change the transaction's links.
+Roles such as `leader` are resolved once, when a set of faults is applied. The faults stay on the same links even after a later election.
 """
 
 import asyncio
@@ -60,7 +60,7 @@ class ShapeSchedule:
 
 
 class Selection:
-    """Resolves the node and link selectors of one fault transaction."""
+    """Resolves the node and link selectors in one set of faults (the body of one PUT /faults request)."""
 
     def __init__(self, names: Sequence[str], links: Sequence[Pair], seed: int, leader: str | None) -> None:
         self._names, self._links = tuple(names), tuple(links)

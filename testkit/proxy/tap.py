@@ -15,8 +15,8 @@ from quorate.clock import PreciseTiming
 KEEP_MAX = 1_000_000
 """The maximum number of records. Each record takes 36 bytes, so the buffer takes at most 36 MB."""
 KINDS_MAX = 255
-"""The maximum number of distinct frame types, because a type is stored in one byte. The limit can be reached, because a client can send any
-method name.
+"""The maximum number of distinct frame types. The limit exists because a record stores its type in one byte. Clients can send arbitrary
+method names, so they can reach this limit.
 """
 OTHER = "other"
 HELD, CORRUPTED = 1, 2
@@ -51,7 +51,7 @@ class TappedFrame:
         self._position = position
 
     def decided(self, copies: int, *, corrupted: bool = False) -> None:
-        """Records the number of copies that are expected to arrive."""
+        """Records how many copies of the frame are expected to arrive."""
         tap = self._tap
         if (slot := tap.slot(self._position)) is not None:
             tap.copies[slot] = copies
@@ -63,7 +63,7 @@ class TappedFrame:
             self._tap.marks[slot] |= HELD
 
     def lost(self) -> None:
-        """Records that one copy will not arrive."""
+        """Records that one copy of the frame will not arrive."""
         if (slot := self._tap.slot(self._position)) is not None:
             self._tap.copies[slot] -= 1
 

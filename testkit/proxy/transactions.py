@@ -26,7 +26,7 @@ TRANSACTIONS_MAX = 256
 EXPIRY_TIMER = 0
 """The key of the expiry timer in `FaultTransaction.timers`."""
 ENDED_KEPT = 1_000
-"""The number of ended transactions whose outcome is remembered."""
+"""The number of ended fault transactions (sets of faults) whose outcome is remembered."""
 
 
 class UnknownTransaction(BadRequest):
@@ -60,10 +60,10 @@ class FaultTransactions:
         self._changed = asyncio.Event()
 
     async def put(self, payload: TransactionPayload) -> tuple[FaultTransaction, dict[str, list[str]]]:
-        """Starts a fault transaction.
+        """Starts a fault transaction, which is a set of faults that is applied atomically.
 
-        Returns a pair: the new transaction, and the links that it took over from other transactions, grouped by the IDs of those
-        transactions. If this method raises `BadRequest` or `Unavailable`, nothing has changed.
+        Returns a pair. The first element is the new transaction. The second maps the ID of each other transaction to the links on which the
+        new transaction overrides it. If this method raises `BadRequest` or `Unavailable`, nothing has changed.
         """
         network = self._network
         selection = await Selection.of(payload.faults, tuple(network.nodes), tuple(network.links), payload.seed, self._find_leader)
@@ -123,7 +123,7 @@ class FaultTransactions:
             self._changed.set()
 
     async def heal(self, id: str | None = None) -> dict[str, str]:
-        """Heals one transaction, or all active transactions if `id` is None.
+        """Removes the faults of one fault transaction, or of all active fault transactions if `id` is None.
 
         Returns the outcome of each transaction by ID. The outcome is "healed", or the earlier outcome if the transaction had already ended.
         """
@@ -148,7 +148,7 @@ class FaultTransactions:
         self._apply(pairs)
 
     def _remove(self, id: str) -> list[Pair]:
-        """Removes a transaction, cancels its timers and returns its links."""
+        """Removes a fault transaction, cancels its timers and returns the links that it affected."""
         gone = self.active.pop(id, None)
         if gone is None:
             return []
@@ -157,7 +157,7 @@ class FaultTransactions:
         return list(gone.faults)
 
     def _apply(self, pairs: Sequence[Pair] | set[Pair]) -> None:
-        """Sets each link to the fault of the newest active transaction that includes the link.
+        """Gives each link the fault of the newest active fault transaction that includes the link.
 
         If the link already has that transaction's fault, the link is left alone, so that its frame numbering does not restart.
         """

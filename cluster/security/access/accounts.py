@@ -30,7 +30,7 @@ MALFORMED = (ValueError, TypeError, UnpackException)
 
 
 class User(NamedTuple):
-    """A user's roles, secrets and limits. The limits apply per node, and 0 means unlimited."""
+    """The stored account of one user: roles, secrets and limits. The limits apply per node, and 0 means unlimited."""
 
     roles: tuple[str, ...]
     tokens: tuple[bytes, ...] = ()
@@ -41,7 +41,7 @@ class User(NamedTuple):
 
 
 class Accounts(StateMachine):
-    """The replicated users and roles. `on_changed` is called after each change."""
+    """The state machine that stores the users and roles. `on_changed` is called after each change."""
 
     def __init__(self) -> None:
         self.users: dict[str, User] = {}
@@ -159,7 +159,7 @@ class Accounts(StateMachine):
 
 
 def describe(command: bytes) -> str:
-    """Describes a command for the audit log, omitting digests."""
+    """Describes a command for the audit log. The digests of tokens and passwords are omitted."""
     try:
         change, name, *rest = unpackb(command)
         details = map(grant_of, rest[0]) if change in (Change.ALLOW, Change.REVOKE) else [each for each in rest if type(each) is not bytes]

@@ -23,7 +23,7 @@ TEXT_LENGTH_MAX = 1_000
 
 
 class Request(NamedTuple):
-    """The user, the client address and the method of an audited request."""
+    """A request as it appears in the audit log: its user, its client address and its method."""
 
     user: str
     address: str
@@ -98,7 +98,9 @@ class Audit:
             self._line(request, "refused" if is_enforced else "would be refused", reason)
 
     def listed(self, may_read_all: Callable[[str], bool]) -> list[Refusals]:
-        """Returns the denials, oldest first. Key names are included only for groups in which the caller can read every key."""
+        """Returns the list of denied requests, oldest first. Key names are included only for groups in which the caller can
+        read every key.
+        """
         return [each if may_read_all(group) else each._replace(reason=redacted) for each, redacted, group in self._refusals.values()]
 
     def _line(self, request: Request, outcome: str, what: str) -> None:

@@ -36,8 +36,9 @@ LOGIN_S_MAX = 10.0
 password checks is full.
 """
 SEPARATE_RATE_LIMITS = {"keep_alive": "lease renewals", "locks_announce": "announcements"}
-"""The RPC methods that have their own rate limit. Lease renewals have one so that other requests cannot starve them. `locks_announce`
-notifications have one so that they cannot cause the subsequent lock release to be throttled.
+"""The RPC methods that have their own rate limit. Lease renewals are limited separately so that other requests cannot starve them.
+`locks_announce` notifications are limited separately so that they do not use up the allowance that the client then needs to release the
+lock.
 """
 AUTHENTICATION_REQUIRED = (
     f"this cluster requires authentication: pass --certificate FILE (a certificate with the URI {USER_URI}NAME), --token-file "
@@ -122,8 +123,8 @@ class AccessControl:
         return self._accounts is not None
 
     def follow(self, accounts: Accounts) -> None:
-        """Starts using the replicated users and roles. The caller must ensure that the replica that stores them has caught up with the
-        leader.
+        """Starts using the replicated users and roles. Call this method only after the local replica of the `_access` group has caught up
+        with its leader.
         """
         self._accounts = accounts
         accounts.on_changed = self._on_changed

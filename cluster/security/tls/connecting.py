@@ -17,7 +17,8 @@ CLOSED_AFTER_HANDSHAKE = (
     "see the node's log for the reason"
 )
 """The explanation for a connection that the node closed immediately after the handshake. In TLS 1.3, the client completes its handshake
-before the server verifies the client certificate, so this is how a rejection appears to the client.
+before the server verifies the client certificate. If the server rejects that certificate, the client therefore sees only a closed
+connection.
 """
 
 
@@ -31,7 +32,8 @@ class NoHandshake(OSError):
 
 class Connector(NamedTuple):
     """Opens TLS connections to a node and verifies the server's certificate. The certificate must name the expected node (`node`) or one of
-    its hosts (`hosts`). If `node` is None, the certificate of any node is accepted. The connection is made to the first host in the list.
+    that node's hosts (`hosts`). If `node` is None, the certificate of any node is accepted. The connection is made to the first host in
+    `hosts`.
     """
 
     context: ssl.SSLContext
@@ -126,7 +128,9 @@ class VerifyingProtocol(asyncio.Protocol):
         self._outcome.connection_made(transport)
 
     def result(self) -> asyncio.BaseProtocol:
-        """Returns the protocol that took over the connection. Raises an OSError if the connection was rejected or closed before then."""
+        """Returns the protocol that took over the connection. Raises an OSError if the connection was rejected or closed before it could be
+        handed over.
+        """
         if isinstance(self._outcome, OSError):
             raise self._outcome
         return self._outcome

@@ -1,4 +1,6 @@
-"""Determines when a node's certificate chain expires, including its own certificate, the intermediates, the CA and the CA's issuers."""
+"""Determines when a node's certificate chain expires. The chain consists of the node's own certificate, the intermediates, the CA and the
+CA's issuers.
+"""
 
 import ssl
 from collections.abc import Iterable, Sequence

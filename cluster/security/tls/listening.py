@@ -19,12 +19,12 @@ from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
 
 HANDSHAKES_MAX = 4
-"""The maximum number of concurrent handshakes per port. Handshakes with slow clients stop counting towards this limit. A separate limit of
-the same size applies to how many of those can read from their sockets at once.
+"""The maximum number of concurrent handshakes per port. Handshakes with slow clients stop counting towards this limit. The same number also
+limits how many slow handshakes can read from their sockets at once.
 """
 SLOT_S_MAX = 0.05
-"""How long a handshake can hold its concurrency slot. A handshake that takes longer is waiting for the network, so the next handshake is
-started. This prevents silent clients from blocking other clients.
+"""How long a handshake counts towards the limit on concurrent handshakes. A handshake that takes longer is waiting for the network, so the
+next handshake is started. This prevents silent clients from blocking other clients.
 """
 TURN_S = 0.001
 """How long a slow handshake is allowed to read from its socket before it is paused again. This is the shortest sleep that still lets the
@@ -169,8 +169,8 @@ class TlsListener:
         checking.result()
 
     async def _pace(self, handshaking: socket.socket, slot: asyncio.Future[None]) -> None:
-        """Releases the concurrency slot of a slow handshake, and then allows the handshake to read only during short, periodic intervals.
-        This task is cancelled when the handshake ends.
+        """Stops counting a slow handshake towards the concurrency limit, and then allows the handshake to read only during short, periodic
+        intervals. This task is cancelled when the handshake ends.
         """
         await asyncio.sleep(SLOT_S_MAX)
         slot.cancel()

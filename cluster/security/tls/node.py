@@ -24,11 +24,13 @@ from quorate.errors import BadRequest
 CHECK_S = 1.0
 """The interval for checking the files and the certificate expiry times. The files are also checked for each new connection."""
 WARNING_S = 10.0
-"""The minimum interval between log entries for handshakes that fail for the same reason. It prevents log flooding, because a client retries
-many times a second.
+"""The minimum interval between log entries for handshakes that fail for the same reason. Without this limit, a client that retries many
+times a second would flood the log.
 """
 IN_USE_S = 86_400
-"""How long a CA is still considered to be in use after the last user with a certificate from that CA has disconnected."""
+"""How long a CA still counts as being in use after its last user has disconnected. A CA's users are the users whose
+certificates it signed.
+"""
 
 Listening = asyncio.Server | TlsListener
 
@@ -120,8 +122,8 @@ class NodeTls:
     def ends_unix_s(self) -> dict[str, int]:
         """Returns the expiry time of each part of this node's certificate chain.
 
-        A trusted CA outside that chain is included only while users have certificates from it. As a result, an old CA that is left in the
-        file after a rotation does not trigger an alert.
+        A trusted CA outside that chain is included only while users connect with certificates that it signed. As a result, an old CA that
+        is left in the CA file after a rotation does not trigger an expiry alert.
         """
         ends = dict(self.contexts().ends_unix_s)
         for authority, used_s in self._users_authorities.items():

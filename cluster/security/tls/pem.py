@@ -1,7 +1,9 @@
-"""Reads PEM certificate and key files (RFC 7468) in the variants that CAs, editors and Windows produce, and diagnoses other formats.
+"""Reads PEM certificate and key files (RFC 7468), including the variants that CAs, text editors and Windows produce. For a file in another
+format, the error explains how to convert it.
 
-OpenSSL silently skips a block that does not start at the beginning of a line, and assumes that the first certificate in a file is the leaf.
-The original file is therefore passed to OpenSSL only if it already meets both expectations. Otherwise OpenSSL gets a normalized copy.
+OpenSSL expects every PEM block to start at the beginning of a line, and silently skips any other block. It also expects the first
+certificate in a file to be the leaf. The original file is passed to OpenSSL only if it meets both expectations. Otherwise OpenSSL gets a
+normalized copy.
 """
 
 import io
@@ -48,7 +50,7 @@ class Block(NamedTuple):
 
 
 class PemFile(NamedTuple):
-    """The blocks of one PEM file, without the surrounding text."""
+    """A parsed PEM file. It holds the file's PEM blocks, without the surrounding text."""
 
     path: Path
     content: bytes
@@ -105,7 +107,7 @@ class PemFile(NamedTuple):
 
 
 def authorities_among(blocks: Sequence[Block]) -> list[dict[str, object]]:
-    """Returns the fields of the CA certificates among the blocks, in the format of `SSLSocket.getpeercert`."""
+    """Returns the fields of each CA certificate in the given PEM blocks, in the format of `SSLSocket.getpeercert`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for block in blocks:
         with suppress(ssl.SSLError):  # A corrupt certificate is reported when the file is loaded.
@@ -118,7 +120,9 @@ def _unindented(body: bytes) -> str:
 
 
 def _is_pkcs7(block: Block) -> bool:
-    """Detects a PKCS#7 block by its content, because Active Directory Certificate Services labels its PKCS#7 chains as certificates."""
+    """Detects a PKCS#7 block by its content. The PEM label is not reliable, because Active Directory Certificate Services labels its PKCS#7
+    chains as certificates.
+    """
     with suppress(ValueError):
         return _PKCS7.match(b64decode(block.body[:32])) is not None
     return False

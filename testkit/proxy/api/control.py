@@ -84,8 +84,8 @@ class Control:
         return web.json_response([transaction_view(each, self.network) for each in self.transactions.active.values()])
 
     async def _heal(self, request: web.Request) -> web.Response:
-        """Removes the faults of one fault transaction, or all faults. Unless `verify` is false, it then checks that every link without a
-        fault passes traffic.
+        """Removes one set of faults (a `FaultTransaction`), or all faults. Unless the request's `verify` field is false, this handler then
+        checks that traffic can pass through every link that has no fault.
         """
         payload = HealPayload.model_validate_json(await request.read() or b"{}")
         ended = await self.transactions.heal(payload.id)

@@ -17,7 +17,9 @@ from quorate.testkit.proxy.framing import MESSAGES
 from quorate.testkit.proxy.tap import KEEP_MAX
 
 TTL_S_MAX = 3_600.0
-"""The maximum lifetime of a fault. A fault that should last longer must be renewed, so that a forgotten fault cannot last forever."""
+"""The maximum lifetime of a fault. The limit prevents a forgotten fault from lasting forever. A fault that should last longer must be
+renewed.
+"""
 DELAY_MS_MAX = 600_000.0
 FAULTS_MAX = 256
 NS_PER_US = 1_000
@@ -57,8 +59,8 @@ class Partition(Payload):
 
 
 class Minority(Payload):
-    """A partition that cuts off the largest possible minority of the nodes. The minority includes the given node, and its other members are
-    chosen at random from the seed.
+    """A partition that cuts off the largest possible minority of the nodes. The minority includes the given node. The other nodes in the
+    minority are chosen pseudo-randomly, based on the seed.
     """
 
     kind: Literal["minority"]
@@ -206,7 +208,7 @@ class FaultPayload(Payload):
 
 
 class TransactionPayload(Payload):
-    """The body of PUT /faults."""
+    """The body of PUT /faults, which describes a set of faults that is applied atomically."""
 
     id: Identifier
     ttl_s: float = Field(gt=0, le=TTL_S_MAX)

@@ -1,8 +1,9 @@
 """Toxics, which are the faults of Toxiproxy's HTTP API, applied to this proxy's links.
 
-`upstream` is the direction from a port's client to its destination, and `downstream` is the reverse. A toxic treats a connection as a TCP
-stream, and affects each connection with the probability `toxicity`. Several toxics in one direction are combined. While a fault transaction
-applies to a link, toxics have no effect on that link. Like every fault, a toxic expires after `TTL_S_MAX`.
+`upstream` is the direction from a port's client to the port's destination, and `downstream` is the reverse. A toxic treats a connection as
+a TCP stream, and affects each connection with the probability `toxicity`. Several toxics in one direction are combined. Toxics have no
+effect on a link while the link has a fault that was set through the native API (PUT /faults). Like every fault, a toxic expires after
+`TTL_S_MAX`.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""Read-only views of the proxy's links, transactions, ports and metrics as plain data."""
+"""Read-only views of the proxy's links, active faults, ports and metrics as plain data."""
 
 from collections.abc import Iterator
 from dataclasses import asdict
