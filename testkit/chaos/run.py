@@ -84,12 +84,12 @@ class _Observations:
     violation_ms: float | None = None
     frames: tuple[FrameTrace, ...] = ()
     missing: str = ""
-    """The reason why some frames around the violation are missing."""
+    """The reason why some frames are missing from the capture around the violation."""
 
 
 class ChaosRun:
-    """A single chaos run. Call `run` to execute it and get its record. The constructor raises Unplannable if the duration is too short for
-    the scenario.
+    """A single chaos run. Call `run` to execute it and get its record. The constructor raises Unplannable if the requested duration is too
+    short for the scenario.
     """
 
     def __init__(self, options: RunOptions, cluster: ClusterUnderTest, report_progress: Callable[[str], None]) -> None:
@@ -170,8 +170,8 @@ class ChaosRun:
         return await self._cluster.calibration()
 
     async def _run_workload(self) -> None:
-        """Runs the workload through all phases. Errors are not raised. They are recorded as evidence for the verdict, or as reasons why the
-        run is inconclusive.
+        """Runs the workload through all phases. If an error occurs, it is recorded as evidence for the verdict or as a reason why the run
+        is inconclusive. The error does not propagate.
         """
         async with self._workload:
             try:
@@ -285,7 +285,7 @@ class ChaosRun:
             await asyncio.sleep(POLL_S)
 
     async def _judge(self) -> None:
-        """Runs the checkers. This happens before the proxy stops, so that the frames around a violation can still be fetched."""
+        """Runs the checkers. They run before the proxy stops, so that the frames around a violation can still be fetched."""
         found = self._observed
         self._is_ending = False  # The checkers may be interrupted.
         self._report_progress("checking")

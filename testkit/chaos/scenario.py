@@ -19,7 +19,8 @@ TOGETHER_DEFAULT = 2
 RECOVERY_TIMEOUTS = 10.0
 """The default recovery deadline, in election timeouts.
 
-It allows for one or two split votes, a client's search for the leader, and a busy machine. See docs/reference/benchmarks.md for figures.
+It allows time for one or two split votes, for a client to find the leader, and for delays on a busy machine. See
+docs/reference/benchmarks.md for figures.
 """
 CONVERGE_S = 30.0
 """The time allowed for a node that was down for the whole run to start, fetch a snapshot and catch up."""
@@ -47,8 +48,8 @@ class Load:
     value_bytes: int = 16
     timeout_s: float = 2.0
     exactly_once: bool = True
-    """If False, clients use no sessions and retry a write with an unknown outcome as a new command. Use False only for control runs, which
-    are expected to fail.
+    """If False, clients use no sessions. When the outcome of a write is unknown, they send the write again as a new command. Use False only
+    for control runs, which are expected to fail.
     """
 
 
@@ -69,7 +70,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class RandomFaults:
-    """The faults from which a run chooses at random, and their timing."""
+    """The settings for a scenario's random faults: which faults can be chosen, and how they are timed."""
 
     faults: tuple[tuple[str, Fault], ...]
     every_s: tuple[float, float] = BETWEEN_S_DEFAULT

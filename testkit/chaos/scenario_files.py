@@ -136,7 +136,9 @@ def _cluster(node: YamlValue) -> tuple[int, Settings]:
 
 
 def _validate_settings(settings: Settings) -> None:
-    """Validates the settings now, so that a typo causes an error here instead of making every node fail to start."""
+    """Validates a scenario's node settings, so that a typo is reported when the scenario is loaded instead of making every node fail to
+    start.
+    """
     sample = ClusterRecord("chaos", "raft", {"n1": NodeRecord(1, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3")}, dict(settings))
     load(None, node_settings(sample, "n1", Path("data")), settings_of_services())
 
@@ -217,9 +219,9 @@ def _fault(node: YamlValue, nodes: tuple[str, ...]) -> Fault:
 
 
 def _check_possible(fault: Fault, nodes: Sequence[str]) -> None:
-    """Raises NotAFault if the fault is impossible on a cluster of these nodes.
+    """Raises NotAFault if the fault is impossible on a cluster of the given nodes.
 
-    Link faults are validated with the proxy's own code, which would otherwise reject them during the run.
+    Link faults are validated with the proxy's own code, so that the proxy does not reject them later, during the run.
     """
     check_nodes(fault, nodes)
     modes = default_modes(nodes)

@@ -31,8 +31,8 @@ MODEL = "bank"
 TRANSFERS_LISTED_MAX = 12
 """The maximum number of transfers that are listed in the finding for an unexplained read."""
 CANDIDATES_MAX = 24
-"""The maximum number of nearby transfers that are examined to explain an incorrect read. The checker tests whether the read saw only half
-of one or two of them. At this limit, there are about 300 pairs and a few thousand sums to try.
+"""The maximum number of transfers that are examined to explain an incorrect read. The checker tests whether the read saw the debit without
+the credit, or the reverse, for one or two of these transfers. At this limit, there are about 300 pairs and a few thousand sums to try.
 """
 
 Account = Hashable
@@ -77,8 +77,8 @@ def _search_order(history: History, bank: "BankModel", meter: BudgetMeter) -> tu
 
 
 def _no_order_finding(bank: "BankModel", search: OrderSearch) -> Finding:
-    """Returns a finding for the first read that cannot be explained by any set of transfers. This read comes directly after the longest
-    valid order.
+    """Returns a finding for the first read that cannot be explained by any set of transfers. This is the read that would come next after
+    the longest valid order.
     """
     read = search.next_reads(search.stuck)[0]
     last = search.stuck.last

@@ -29,7 +29,9 @@ class Transfer:
 
     @property
     def returned(self) -> int:
-        """The position of the transfer's return in the history, or `NEVER` if its outcome is unknown and it need not take effect."""
+        """The position of the transfer's return in the history. It is `NEVER` if the transfer's outcome is unknown, in which case the
+        transfer need not take effect.
+        """
         operation = self.operation
         return operation.returned if operation.outcome is Outcome.OK and operation.returned is not None else NEVER
 
@@ -46,7 +48,7 @@ class Read:
 
 @dataclass(slots=True)
 class SearchState:
-    """The reads and transfers ordered so far, as bit sets, and the resulting balances."""
+    """A state of the search: the reads and transfers ordered so far (as bit sets), and the resulting balances."""
 
     reads: int
     transfers: int

@@ -51,7 +51,7 @@ class Observation(NamedTuple):
 
 @dataclass(slots=True)
 class Access:
-    """The reads and writes of one operation, as far as its response reveals them."""
+    """A summary of what one operation read and wrote, as far as its response shows."""
 
     operation: Operation
     changes: list[Change] = field(default_factory=list)

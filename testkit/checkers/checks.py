@@ -108,7 +108,7 @@ def _run_checker(model: str, run: Callable[[History, Budget], Verdict], history:
 
 
 def _reject_mixed_booleans(history: History) -> None:
-    """Raises BadHistory if a history mixes true with 1, or false with 0, among its values or among its keys. Python would treat the two as
+    """Raises BadHistory if a history's values, or its keys, include both true and 1 or both false and 0. Python would treat such a pair as
     equal.
     """
     seen: dict[tuple[str, object], tuple[type, int]] = {}

@@ -147,8 +147,8 @@ class _Shrinker:
         return True
 
     def _keep_what_is_used(self) -> None:
-        """Restores the relaxed operations that appear in the longest valid order, because the explanation shows that order with the
-        original operations.
+        """Restores the original form of each relaxed operation that appears in the longest valid order, because the explanation displays
+        the operations of that order.
         """
         originals = {operation.called: operation for operation in self._whole.known}
         while True:
@@ -184,7 +184,9 @@ def relaxed(operation: Operation) -> Operation:
 
 
 def _stuck_operations(model: Model, operations: Sequence[Operation], order: Sequence[Operation], initial: Hashable) -> list[Operation]:
-    """Returns the operations that real time allows to come next after the given order, but that the model rejects at that point."""
+    """Returns the operations that could follow the given order without violating real-time order, but that the model rejects at
+    that point.
+    """
     in_order = {operation.called for operation in order}
     rest = [operation for operation in operations if operation.called not in in_order]
     first = min((operation.returned for operation in rest if operation.returned is not None), default=None)

@@ -32,7 +32,7 @@ partitions make progress.
 
 
 class Frame:
-    """One operation of the current order, and the state of the search before that operation."""
+    """A frame of the backtracking stack. It holds one operation of the current order and the state of the search before that operation."""
 
     __slots__ = ("bits", "is_final", "is_unknown", "low", "number", "parent", "state", "used")
 

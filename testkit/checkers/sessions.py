@@ -216,7 +216,7 @@ class _Deleters:
     def may_have_deleted(self, key: Key, since: int, seen: Access) -> bool:
         """Returns True if the key might have been deleted between a revision (`since`) and a read (`seen`).
 
-        The deletion must have been invoked before the read returned, and must not have a later revision than the read.
+        A deletion counts only if it was invoked before the read returned and its revision is not later than the read's revision.
         """
         return self._others or any(
             access.may_delete(key)
@@ -229,7 +229,7 @@ class _Deleters:
 
 @dataclass(frozen=True, slots=True)
 class _Progress:
-    """The highest revision that a session has reached, and the operation that reached it."""
+    """A session's progress: the highest revision that the session has reached, and the operation that reached it."""
 
     revision: int = 0
     access: Access | None = None
@@ -240,7 +240,9 @@ class _Session:
     name: Hashable
     deleters: _Deleters
     first_calls: dict[object, int]
-    """The position of each command's first invocation. A retry returns the revision of the first attempt."""
+    """The position in the history of each command's first invocation. It is needed because a retry returns the revision of the first
+    attempt.
+    """
     store: _Progress = _Progress()
     """The highest revision of the whole store that the session has seen."""
     keys: dict[Key, _Progress] = field(default_factory=dict)

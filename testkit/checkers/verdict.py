@@ -89,8 +89,8 @@ class Finding:
     states: tuple[str, ...] = ()
     """A description of the model's state after each operation of `order`."""
     stuck: tuple[int, ...] = ()
-    """The operations that real time allows to come next after the longest valid order, but that the model rejects at that point. They are
-    given as indices into `operations`.
+    """The operations that could follow the longest valid order without violating real-time order, but that the model rejects at that point.
+    They are given as indices into `operations`.
     """
     cycle: tuple[Edge, ...] = ()
     omitted: int = 0

@@ -43,7 +43,7 @@ FORM = "(watcher, selector, from_revision) -> (first, upto, events, compacted)"
 
 
 class WatchEvent(NamedTuple):
-    """One event and the subscription that delivered it."""
+    """A watch event, together with the subscription that delivered it."""
 
     revision: int
     change: Change
@@ -305,7 +305,7 @@ def _bounds(selector: tuple[object, ...]) -> Bounds:
             return prefix(encoded(beginning))
         case ("range", str() | bytes() as start, str() | bytes() as end):
             return as_bounds(start, end)
-    raise ValueError("expected a selector")
+    raise ValueError(f'a selector must be ("key", key), ("prefix", prefix) or ("range", start, end), got {selector!r:.100}')
 
 
 def _subscription(operation: Operation) -> Subscription:
@@ -314,6 +314,6 @@ def _subscription(operation: Operation) -> Subscription:
     for event in as_tuple(events):
         revision, kind, key, value = as_tuple(event, 4)
         if kind not in ("put", "delete"):
-            raise ValueError("expected an event")
+            raise ValueError(f'the kind of an event must be "put" or "delete", got {kind!r:.100}')
         received.append(WatchEvent(as_integer(revision), Change(str(kind), as_key(key), value), operation))
     return Subscription(operation, as_integer(first), as_integer(upto), received, None if compacted is None else as_integer(compacted))

@@ -23,7 +23,9 @@ DRAWN_MAX = 12
 ROWS_MAX = 500
 """The maximum number of rows in a table. Larger tables slow browsers down."""
 STEPS_MAX = 24
-"""The number of steps of the longest valid order that are shown. The last steps are shown, because that is where the search got stuck."""
+"""The maximum number of steps to show from the longest valid order. The last steps are shown, because that is where the search
+got stuck.
+"""
 
 OVERVIEW_MIN = 30
 """The minimum number of operations for which an overview is drawn. A shorter history is easy to read without an overview."""
@@ -39,7 +41,7 @@ KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class CheckedHistory:
-    """A history, its verdict, and the command that repeats the check."""
+    """The input for one section of the page: a history, its verdict, and the command that repeats the check."""
 
     history: History
     verdict: Verdict

@@ -36,7 +36,7 @@ BAR = 12.0
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """A timeline drawing and the number of operations that it omits."""
+    """A rendered timeline, together with the number of operations that it omits."""
 
     drawing: Markup
     shown: frozenset[int]

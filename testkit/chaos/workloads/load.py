@@ -115,8 +115,8 @@ class KeysWorkload(ClientTasks):
 
 
 class _Worker:
-    """One client of the workload. It writes through the first of two recorded clients (`pair[0]`). It sends most reads through the second
-    (`pair[1]`), which is connected to its assigned node.
+    """One client of the workload. It owns two `RecordedClient` objects. Writes go through the first (`pair[0]`). Most reads go through the
+    second (`pair[1]`), which is connected to the node assigned to this client.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""A client without sessions that retries a write with an unknown outcome as a new command.
+"""A client that uses no session. When the outcome of a write is unknown, the client sends the write again as a new command.
 
 This client is used only in control runs, whose histories the checkers must reject. The history records a retried put as one operation,
 although the service might have applied it twice.

@@ -3,7 +3,7 @@
 - Locks are checked by their fencing tokens, not by time. A paused client might still believe that it holds an expired lock, but a resource
   that rejects the client's old token is safe.
 - Semaphore permits cannot be checked by token order, so they must not expire. Their leases therefore outlast every outage. Queue workers
-  also get long leases, because their jobs would otherwise be redelivered.
+  also get long leases, because an expired lease would cause a job to be redelivered.
 - Queues are short and have few clients each, because the cost of the linearizability search grows with the number of concurrent requests.
 """
 
@@ -48,7 +48,7 @@ class PrimitivesWorkload(ClientTasks):
         self._prefix = f"chaos/{secrets.token_hex(4)}/"
         self._entered = AsyncExitStack()
         self._backends: dict[str, Client | Backend] = {}
-        """The backends, keyed by the name of the node that each backend tries first."""
+        """One backend per node, keyed by node name. Each backend tries its own node first."""
         self._recorded = [recorder.client() for _ in range(load.clients)]
         self._rngs = [Random(f"{seed}/client {number}") for number in range(load.clients)]
 
@@ -222,7 +222,7 @@ class QueuesWorkload(PrimitivesWorkload):
 
 @contextmanager
 def recorded_request(process: RecordedProcess, function: str, key: str | int, argument: object = None) -> Iterator[None]:
-    """Records an invocation on entry to the `with` block. If the block raises an exception, records the exception as the operation's
+    """Records an invocation on entry to the `with` block. If the `with` block raises an exception, records the exception as the operation's
     outcome.
     """
     process.invoke(function, key, argument)

@@ -84,8 +84,8 @@ class Workload(RenamedMembers, ABC):
 
     @abstractmethod
     def check(self) -> None:
-        """Raises the error that terminated a client, if there was one. Such an error must fail the run, because a history with missing
-        operations proves nothing.
+        """Raises the error that terminated a client, if there was one. Such an error must fail the run, because the client's operations
+        might be missing from the history, and an incomplete history proves nothing.
         """
 
     @abstractmethod

@@ -155,8 +155,8 @@ def _header(line: str, number: int, source: str) -> dict[str, object]:
 
 
 def _json_events(lines: Iterator[tuple[int, str]], facts: dict[str, object], source: str) -> Iterator[Event]:
-    """Yields the events after the header. If a crash of the recorder truncated the last line, this is noted in `facts` and no error is
-    raised.
+    """Yields the events after the header. If the recorder crashed and left the last line incomplete, the truncation is noted in `facts` and
+    no error is raised.
     """
     for number, line in lines:
         if not line.strip():

@@ -72,7 +72,7 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """All operations of one run, in invocation order."""
+    """The history of one run, which holds all operations in invocation order."""
 
     operations: tuple[Operation, ...]
     facts: Mapping[str, object] = field(default_factory=dict)

@@ -81,8 +81,8 @@ class CycleSearch:
         self._check = check
         self._alive = bytearray(b"\1") * len(graph.out)
         self._found: list[tuple[int, int, int]] = []
-        """A tuple for each cycle found so far, holding its anomaly class, its ordering assumption and one graph position in its
-        component.
+        """A tuple for each cycle found so far. The tuple holds the cycle's anomaly class, its ordering assumption, and a graph position
+        that identifies its strongly connected component.
         """
         self._shown: dict[str, int] = {}
 

@@ -47,8 +47,8 @@ class Transaction:
 
 
 class Transactions:
-    """All transactions of a history. A transaction with an unknown outcome counts as committed if a committed transaction read one of its
-    appends.
+    """The parsed transactions of a history. A transaction with an unknown outcome counts as committed if another committed transaction read
+    a value that it appended.
     """
 
     def __init__(self, history: History) -> None:

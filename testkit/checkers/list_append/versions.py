@@ -31,7 +31,9 @@ class Versions:
     rank: list[int] | None
     """Maps the length of a read to the number of committed elements in a read of that length. It is None if all elements are committed."""
     unread: list[int]
-    """The committed transactions with appends that no read observed. These appends come after the longest read, in an unknown order."""
+    """The committed transactions that made appends that no read observed. These appends are ordered after the elements of the longest read,
+    but their order relative to each other is unknown.
+    """
     reads: list[Read]
 
     def position(self, read: Read) -> int:

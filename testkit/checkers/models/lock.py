@@ -19,7 +19,7 @@ from quorate.testkit.checkers.models.model import NEVER, Hint, Key, Model, Step,
 
 
 class LockState(NamedTuple):
-    """The owner of a lock, the highest token so far, and whether the lock can expire."""
+    """The state of a lock: its owner, the highest fencing token so far, and whether the lock can expire."""
 
     owner: object
     token: int
@@ -49,7 +49,7 @@ class Lock(Model):
         return operation.result is False
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """Partitions the operations by lock, and uses the process as the owner where none is given."""
+        """Partitions the operations by lock. If an operation names no owner, its process is used as the owner."""
         return super().partition([replace(each, argument=each.process) if each.argument is None else each for each in operations])
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:

@@ -25,7 +25,8 @@ This is only an optimization. Returning any other state is also correct.
 
 
 class Undecided(Exception):
-    """The effect of an operation with an unknown outcome depends on information that is not in the history.
+    """Raised when the model cannot determine what an operation with an unknown outcome would do, because the history lacks the necessary
+    information.
 
     `args[0]` describes the missing information. The search skips the operation. If the search then finds no valid order, it reports
     UNKNOWN.
@@ -33,7 +34,7 @@ class Undecided(Exception):
 
 
 Hint = tuple[str, tuple[Operation, ...]]
-"""A pair of a sentence that explains a violation and the operations that prove the violation."""
+"""An explanation of a violation, as a pair: a sentence that describes the violation, and the operations that prove it."""
 
 
 class Model(ABC):

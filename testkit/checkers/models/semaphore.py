@@ -22,7 +22,7 @@ from quorate.testkit.checkers.models.model import Hint, Key, Model, Step, with_o
 
 
 class SemaphoreState(NamedTuple):
-    """The permit holders in a canonical order, and the total number of permits."""
+    """The state of a semaphore: the permit holders in a canonical order, and the total number of permits."""
 
     owners: tuple[object, ...]
     permits: int
@@ -51,7 +51,7 @@ class Semaphore(Model):
         return operation.result is False
 
     def partition(self, operations: Sequence[Operation]) -> Iterable[tuple[Key, Sequence[Operation]]]:
-        """Partitions the operations by semaphore, and uses the process as the owner where none is given."""
+        """Partitions the operations by semaphore. If an operation names no owner, its process is used as the owner."""
         return super().partition([replace(each, argument=each.process) if each.argument is None else each for each in operations])
 
     def initial(self, operations: Sequence[Operation], facts: Mapping[str, object]) -> Hashable:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from quorate.errors import Refused
 
 ACCOUNT_COUNT = 8
-"""The number of accounts per participant. It is small enough that some transfers conflict and large enough that most transfers do not."""
+"""The number of accounts per participant. With this many accounts, some transfers conflict, but most do not."""
 OPENING_BALANCE = 1_000
 
 

@@ -39,8 +39,8 @@ class Transfer:
     outcome: Outcome = Outcome.UNKNOWN
     """The outcome that was reported to the client."""
     process: RecordedProcess | None = None
-    """The process number under which the transfer was recorded in the history. It is None unless the outcome is still unknown and the audit
-    must record it.
+    """The process number under which the transfer was recorded in the history. It is set only while the outcome is unknown, so that the
+    audit can record the outcome later. Otherwise it is None.
     """
 
     def __str__(self) -> str:

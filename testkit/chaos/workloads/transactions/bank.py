@@ -1,7 +1,7 @@
 """The `transactions` workload, in which clients transfer money between accounts in SQL databases and in the cluster's replication groups.
 
-- A quiescent point is a time at which no request is in progress. The run might not reach one while faults are active, but it must reach one
-  at the end.
+- The accounts are audited at quiescent points, which are times at which no request is in progress. The run might not reach such a point
+  while faults are active, but it must reach one at the end.
 - If an application dies during a transfer, the outcome is determined and recorded at the next quiescent point.
 """
 

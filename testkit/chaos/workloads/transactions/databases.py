@@ -48,8 +48,8 @@ class DatabaseAccounts(Accounts):
 
 
 class DatabaseLedger(Ledger):
-    """A ledger in a newly created database. An existing database cannot be reused, because a database accepts only the first transaction
-    coordinator that used it.
+    """A ledger in a newly created database. An existing database cannot be reused, because each database is bound to the first transaction
+    coordinator that uses it.
     """
 
     def __init__(self, name: str, server: str) -> None:

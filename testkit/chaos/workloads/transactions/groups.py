@@ -12,7 +12,9 @@ from quorate.transactions.client.keys import GroupKeys, Keys
 WRITE_S = 2.0
 """The timeout of a non-transactional write to an account."""
 LOCK_PROBE_ATTEMPTS, LOCK_PROBE_INTERVAL_S = 10, 0.2
-"""An account counts as locked if this many consecutive writes are rejected because of a lock."""
+"""How often and at what interval a write is attempted to find out whether an account is locked. The account counts as locked if a lock
+causes every attempt to be rejected.
+"""
 
 
 def account_key(prefix: str, account: str) -> str:

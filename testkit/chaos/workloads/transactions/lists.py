@@ -18,9 +18,7 @@ from quorate.testkit.checkers.histories.recorder import RecordedProcess, Recorde
 from quorate.testkit.checkers.verdict import Verdict
 
 LIST_COUNT = 12
-"""The number of active lists per replication group. It is small enough that some transactions conflict and large enough that most
-transactions do not.
-"""
+"""The number of active lists per replication group. With this many lists, some transactions conflict, but most do not."""
 STEPS_PER_GENERATION = 1_200
 """The number of reads and appends after which the workload switches to new lists. Each append rewrites a whole list, so lists must not grow
 forever.

@@ -1,7 +1,7 @@
 """The base class of the bank and list workloads, whose clients ask application processes to run transactions.
 
-- Application processes are killed, but the clients that record the history are not. Every transaction is therefore in the history before it
-  begins.
+- Application processes are killed, but the clients that record the history are not. A client records each transaction before the
+  transaction begins, so none is missing from the history.
 - At the end, every transaction must have finished at every participant, and all nodes must have the same state.
 """
 
@@ -59,8 +59,8 @@ class TransactionsWorkload(ClientTasks):
     """The module that application processes run."""
 
     finished_within_s: ClassVar[float] = 90.0
-    """The time allowed at the end of the run for all transaction branches to finish. An unavailable database is retried at least every 30
-    seconds.
+    """The time allowed at the end of the run for all transaction branches to finish. It must cover the interval between attempts to reach
+    an unavailable database, which can be up to 30 seconds.
     """
 
     def __init__(self, load: Load, addresses: Mapping[str, str], recorder: Recorder, clock: Clock, seed: int) -> None:

@@ -1,8 +1,8 @@
 """Finds contradictory revisions across all keys, regardless of how the keys are partitioned.
 
-The store numbers its writes in order, and these numbers are the revisions. Two writes therefore never share a revision, and a key never has
-the revision of a write that modified only other keys. If operation B is invoked after operation A has returned, the revision of B is never
-lower than that of A.
+The store numbers its writes in order, and these numbers are the revisions. Two writes therefore never share a revision, and a key's
+revision always belongs to a write that modified that key. If operation B is invoked after operation A has returned, the revision of B is
+never lower than that of A.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -58,7 +58,9 @@ def contradiction(operations: Sequence[Operation]) -> Hint | None:
 
 
 def _wrong_key(operations: Sequence[Operation], writers: Mapping[int, Operation]) -> Hint | None:
-    """Finds a read that reports an impossible revision for a key, because the write at that revision modified only other keys."""
+    """Finds a read that reports an impossible revision for a key. A revision is impossible if the write at that revision did not modify the
+    key.
+    """
     for operation in operations:
         for key, revision in _revisions_of_keys(operation):
             writer = writers.get(revision)

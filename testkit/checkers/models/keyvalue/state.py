@@ -34,7 +34,7 @@ Revision = int | None
 the key predates the history.
 """
 Item = tuple[bytes, object, Revision, int | None, Revision]
-"""The key, value, modification revision, version and creation revision of an entry."""
+"""A key-value entry, as a tuple of key, value, modification revision, version and creation revision."""
 
 _RELATIONS: dict[str, Callable[[object, object], bool]] = {
     "=": operator.eq,
@@ -116,8 +116,8 @@ class StoreState(NamedTuple):
         return self.closed(revision, revision - self.floor)
 
     def closed(self, revision: int, slack: int) -> "StoreState":
-        """Returns the state after learning the store's exact revision. The preceding unknown revisions can then exceed their lower bounds
-        by at most the given amount (`slack`).
+        """Returns the state after learning the store's exact revision. The `slack` argument is the maximum amount by which the preceding
+        unknown revisions can then exceed their lower bounds.
         """
         if slack < 0:
             raise Impossible
@@ -229,16 +229,16 @@ class StoreState(NamedTuple):
         return self._span(held)
 
     def equal(self, target: str, key: bytes, operand: object) -> "StoreState":
-        """Returns the state after a response showed that a field of the key (`target`) equals the operand. It is used when the state alone
-        could not determine the result of the comparison.
+        """Returns the state after a response showed that an equality comparison succeeded. The `target` argument names the compared field,
+        such as the key's version. This method is used when the state alone could not determine the result of the comparison.
         """
         assert isinstance(operand, int), operand
         return self if target == "version" or not self.counts else self.with_known_revision(key, _TARGET_INDEXES[target], operand)
 
     @staticmethod
     def decide(holds: bool | None, answer: bool | None, reason: str) -> bool:
-        """Returns True if a condition held. The result comes from the model's state (`holds`) or from the response (`answer`). Raises
-        Undecided if both are None, and Contradiction if they disagree.
+        """Returns True if a condition held. The result is taken from the model's state (`holds`) or from the response (`answer`). Raises
+        Undecided if both arguments are None, and Contradiction if they disagree.
         """
         if holds is None:
             if answer is None:
@@ -329,8 +329,8 @@ class Write:
             raise Contradiction if self._has_begun else Impossible from None
 
     def _begin(self, key: bytes) -> None:
-        """Records that a key is modified. The first change also increases the store's minimum revision (`floor`) to this write's revision,
-        or to its lower bound if the revision is unknown.
+        """Records that a key is modified. The first modification also raises the store's minimum revision (`floor`) to this write's
+        revision. If the write's revision is unknown, its lower bound is used instead.
         """
         store = self.store
         self._touched.setdefault(key, store.find(key) is not None)
