@@ -23,8 +23,8 @@ class OutcomeLookup(NamedTuple):
     """The outcome of a transaction according to a linearizable read of the log."""
 
     tag: ResultTag
-    """The state of the log's record. It is `OK` if the transaction is unfinished, `CLOSED` if it has ended, `UNKNOWN` if it never
-    committed, or `FORGOTTEN` if its outcome is no longer retained.
+    """The result of looking up the transaction in the log. It is `OK` if the transaction is unfinished, `CLOSED` if it has ended, `UNKNOWN`
+    if it never committed, or `FORGOTTEN` if its outcome is no longer retained.
     """
     outcome: Outcome
     """The outcome, which is presumed to be ROLLED_BACK if the log has no record of the transaction."""

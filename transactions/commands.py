@@ -48,14 +48,14 @@ class Report(NamedTuple):
     gid: str
     branch: str
     state: int
-    """A BranchState. A state that differs from the decision makes the branch heuristic."""
+    """The branch's `BranchState`. If the state contradicts the decision, the branch has a heuristic outcome."""
     note: str
 
 
 class Expiry(NamedTuple):
     """A request to roll back one transaction.
 
-    It takes effect if the transaction is unknown, is past its deadline, or was begun by the dead process whose id is in `worker`.
+    The request takes effect if the transaction is unknown, is past its deadline, or was begun by the dead process whose id is in `worker`.
     """
 
     gid: str
@@ -63,7 +63,7 @@ class Expiry(NamedTuple):
 
 
 class LockedRows(NamedTuple):
-    """The number of rows that one branch has locked, and some of their keys."""
+    """A summary of one branch's row locks: the number of locked rows, and some of their keys."""
 
     gid: str
     branch: str
@@ -75,7 +75,7 @@ class LockedRows(NamedTuple):
 
 
 class Identity(Record, tag=ResultTag.OK):
-    """The coordinator's id and the current time on its clock."""
+    """The result of `Identify`: the coordinator's id and the current time on its clock."""
 
     id: str
     now_ms: int
@@ -95,7 +95,7 @@ class Locked(Record, tag=ResultTag.OK):
 
 
 class Decision(Record, tag=ResultTag.OK):
-    """The state of a transaction, and the reason for a rollback. Only a query can return the state ACTIVE."""
+    """The result that reports a transaction's state and, after a rollback, the reason. Only a query can return the state ACTIVE."""
 
     state: State
     reason: str
@@ -113,12 +113,14 @@ class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
 
 
 class LockConflict(Record, tag=ResultTag.TAKEN):
-    """The result for a row that another transaction has locked. That transaction has changed the row or is undoing its change."""
+    """The result of a request for a row that another transaction has locked. That transaction has changed the row or is undoing
+    its change.
+    """
 
     gid: str
     state: State
     since_ms: int
-    """The time at which the transaction that holds the lock was decided, or the time at which it began if it is undecided."""
+    """The time at which the lock-holding transaction was decided. If that transaction is undecided, this is the time at which it began."""
     key: bytes
 
     @classmethod
@@ -128,7 +130,7 @@ class LockConflict(Record, tag=ResultTag.TAKEN):
 
 
 class ShowResult(Record, tag=ResultTag.OK):
-    """One unfinished transaction."""
+    """The result of `Show`, which holds one unfinished transaction."""
 
     transaction: TransactionRecord
 
@@ -138,7 +140,7 @@ class ShowResult(Record, tag=ResultTag.OK):
 
 
 class ListResult(Record, tag=ResultTag.OK):
-    """Unfinished transactions, ordered by gid."""
+    """The result of `ListUnfinished`, which holds unfinished transactions ordered by gid."""
 
     transactions: Sequence[TransactionRecord]
 
@@ -149,7 +151,7 @@ class ListResult(Record, tag=ResultTag.OK):
 
 
 class ListLocksResult(Record, tag=ResultTag.OK):
-    """Branches that hold row locks, ordered by gid."""
+    """The result of `ListLocks`, which lists the branches that hold row locks, ordered by gid."""
 
     branches: Sequence[LockedRows]
 
@@ -219,7 +221,7 @@ class Decide(Request[Decision | Ended | Unknown], tag=Command.DECIDE):
 class Commit(Request[Decision | Ended], tag=Command.COMMIT):
     """Begins and commits a transaction in one log entry.
 
-    All branches must already be prepared in the cluster's own groups. Those groups query the decision themselves.
+    All branches must already be prepared in the cluster's own groups. Those groups query the coordinator for the decision.
     """
 
     gid: str

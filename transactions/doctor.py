@@ -19,7 +19,9 @@ from quorate.transactions.sql.database import Mode, SqlDatabase
 from quorate.transactions.sql.tables import Tables
 
 PASS_INTERVAL_S = 1.0
-"""The delay between the two passes that search for orphans. It is long enough for a branch that is being finished to disappear."""
+"""The delay between the two passes that search for orphans. If a process is already finishing a branch, the delay gives it time
+to do so.
+"""
 
 
 class Finding(NamedTuple):
@@ -130,8 +132,8 @@ async def _orphans(database: SqlDatabase, log: Administration) -> list[Orphan]:
 async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list[Orphan]:
     """Performs one pass of the search for orphans.
 
-    The pass lists the prepared branches first and reads the log afterwards. Because a branch is always registered before it is prepared,
-    the log then contains every unfinished transaction that has a listed branch.
+    The pass lists the prepared branches first and reads the log afterwards. A branch is always registered in the log before it is prepared.
+    If a listed branch belongs to an unfinished transaction, the read therefore finds that transaction.
     """
     found = []
     for branch in await database.prepared():

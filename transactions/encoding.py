@@ -1,7 +1,7 @@
 """Typed records for the commands, queries and results of the coordinator and of topics.
 
 A record is sent and stored as the msgpack array [tag, *fields], so its tag and the order of its fields must never change. A request
-declares its possible results as a type argument, which lets mypy check both the handler that returns a result and the caller that reads it.
+declares its possible results as a type argument, so mypy can check the result type in both the handler and the caller.
 """
 
 from collections.abc import Callable, Mapping
@@ -90,7 +90,7 @@ class Done(Record, tag=ResultTag.OK):
 class Unknown(Record, tag=ResultTag.UNKNOWN):
     """The result for a transaction or topic that does not exist.
 
-    In response to a request for a decision, it means that the transaction is rolled back.
+    In response to a request for a decision, this result means that the transaction is rolled back.
     """
 
 
@@ -99,7 +99,7 @@ class Forgotten(Record, tag=ResultTag.FORGOTTEN):
 
 
 class Rejected(Record, tag=ResultTag.REFUSED):
-    """The result of a request that is malformed or exceeds a limit, and has changed nothing. Any request can have this result."""
+    """The result of a request that is malformed or exceeds a limit. Such a request changes nothing. Any request can have this result."""
 
     message: str
 

@@ -42,7 +42,7 @@ from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
 
 REPORT_DELAY_S = 0.1
-"""How long reports of finished branches are collected so that they share one log entry.
+"""How long the client collects reports of finished branches, so that the reports can share one log entry.
 
 This delay is well below `driver.GRACE_MS`, the time after which unreported branches are assigned to other workers.
 """
@@ -50,7 +50,7 @@ REPORTS_MAX = 500
 """The maximum number of branch reports in one command."""
 CALL_TIMEOUT_S = 5.0
 OPEN_MIN = 5
-"""The minimum number of open transactions at which group commit is used.
+"""The minimum number of open transactions that is required for group commit to be used.
 
 With fewer transactions, a second command is unlikely to arrive in time to share the batch.
 """
@@ -109,7 +109,7 @@ class GroupCommit:
 
 
 class CoordinatorLog(TaskOwner):
-    """One participating process's client of the coordinator's log. `worker` is the id of that process."""
+    """The client through which one participating process accesses the coordinator's log. `worker` is the id of that process."""
 
     def __init__(self, client: Client, make_id: Callable[[int], str] = token_hex) -> None:
         super().__init__()

@@ -37,8 +37,8 @@ class State(IntEnum):
 
 
 STATES_BY_NUMBER = ACTIVE, COMMITTED, ROLLED_BACK = State.ACTIVE, State.COMMITTED, State.ROLLED_BACK
-"""The members of `State` as module-level names, for hot paths. Calling `State` or looking up one of its members takes several times as
-long.
+"""The members of `State` as module-level names, for hot paths. Calling `State` or looking up one of its members takes several times as long
+as reading such a name.
 """
 
 
@@ -50,7 +50,9 @@ class BranchState(IntEnum):
     COMMITTED = 1
     ROLLED_BACK = 2
     HEURISTIC = 3
-    """The resource decided on its own, or its outcome cannot be determined. The branch is kept until an operator resolves it."""
+    """The resource committed or rolled back on its own, or the branch's outcome cannot be determined. The branch is kept until an operator
+    resolves it.
+    """
     RESOLVED = 4
     """An operator has recorded the outcome of the branch."""
     REFUSED = 5
@@ -93,9 +95,9 @@ class Branch(NamedTuple):
     action: str = ""
     """The name of the function, for the modes ACTION and SERVICE."""
     arguments: bytes = b""
-    """The function's arguments, packed by the client."""
+    """The function's arguments, encoded by the client."""
     details: bytes = b""
-    """The data that another process needs to finish the branch, packed by the client."""
+    """The data that another process needs to finish the branch, encoded by the client."""
     worker: str = ""
     """The id of the process that runs the branch."""
     trace: str = ""
@@ -109,7 +111,7 @@ class Branch(NamedTuple):
         """The name of this branch's undo group, or None if the branch can be undone independently. The branches of a group are undone in
         reverse order.
 
-        Only the latest open branch of a group can be undone, because it might depend on the earlier ones.
+        Only the latest open branch of a group can be undone, because that branch might depend on the changes of the earlier ones.
         """
         if self.mode == Mode.AT:
             return self.resource

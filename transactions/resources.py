@@ -81,7 +81,7 @@ class Work(ABC):
         """Votes yes by making the branch durable, and closes the session. After that, only `finish` can commit or roll back the branch.
 
         If this method raises an error, the branch has voted no and is rolled back. After a cancellation or a lost connection, it is unknown
-        whether the branch was prepared, and `finish` resolves that.
+        whether the branch was prepared, and `finish` handles both cases.
         """
 
     async def commit(self) -> None:
@@ -94,8 +94,8 @@ class Work(ABC):
 
     @abstractmethod
     async def abandon(self) -> None:
-        """Rolls back the branch unless it is prepared. This method never raises. If the rollback fails, it closes the connection, which
-        makes the database roll back.
+        """Rolls back the branch unless it is prepared. This method never raises. If the rollback fails, the method closes the connection,
+        which makes the database roll back.
         """
 
 
@@ -118,7 +118,7 @@ class ResourceManager(ABC):
 
     @abstractmethod
     async def open(self, coordinator: str) -> None:
-        """Checks the resource's configuration, sets the resource up, and stores the coordinator's id in it.
+        """Checks the resource's configuration, sets the resource up, and stores the coordinator's id in the resource.
 
         This method is called before the first branch begins. Raises BadRequest if another coordinator uses the resource, or if a setting or
         privilege is missing. The message explains the remedy.

@@ -79,7 +79,7 @@ class UnfinishedTransaction(NamedTuple):
 
 
 class StatusReport(NamedTuple):
-    """The most urgent unfinished transactions."""
+    """A status report that lists the most urgent unfinished transactions."""
 
     now_ms: int
     """The Unix time on the clock of the responding node."""

@@ -43,7 +43,8 @@ async def wait_until_set(event: asyncio.Event, timeout_s: float | None) -> None:
 async def gather_all(works: Sequence[Awaitable[object]]) -> None:
     """Awaits all the given awaitables concurrently. If any of them fails, raises the first error after all of them have ended.
 
-    An error does not cancel the remaining awaitables, because cancelling a vote would leave its branch in doubt.
+    An error does not cancel the remaining awaitables, because an awaitable might be preparing a branch, and cancelling it would leave that
+    branch in doubt.
     """
     if len(works) < 2:  # This is the common case, which needs no task.
         for work in works:

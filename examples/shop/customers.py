@@ -1,7 +1,7 @@
 """Places orders in every transaction mode, and then compares the totals that the three services report.
 
-Some of the orders exceed the stock. The exit code is 0 if every order took effect in all services or in none, and that outcome matches the
-response that the customer received. Otherwise the exit code is 1.
+Some of the orders exceed the stock. The exit code is 0 if every order took effect in all services or in none, and if each order's outcome
+matches the response that the customer received. Otherwise the exit code is 1.
 """
 
 import argparse

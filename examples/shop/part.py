@@ -146,7 +146,7 @@ async def cancel(key: str, amount: int) -> None:
 
 @app.get("/taken")
 async def taken() -> dict[str, int]:
-    """Returns the amount deducted in each transaction mode. A mode's amount is -1 while it still has an open reservation."""
+    """Returns the amount deducted in each transaction mode. A mode's amount is -1 while a reservation is still open in that mode."""
     async with local.engine.connect() as connection:
         rows = await connection.execute(text("SELECT goods, free, held FROM part"))
         return {goods: START - free if held == 0 else -1 for goods, free, held in rows}

@@ -65,7 +65,7 @@ def branch_key() -> str:
 
 @contextmanager
 def _with_branch_key(branch: BranchId) -> Iterator[None]:
-    """Sets the value that `branch_key` returns for the duration of the block."""
+    """Sets the value that `branch_key` returns for the duration of the `with` block."""
     token = _branch.set(branch)
     try:
         yield
@@ -275,7 +275,7 @@ class TccAction(CompensableAction[P, T]):
 class XaAction(Action[P, T]):
     """An action that runs in the transaction's XA branch of a database.
 
-    In three-phase commit, the action is first checked without taking locks. The action itself is deferred to the end of the transaction
+    In three-phase commit, the action is first checked without taking locks. The action's function is deferred to the end of the transaction
     block, so the call returns None.
     """
 

@@ -30,8 +30,8 @@ NO_LOOP_MESSAGES = ("no running event loop", "There is no current event loop")
 LOOP_NAMES = frozenset({"create_task", "ensure_future", "gather", "get_event_loop", "get_running_loop", "shield", "wrap_future"})
 """The asyncio functions that work only in the event loop's thread."""
 BLOCKING_NAMES = frozenset({"run", "run_coroutine_threadsafe", "run_until_complete"})
-"""The names of asyncio functions that are meant for use outside the event loop's thread. A function that calls one of them is run in a
-worker thread.
+"""The names of asyncio functions that are meant for use outside the event loop's thread. A function that calls one of these asyncio
+functions is run in a worker thread.
 """
 PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "BINARY_OP", "UNARY_", "BUILD_", "FORMAT_")
 """Prefixes of the bytecode operations whose result is not awaitable."""
@@ -78,7 +78,7 @@ class Function(Generic[T]):
         return await self.call(args, kwargs)
 
     async def call(self, args: "tuple[object, ...] | list[object]", kwargs: dict[str, object], *, timeout_s: float | None = None) -> T:
-        """Calls the function, and raises TimeoutError if the asynchronous part takes longer than `timeout_s`.
+        """Calls the function, and raises TimeoutError if the part of the call that runs on the event loop takes longer than `timeout_s`.
 
         The timeout does not apply to time spent in a worker thread. A thread cannot be interrupted, so a timeout would only discard the
         result and cause the function to be called again.

@@ -52,8 +52,8 @@ DATA = "./.quorate"
 class Coordinator:
     """The application's entry point for distributed transactions.
 
-    Declare databases and actions first, and then enter the coordinator with `async with`. A process that declares a database or an action
-    also finishes the branches that other processes have left unfinished there.
+    Declare databases and actions first, and then enter the coordinator with `async with`. If other processes leave unfinished branches of a
+    declared database or action, this process finishes those branches too.
 
     Args:
         endpoints: The client addresses of a cluster, or a `Client` that is connected to one. If this is None, an embedded coordinator runs
@@ -142,7 +142,8 @@ class Coordinator:
         return Database(check_name(name, "database"), url, mode, self._participants, self._current, self._check_declaring, sessionmaker)
 
     def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
-        """Declares a database in which this process only finishes the branches that other processes have left unfinished.
+        """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the
+        database, but runs no transactions of its own there.
 
         Args:
             name: The name under which the other processes declare the database, in any mode.
@@ -271,8 +272,9 @@ class Coordinator:
     def begin(self, *, timeout: float = TIMEOUT_S, phases: Literal[2, 3] = 2) -> Transaction:
         """Creates a global transaction, for use as `async with coordinator.begin() as tx:`.
 
-        The transaction commits at the end of the block. It rolls back if the block raises an exception or times out. A nested block joins
-        the outer transaction, which ends with the outer block. A failure in the nested block rolls back the whole transaction.
+        The transaction commits at the end of the `async with` block. It rolls back if the block raises an exception or times out. A nested
+        `begin` block joins the outer transaction, and that transaction ends only when the outer block ends. A failure in the nested block
+        rolls back the whole transaction.
 
         Args:
             timeout: The maximum duration of the block, in seconds.
@@ -293,8 +295,8 @@ class Coordinator:
     def join(self, header: str) -> JoinedTransaction:
         """Joins a transaction that another process began.
 
-        Use it as `async with coordinator.join(header) as tx:`, and call `await tx.vote()` before sending the response. The middlewares do
-        this for every request that has a `Quorate-Transaction` header.
+        Use it as `async with coordinator.join(header) as tx:`, and call `await tx.vote()` before sending the response. Quorate's HTTP
+        middlewares do this for every request that has a `Quorate-Transaction` header.
 
         Args:
             header: The value of the request's `Quorate-Transaction` header.
@@ -349,7 +351,7 @@ class Coordinator:
                 id is generated.
 
         Raises:
-            BadRequest: If the body is too large or cannot be encoded, or the topics are full.
+            BadRequest: If the body is too large or cannot be encoded, or the topics have reached their memory limit.
         """
         context = current.get()
         if context is not None and context.log is self._opened() and not context.is_closed:

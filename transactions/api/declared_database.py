@@ -100,13 +100,14 @@ class Database(RenamedMembers, Generic[S]):
         """Opens an `AsyncSession` that is part of the current transaction.
 
         Do not commit the session. It commits together with the other branches at the end of the transaction. In AT mode, it commits locally
-        at the end of the session's block. With `mode="local"`, the transaction can contain only this database's session and messages.
+        at the end of the session's `async with` block. With `mode="local"`, the transaction can contain only this database's session and
+        messages.
 
         Returns:
             An asynchronous context manager that yields the session.
 
         Raises:
-            NoTransaction: If the block is entered outside a transaction.
+            NoTransaction: If the session is entered outside a transaction.
             BadRequest: If a session with `mode="local"` is combined with another participant.
             Unavailable: If the database cannot be reached.
         """
@@ -126,7 +127,7 @@ class Database(RenamedMembers, Generic[S]):
         """Opens a session for reading that is not part of any global transaction.
 
         Yields:
-            The session, which is rolled back at the end of the block.
+            The session, which is rolled back at the end of the `async with` block.
         """
         sessions = self._resource.connections.sessions
         async with sessions.reading(self.engine) if sessions is not None else AsyncSession(self.engine) as session:
@@ -202,11 +203,11 @@ class Database(RenamedMembers, Generic[S]):
     async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
         """Records a message in the inbox, and returns whether the consumer is receiving it for the first time.
 
-        Handle the message in the same database transaction. It then takes effect exactly once, however often it is redelivered within a
-        week.
+        Handle the message in the same database transaction. The message then takes effect exactly once, however often it is redelivered
+        within a week.
 
         Args:
-            session: The session or connection whose transaction handles the message. It must belong to this database's engine.
+            session: The session or connection whose transaction handles the message. The session must belong to this database's engine.
             consumer: The name of the consumer, 1 to 64 characters.
             message_id: The id of the message, 1 to 255 characters.
 

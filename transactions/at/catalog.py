@@ -1,7 +1,7 @@
 """Reads and caches the parts of table definitions that AT mode needs.
 
 The cache does not rely on expiry. The first use of a table in a local transaction locks the table against schema changes and reads the
-version of its definition, and the cache is keyed by that version.
+version of the table's definition. The cache is keyed by that version.
 """
 
 from abc import ABC, abstractmethod
@@ -110,7 +110,7 @@ class Table:
     It prevents a driver from reusing a statement that was prepared for an older definition of the table.
     """
     dry_run_forms: set[Hashable] = field(default_factory=set)
-    """The kinds of change to this table whose undo has already passed a dry run."""
+    """The kinds of change to this table for which a dry run of the undo has already succeeded."""
 
     @cached_property
     def stored(self) -> tuple[str, ...]:
@@ -148,7 +148,7 @@ def choose_key(unique: Iterable[tuple[str, ...]], columns: Mapping[str, Column])
 
 
 class SchemaVersion(NamedTuple):
-    """The result of locking a table."""
+    """The definition version and the session settings that are read when a table is locked."""
 
     definition: Hashable
     """A value that is unique to the table and changes whenever the table's definition changes."""
@@ -179,7 +179,8 @@ class SchemaReader(ABC):
         """
 
     def settings(self, sql: SqlExecutor, table: Table, custom: Iterable[str]) -> Settings:
-        """Returns the additional session settings that are needed to undo a change to this table, beyond those in its `SchemaVersion`.
+        """Returns the additional session settings that are needed to undo a change to this table, beyond those in the table's
+        `SchemaVersion`.
 
         `custom` holds the names of the custom settings that the session has set.
         """

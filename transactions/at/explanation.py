@@ -30,7 +30,9 @@ class Explanation(NamedTuple):
     locks: tuple[str, ...] = ()
     """The key columns that identify the locked rows. The rows stay locked until the global transaction is decided."""
     keeps: tuple[str, ...] = ()
-    """The columns whose values are saved in the undo log. The undo checks them for changes by other writers before it restores a row."""
+    """The columns whose values are saved in the undo log. The undo checks these columns for changes by other writers before it restores a
+    row.
+    """
     undo: str = ""
     rows: tuple[str, ...] | None = None
     """The keys of the first rows that currently match, or None for an INSERT or a statement with parameters."""

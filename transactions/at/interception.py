@@ -51,7 +51,7 @@ class FinishedCursor:
 
 
 class BatchContext(DefaultExecutionContext):
-    """An execution context that gives a batched INSERT ("insertmanyvalues") a `FinishedCursor` from the start.
+    """The execution context of a batched INSERT ("insertmanyvalues"). It uses a `FinishedCursor` from the start.
 
     The cursor cannot be replaced later, because SQLAlchemy keeps reading the results of a batched INSERT from the initial cursor.
     """

@@ -22,7 +22,9 @@ FORMAT = 2
 
 
 class Change(NamedTuple):
-    """The before and after images of one row. For an update that keeps the key, they contain only the key and the changed columns."""
+    """The before and after images of one row. If an update does not change the key, the images contain only the key and the changed
+    columns.
+    """
 
     before: Row | None
     after: Row | None
@@ -63,7 +65,7 @@ def decode(data: bytes) -> tuple[int, Any, Any]:
 
 
 def steps_of(encoded: Sequence[Any]) -> list[Step]:
-    """Decodes the steps of a format 2 record from its second item."""
+    """Decodes the steps of a format 2 undo record. The steps are the second item of the record's array."""
     return [Step(settings, [_decoded(*table) for table in tables]) for settings, tables in encoded]
 
 

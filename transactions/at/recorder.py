@@ -196,7 +196,7 @@ class Recorder:
         return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(needs_dry_run, self._written()))
 
     def finish(self, steps: Sequence[Step]) -> None:
-        """Runs the final checks after the application's last statement. Raises BadRequest if the session cannot be undone."""
+        """Runs the final checks after the application's last statement. Raises BadRequest if the session's changes cannot be undone."""
         capture = self._capture
         is_unproven = any(map(needs_dry_run, self._written()))
         if is_unproven or self._has_deferred_work():

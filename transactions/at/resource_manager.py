@@ -71,7 +71,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         self._undo: UndoTable | None = None
         self._undo_isolation: str | None = None
         self._open_blocks: dict[tuple[str, asyncio.Task[object] | None], ATLocalTransaction] = {}
-        """The open `session` blocks, keyed by global transaction id and task."""
+        """The open `async with database.session()` blocks, keyed by global transaction id and task."""
         self._obsolete: dict[BranchId, asyncio.Future[None]] = {}
         self._cleanup_task: asyncio.Task[None] | None = None
         if not only_finishes:
@@ -103,7 +103,9 @@ class ATDatabase(SqlDatabase, UndoingResource):
 
     @asynccontextmanager
     async def session(self, transaction: TransactionContext) -> AsyncIterator[AsyncSession]:
-        """Runs the block in a local transaction that commits when the block ends. A nested block in the same task joins the outer one."""
+        """Opens a session whose local transaction commits when the `async with` block ends. A nested session in the same task joins the
+        outer one.
+        """
         key = transaction.gid, asyncio.current_task()
         try:
             if (outer := self._open_blocks.get(key)) is not None:

@@ -43,7 +43,7 @@ class SqlExecutor:
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.values: list[Any] = []
-        """The value of each parameter marker, by index. While an application's statement runs, that statement's parameters come first in
+        """The value of each parameter marker, by index. While one of the application's statements is running, its parameters come first in
         the list.
         """
         self.default_schema: str | None = None

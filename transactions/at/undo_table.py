@@ -1,6 +1,7 @@
 """The undo log table, `quorate_undo`. Each local transaction that changes data inserts one row into it before committing.
 
-A row without changes is a tombstone. It records that the branch was rolled back before it committed, and prevents a late commit.
+A row without changes is a tombstone. It records that the branch was rolled back before it committed, and it prevents the branch from
+committing later.
 """
 
 from collections.abc import Sequence

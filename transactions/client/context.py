@@ -1,4 +1,5 @@
-"""The state of a global transaction in one process that began or joined it: its life cycle, and its branches until they vote.
+"""Tracks a global transaction in a process that began or joined it. This module manages the transaction's life cycle, and manages its
+branches until they vote.
 
 Invariants:
 
@@ -31,14 +32,16 @@ class Status(IntEnum):
 
     NEW = auto()
     NESTED = auto()
-    """The block is nested in another transaction block. All work is delegated to the outer transaction."""
+    """This transaction block is nested in another one. All work is delegated to the outer transaction."""
     ACTIVE = auto()
-    """The transaction accepts work, even after a failure. The failure is stored in `failure` and causes a rollback when the block ends."""
+    """The transaction accepts work, even after a failure. The failure is stored in `failure` and causes a rollback when the transaction
+    block ends.
+    """
     LAST_STEP_DONE = auto()
     """A saga step without a compensation has run, so no further work is accepted."""
     CLOSED = auto()
-    """The block has ended, and the branches are being prepared or abandoned. If a service joins the transaction but never votes, this is
-    its final status.
+    """The transaction block has ended, and the branches are being prepared or abandoned. If a service joins the transaction but never
+    votes, the transaction stays in this status in that service.
     """
     VOTED = auto()
     """This service joined the transaction and has voted. The coordinator will arrange for its branches to be committed or rolled back."""
@@ -134,7 +137,7 @@ class OpenBranch:
         """Prepares the branch once no other task is using it.
 
         `ended_by` is the task that ends the transaction block. This method does not wait for that task, even if the task still holds the
-        session. That can happen in an abandoned generator, or while an HTTP response is being sent.
+        session. A task can still hold the session in an abandoned generator, or while an HTTP response is being sent.
         """
         is_taken = (self.used_by is None or self.used_by is not ended_by) and await self.acquire(asyncio.current_task())
         try:
@@ -166,13 +169,15 @@ class TransactionContext(RenamedMembers, ABC):
         self._status = Status.NEW
         self.outcome = Outcome.UNDECIDED
         self.differences: tuple[str, ...] = ()
-        """One line of text for each branch that did not follow the decision or has not been undone yet. It is set when the block ends."""
+        """One line of text for each branch that did not follow the decision or has not been undone yet. The lines are filled in when the
+        transaction block ends.
+        """
         self.until = 0.0
         """The deadline, on the event loop's clock."""
         self._requested: dict[str, ResourceManager] = {}
-        """The resources in which a branch has begun or is about to begin, by name."""
+        """The resources in which a branch has begun or is about to begin, keyed by name."""
         self.local: ResourceManager | None = None
-        """The resource with `mode="local"` whose own commit decides the transaction, if there is one."""
+        """The database with `mode="local"`, if the transaction uses one. That database's commit decides the transaction."""
         self.open_branches: dict[str, OpenBranch] = {}
         """The branches with an open local transaction, by resource name."""
         self.branches: dict[str, Branch] = {}
@@ -192,11 +197,11 @@ class TransactionContext(RenamedMembers, ABC):
         self._registering_early: asyncio.Task[None] | None = None
         self.ended_by: asyncio.Task[object] | None = None
         self._interruptible: dict[asyncio.Timeout, asyncio.Event] = {}
-        """One entry for each running `interruptible` block. The key is the `asyncio.Timeout` that can interrupt the block, and the value is
-        an event that is set when the block ends.
+        """One entry for each running `async with interruptible()` block. The key is the `asyncio.Timeout` that can interrupt the block, and
+        the value is an event that is set when the block ends.
         """
         self.working_tasks: list[asyncio.Task[object] | None] = []
-        """The tasks that are inside an `interruptible` block."""
+        """The tasks that are running work under `interruptible`."""
         self._last_step = ""
         """The description of the step that caused LAST_STEP_DONE, for error messages."""
         self._counts: dict[str, int] = {}
@@ -218,7 +223,7 @@ class TransactionContext(RenamedMembers, ABC):
 
     @property
     def is_closed(self) -> bool:
-        """True once the block has ended."""
+        """True once the transaction block has ended."""
         return self._status >= Status.CLOSED
 
     @property
@@ -238,7 +243,7 @@ class TransactionContext(RenamedMembers, ABC):
         if self._status is Status.ACTIVE:
             return
         if self.is_closed:
-            raise Closed(f"transaction {self.gid} accepts no more work because its block has ended")
+            raise Closed(f"transaction {self.gid} accepts no more work because its `async with` block has ended")
         if self._status is Status.LAST_STEP_DONE:
             raise BadRequest(
                 f"{self._last_step} has no compensation, so it must be the last step; do this work before it, or declare a `cancel` handler"
@@ -357,7 +362,7 @@ class TransactionContext(RenamedMembers, ABC):
             ended.set()
 
     def interrupt(self) -> None:
-        """Cancels all `interruptible` blocks, because the transaction is being rolled back."""
+        """Cancels all work that is running under `interruptible`, because the transaction is being rolled back."""
         for interruption in self._interruptible:
             if not interruption.expired():
                 interruption.reschedule(asyncio.get_running_loop().time())
@@ -392,8 +397,8 @@ class TransactionContext(RenamedMembers, ABC):
     async def _wait_for(self, taken: LockConflict, until: float) -> None:
         """Waits until the transaction that holds the lock is decided.
 
-        Raises Refused without waiting if the holder is rolling back. Waiting would deadlock, because the holder must restore a row that
-        this transaction has locked in the database.
+        Raises Refused without waiting if the holder is rolling back. The holder must then restore a row that this transaction has locked in
+        the database, so waiting would deadlock.
         """
         left = min(until, self.until) - asyncio.get_running_loop().time()
         if taken.state != State.ACTIVE or left <= 0:
@@ -415,7 +420,7 @@ class TransactionContext(RenamedMembers, ABC):
             self._become(Status.LAST_STEP_DONE)
 
     def defer(self, check: Callable[[], Awaitable[None]], run: Callable[[], Awaitable[object]]) -> None:
-        """Defers an action to the end of the block, where all checks run before any action does."""
+        """Defers an action to the end of the transaction block. At that point, all check handlers run first, and then the actions."""
         self._deferred.append((check, run))
 
     async def _register(self, branches: list[Branch]) -> None:
@@ -435,7 +440,9 @@ class TransactionContext(RenamedMembers, ABC):
         await self._register([self._branch_in(resource) for resource in self._databases()])
 
     def _databases(self) -> list[ResourceManager]:
-        """Returns the resources whose branches must be registered in the log and whose details are already known."""
+        """Returns the resources whose branches must be registered in the log and are ready to be registered. A branch is ready once its
+        `details` are known.
+        """
         return [
             each
             for each in self._requested.values()
@@ -490,7 +497,7 @@ class TransactionContext(RenamedMembers, ABC):
         ]
 
     async def abandon(self) -> None:
-        """Interrupts running work, and rolls back the branches that are not being prepared. Both are safe without the coordinator's
+        """Interrupts running work, and rolls back the branches that are not being prepared. Both steps are safe without the coordinator's
         decision.
         """
         self._close()

@@ -33,9 +33,9 @@ class CanJoin(Protocol):
 class TransactionMiddleware:
     """ASGI middleware that joins the caller's transaction, and delays each response until the request's work is prepared or committed.
 
-    A request with a `Quorate-Transaction` header joins that transaction, and its response carries the service's vote. In every request, the
-    `begin` and `session` blocks that dependencies hold open are ended before the response starts. If such a block cannot commit, its error
-    replaces the response.
+    A request with a `Quorate-Transaction` header joins that transaction, and its response carries the service's vote. A FastAPI dependency
+    can keep a transaction or session open in an `async with` block. In every request, the middleware ends such blocks before the response
+    starts. If such a block cannot commit, its error replaces the response.
 
     Args:
         app: The ASGI application to wrap.

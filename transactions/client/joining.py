@@ -23,8 +23,8 @@ from quorate.transactions.tasks import has_loop
 class JoinedTransaction(TransactionContext):
     """This process's share of a transaction that another process began. Create it with `Coordinator.join`.
 
-    Enter it around the work for one request, and call `vote` before sending the response. Leaving the block without a vote rolls the work
-    back.
+    Enter it around the work for one request, and call `vote` before sending the response. Leaving the `async with` block without a vote
+    rolls the work back.
 
     Attributes:
         gid: The id of the global transaction.

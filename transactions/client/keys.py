@@ -1,9 +1,9 @@
 """Lets the cluster's own key-value groups take part in transactions as resource managers.
 
-Reads are linearizable and take no locks. Writes are buffered in this process. At the end of the block, one command validates and locks the
-read set and the write set (cluster/kv/locks.py). A committed transaction has therefore read and written at a single point in time. A
-transaction with a stale read is refused. The values that a block reads are therefore guaranteed to be consistent only if the transaction
-commits.
+Reads are linearizable and take no locks. Writes are buffered in this process. At the end of the transaction block, one command validates
+and locks the read set and the write set (cluster/kv/locks.py). A committed transaction has therefore read and written at a single point in
+time. A transaction with a stale read is refused. The values that a transaction reads are guaranteed to be consistent only if the
+transaction commits.
 """
 
 import asyncio
@@ -54,7 +54,7 @@ class GroupKeys(ResourceManager):
         self.group = group
         self._client = client
         self._refused: set[str] = set()
-        """The branches whose prepare was definitely refused, so that there is nothing to roll back."""
+        """The branches that need no rollback, because their prepare request was definitely refused."""
 
     def __repr__(self) -> str:
         return f"<GroupKeys {self.group}>"

@@ -1,4 +1,4 @@
-"""The databases and actions that this process has declared, and phase two of their branches.
+"""Holds the databases and actions that this process has declared, and runs phase two of their branches.
 
 The process that began a transaction uses this module right after the decision. Workers use it to finish the branches that other processes
 have left unfinished.
@@ -59,7 +59,7 @@ class Participants:
         self.resources: dict[str, ResourceManager] = {}
         self._open: set[str] = set()
         self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """One lock for each resource, so that an unreachable database does not delay the first use of another."""
+        """One lock for each resource, so that an unreachable database does not delay the first use of another database."""
         self.actions: dict[str, BranchFinisher] = {}
         self.services: list[BackgroundService] = []
         self.finishing: set[BranchId] = set()

@@ -1,4 +1,4 @@
-"""A `session()` block that is ended when the HTTP response starts, even if a dependency still holds the session.
+"""Ends an `async with database.session()` block when the HTTP response starts, even if a FastAPI dependency still holds the session.
 
 Invariant: once the response starts, no further application statement reaches the session's transaction. Under `@app.middleware("http")`,
 the body of a streaming response runs concurrently with the commit and could otherwise add statements to the transaction.
@@ -27,17 +27,17 @@ TOO_LATE = (
 class RequestSession(Generic[S]):
     """Wraps the context manager of a session, so that the start of an HTTP response can end the session.
 
-    Outside a request, or if the handler itself opened the block, the wrapper simply delegates to the wrapped context manager.
+    Outside a request, or if the handler itself opened the session, the wrapper simply delegates to the wrapped context manager.
     """
 
     def __init__(self, block: AbstractAsyncContextManager[S]) -> None:
         self._block = block
         self._responses: list[PendingResponse] = []
-        """The pending HTTP responses that this block is registered with. The block ends when the first of these responses starts."""
+        """The pending HTTP responses that this session is registered with. The session ends when the first of these responses starts."""
         self._is_ended = False
         self._last_call: greenlet | None = None
-        """The greenlet of the latest call. SQLAlchemy runs each awaited call in a new greenlet, which is dead once the call has
-        returned.
+        """The greenlet of the latest call on the session. SQLAlchemy runs each awaited call in a new greenlet, which is dead once the call
+        has returned.
         """
 
     async def __aenter__(self) -> S:

@@ -1,9 +1,9 @@
-"""Ends the `begin` and `session` blocks that a web framework keeps open while it sends the response.
+"""Ends transactions and sessions whose `async with` blocks a web framework would keep open while it sends the response.
 
 FastAPI runs the exit code of a dependency with `yield` after the response has been sent, except in versions 0.106 to 0.117. A commit at
 that point would be too late to change the status code, and a vote would wait forever for the session.
 
-Invariant: under `TransactionMiddleware`, every block that a dependency or a middleware holds has ended before the first byte of the
+Invariant: under `TransactionMiddleware`, every such block that a dependency or a middleware holds has ended before the first byte of the
 response is sent.
 """
 
@@ -20,16 +20,16 @@ from quorate.transactions.errors import RolledBack
 from quorate.transactions.log import run_to_completion
 
 End = Callable[[BaseException | None], Awaitable[None]]
-"""A function that ends a transaction or session block as if the block had raised the given exception. If the argument is None, the block
-ends normally.
+"""A function that ends the `async with` block of a transaction or session as if the block had raised the given exception. If the argument
+is None, the block ends normally.
 """
 
 ASGI_ARGUMENTS = ("scope", "receive", "send")
 LATE_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_astack")
 """The keys of the ASGI scope under which FastAPI stores the exit stack that it closes after the response."""
 EXIT_DEPTH_MAX = 16
-"""The maximum number of stack frames to search between a block's exit and FastAPI's exit stack. This allows for a few nested context
-managers.
+"""The maximum number of stack frames to search between the exit of an `async with` block and FastAPI's exit stack. This allows for a few
+nested context managers.
 """
 
 _pending: ContextVar["PendingResponse | None"] = ContextVar("quorate_response", default=None)
@@ -40,7 +40,7 @@ application may not.
 
 
 class PendingResponse:
-    """Tracks the transaction and session blocks that must end before the response to one request starts.
+    """Tracks the transactions and sessions that must end before the response to one request starts.
 
     Entering this object in a `with` statement makes it the current response.
     """
@@ -48,7 +48,9 @@ class PendingResponse:
     def __init__(self) -> None:
         self.has_started = False
         self.blocks: list[End] = []
-        """The open blocks, outermost first. A block that exits normally removes itself."""
+        """The open `async with` blocks of transactions and sessions, outermost first. A block that exits normally removes itself from the
+        list.
+        """
 
     def __enter__(self) -> "PendingResponse":
         self._outer = _pending.get()
@@ -61,18 +63,17 @@ class PendingResponse:
             _pending.set(self._outer)
 
     async def start(self, status: int) -> None:
-        """Ends the open blocks, innermost first, and raises the error of any block that cannot commit.
+        """Ends the open transactions and sessions, innermost first. If one of them cannot commit, its error is raised.
 
-        A 5xx status rolls the blocks back, because a timeout middleware might have produced that status while the handler was still
-        working.
+        A 5xx status rolls them all back, because a timeout middleware might have produced that status while the handler was still working.
         """
         self.has_started = True
         if self.blocks:
             await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
 
     async def end_blocks(self, reason: BaseException | None) -> None:
-        """Ends the open blocks as if the exception `reason` had been raised in them. If that causes a different error, the new error
-        propagates.
+        """Ends the open transactions and sessions as if the exception `reason` had been raised in their `async with` blocks. If that causes
+        a different error, the new error propagates.
         """
         self.has_started = True
         error = reason
@@ -88,7 +89,7 @@ class PendingResponse:
 
 @contextmanager
 def ending() -> Iterator[None]:
-    """Sets `is_ending` for the duration of the block."""
+    """Sets `is_ending` for the duration of the `with` block."""
     token = is_ending.set(True)
     try:
         yield
@@ -103,11 +104,11 @@ def pending_response() -> PendingResponse | None:
 
 
 def is_held_across_response() -> bool:
-    """Returns True if the block being entered might stay open until after the response, and False if it ends by itself.
+    """Returns True if the `async with` block that is being entered might stay open until after the HTTP response.
 
-    Only the call stack distinguishes the two cases. A dependency's block is entered by the request's own task, through an asynchronous
-    generator or an exit stack. A middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the
-    handler has started, or in the body of a streaming response must not be ended early, because only part of its work would be committed.
+    Only the call stack reveals this. A dependency's block is entered by the request's own task, through an asynchronous generator or an
+    exit stack. A middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the handler has started,
+    or in the body of a streaming response must not be ended early, because only part of its work would be committed.
     """
     is_direct, is_suspendable = True, False
     for frame in _callers():
@@ -125,7 +126,7 @@ def is_held_across_response() -> bool:
 
 
 def warn_if_response_was_sent() -> None:
-    """Logs a warning if FastAPI is closing the calling block after the response has been sent.
+    """Logs a warning if FastAPI is closing the caller's `async with` block after the response has been sent.
 
     This happens only if the application does not use `TransactionMiddleware`.
     """

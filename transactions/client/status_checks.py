@@ -1,7 +1,7 @@
 """Responds to status checks: reports whether a local transaction has committed, even if the process that ran it has died.
 
 A message that waits for a local commit is published or dropped according to the state of the database. No application code is needed. The
-responder looks for the row that proves the commit. If the row is missing, it inserts a tombstone that makes the commit impossible.
+responder looks for the database row that proves the commit. If the row is missing, it inserts a tombstone that makes the commit impossible.
 """
 
 import asyncio
@@ -63,7 +63,8 @@ class StatusCheckResponder:
     async def _serve(self, checks: Subscription, offered_count: int) -> None:
         """Responds to status checks until this process needs to subscribe again.
 
-        That is the case when the leader has dropped the subscription, or when another database has been opened and must be announced.
+        A new subscription is needed when the leader has dropped the subscription, or when another database has been opened and must be
+        announced to the leader.
         """
         taking = asyncio.create_task(self._respond_to_all(checks))
         try:

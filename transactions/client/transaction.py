@@ -55,7 +55,7 @@ class Transaction(TransactionContext):
     The transaction commits at the end of the `async with` block. An exception in the block rolls the transaction back and then propagates.
 
     Attributes:
-        gid: The id of the transaction, which is assigned when the block is entered.
+        gid: The id of the transaction, which is assigned when the `async with` block is entered.
         outcome: The `Outcome`, which is `UNDECIDED` until the block has ended.
         differences: After the block has ended, one line for each branch that did not follow the decision or has not been undone yet.
 
@@ -80,18 +80,18 @@ class Transaction(TransactionContext):
         self._timeout = timeout
         self._timer: asyncio.Timeout
         self._outer: TransactionContext | None = None
-        """The transaction of the enclosing block, if there is one."""
+        """The transaction of the enclosing `async with` block, if there is one."""
         self._response: PendingResponse | None = None
-        """The HTTP response that must not start until this block has ended. It is set only if a dependency or a middleware
+        """The HTTP response that must not start until this transaction block has ended. It is set only if a dependency or a middleware
         holds the block.
         """
         self._holder: asyncio.Task[object] | None = None
-        """The task that entered the block, or None once the block has ended."""
+        """The task that entered the transaction block, or None once the block has ended."""
         self._inner_response: PendingResponse | None = None
         self._is_in_log = False
         """True once the transaction's first entry has been sent to the log, even if no response has arrived.
 
-        The entry is sent only when it is needed, which can happen in any `Status`.
+        The entry is sent on demand, so this flag is independent of `Status`.
         """
         self._is_announced = False
         """True if the transaction has been propagated to other services, so that they might have joined it."""
@@ -159,10 +159,11 @@ class Transaction(TransactionContext):
             await super().send(topic, body, key=key, id=id)
 
     def inner_response(self) -> PendingResponse | None:
-        """Returns the `PendingResponse` with which other tasks register their sessions, so that those sessions end when this block ends.
+        """Returns the `PendingResponse` with which other tasks register their sessions, so that those sessions end when this transaction
+        block ends.
 
-        This is needed because an `@app.middleware("http")` function that begins the transaction exits its block while the endpoint's task
-        is still sending the response.
+        If an `@app.middleware("http")` function begins the transaction, it exits the transaction block while the endpoint's task is still
+        sending the response.
 
         :meta private:
         """

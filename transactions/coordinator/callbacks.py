@@ -37,7 +37,7 @@ ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
 LEADER = "leader"
 """The worker id that is recorded for branches at HTTP services. It stands for whichever node is currently the leader."""
 CALL_TIMEOUT_S = 10.0
-"""The timeout of one call. A service that needs longer responds with 425 and is called again."""
+"""The timeout of one call. A service that needs longer responds with HTTP status 425 and is called again."""
 CALLS_MAX = 64
 """The maximum number of concurrent calls to one service, so that a slow service cannot exhaust this node's resources."""
 ATTEMPTS_MAX = 5
@@ -48,11 +48,11 @@ RESPONSE_BYTES_MAX = 500
 
 
 class CallbackOptions(NamedTuple):
-    """Specifies which callbacks a branch needs. The log stores it as the branch's details."""
+    """Specifies which callbacks a branch needs. The log stores this record as the branch's details."""
 
     is_tried: bool = True
-    """True if the node runs the try phase. If False, the committing client has already called the service, and the branch counts as voting
-    yes.
+    """True if the node runs the try phase. If False, the committing client has already called the service, and the branch is treated as
+    having voted yes.
     """
     is_confirmed: bool = True
     is_cancelled: bool = True
@@ -88,7 +88,7 @@ class Votes:
 
     ready: list[str] = field(default_factory=list)
     refused: list[str] = field(default_factory=list)
-    """The branches that were definitely refused, so that nothing is reserved for them."""
+    """The branches that were definitely refused. The services have reserved nothing for these branches."""
     reason: str = ""
     """The reason given by the first service that did not vote yes."""
 
@@ -225,8 +225,8 @@ class ServiceFinisher:
 
 
 class NodeClients:
-    """A node's clients of the coordinator's log and of the HTTP services. Each client is opened on first use and closed when the node
-    stops.
+    """Holds the two clients that a node uses: one for the coordinator's log, and one for the HTTP services. Each client is opened on first
+    use and closed when the node stops.
     """
 
     def __init__(self, node: HostingNode, services: Mapping[str, str]) -> None:

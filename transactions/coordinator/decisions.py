@@ -1,6 +1,6 @@
 """Decides transactions by applying the commands of the coordinator's log. Start reading at `decide`.
 
-These are the safeguards and the methods that enforce them. For each one, a test removes it and checks that something breaks.
+These are the safeguards and the methods that enforce them. For each safeguard, a test disables it and checks that something breaks.
 
 - A transaction is decided once, by one log entry, and later requests return that decision (`_is_decided`).
 - A transaction commits only if every registered branch has voted yes (`_missing_votes`).
@@ -8,8 +8,8 @@ These are the safeguards and the methods that enforce them. For each one, a test
 - An undecided transaction is presumed aborted, even if the log has no record of it, and a later commit is refused (`_presume_abort`).
 - An outcome is retained for longer than a request can be retried (`_remember`).
 - A branch acquires the locks on all of its rows or on none of them (`_lock_rows`).
-- The entry that commits a transaction releases its row locks. After a rollback, they are released once the rows are restored
-  (`_free_rows`).
+- A transaction's row locks are released by the log entry that commits it. After a rollback, the locks are released once the rows are
+  restored (`_free_rows`).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -80,7 +80,9 @@ _read_expiry = row_reader(Expiry)
 
 
 class Decisions:
-    """The unfinished transactions and the outcomes of those that have ended. A handler that raises Refusal has changed nothing."""
+    """The coordinator's replicated state, which holds the unfinished transactions and the outcomes of ended ones. A handler that raises
+    Refusal has changed nothing.
+    """
 
     def __init__(self) -> None:
         self.id = ""

@@ -1,7 +1,7 @@
 """The background work of the coordinator's leader: rolls back abandoned transactions, and assigns phase two to workers.
 
-Invariant: every action is derived from the log and is idempotent. The driver holds only state that may be lost in a leader change: the
-connected workers, and the attempt count and next retry time of each branch. It has no clock and does no I/O.
+Invariant: every action is derived from the log and is idempotent. The driver's own state can safely be lost in a leader change. That state
+consists of the connected workers, and the attempt count and next retry time of each branch. The driver has no clock and does no I/O.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,8 +22,8 @@ Processes send a heartbeat every second.
 RECONNECT_TIMEOUT_MS = 1_500
 """How long a process is given to reconnect after its connection has closed, for example because of a network or node failure."""
 GRACE_MS = 400
-"""How long the process that decided a transaction is given to finish its own branches. Any remaining branches are then assigned
-to workers.
+"""How long the process that decided a transaction is given to finish the branches that it ran. Any remaining branches are then assigned to
+workers.
 """
 BACKOFF_MS = Backoff(250, 30_000)
 """The backoff between attempts to finish a branch. A branch is retried indefinitely."""
@@ -79,7 +79,7 @@ class RetryState:
 
 @dataclass(slots=True)
 class DriverWork:
-    """The orders to send and the transactions to roll back after one scan."""
+    """The result of one scan: the orders to send to workers, and the transactions to roll back."""
 
     orders: list[tuple[ConnectedWorker, BranchOrder]] = field(default_factory=list)
     expired: list[Expiry] = field(default_factory=list)
@@ -212,8 +212,8 @@ class Driver:
         The first choice is the process that ran the branch, if that process is alive. Retries go to the capable workers in round-robin
         order.
 
-        A saga step is an exception, because no database row guards it against concurrent execution. It stays assigned to its own process
-        until that process reports a failure. Only that process knows whether the step or its compensation is still running.
+        A saga step is an exception, because no database row guards it against concurrent execution. The step stays assigned to the process
+        that ran it until that process reports a failure. Only that process knows whether the step or its compensation is still running.
         """
         capable_workers = self.capable_workers(branch)
         capable_workers.sort(key=lambda worker: worker.id != branch.worker)

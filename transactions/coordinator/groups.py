@@ -1,9 +1,9 @@
 """Finishes abandoned branches in the cluster's own groups. The nodes do this without the help of any application process.
 
-This module never decides the outcome of an individual branch. The leader of the branch's group reads the decision from the coordinator's
-log, which every node replicates, and applies the decision. The coordinator's leader then sees the result in its own replica of the group,
-and records the result in the log. If the log has no record of the transaction, the coordinator's leader first writes a rollback decision,
-because the caller might otherwise still commit.
+This module never decides the outcome of an individual branch. The leader of the branch's group reads the decision from its node's replica
+of the coordinator's log, and applies that decision. The coordinator's leader then sees the result in its own replica of the group, and
+records the result in the log. If the log has no record of the transaction, the coordinator's leader first writes a rollback decision,
+because the application might otherwise still commit the transaction.
 """
 
 import asyncio
@@ -36,14 +36,14 @@ SCAN_INTERVAL_S = 0.2
 ABANDONED_AFTER_MS = 500
 """The age at which a prepared branch is presumed abandoned. It is also the interval between further queries for the branch's outcome.
 
-The caller usually finishes a branch within milliseconds.
+The application usually finishes a branch within milliseconds.
 """
 QUERIES_MAX = 100
 """The maximum number of branches whose outcome is queried at once."""
 UNKNOWN_TIMEOUT_S = 2.0
 """The time after which a prepared branch is presumed abandoned if its transaction is not in the log.
 
-A caller that is alive requests the decision immediately, and repeats the request after a leader change.
+A running application requests the decision immediately, and repeats the request after a leader change.
 """
 CALL_TIMEOUT_S = 5.0
 
@@ -96,7 +96,7 @@ async def _finish_as_decided(log: "Replica", replica: "Replica", branch: BranchI
 
 
 async def roll_back_unknown(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
-    """Rolls back transactions that have prepared branches but are not in the log, while this node leads the coordinator."""
+    """Rolls back transactions that have prepared branches but are not in the log. Runs while this node is the coordinator's leader."""
     seen: set[str] = set()
     while True:
         await asyncio.sleep(UNKNOWN_TIMEOUT_S)

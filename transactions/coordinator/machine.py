@@ -38,7 +38,7 @@ KEYS_SHOWN = 3
 ROW_LOCK_BYTES = 200
 """The estimated memory that one row lock takes."""
 SMALL_COMMAND_BYTES = 1_024
-"""The size limit for commands that add branches or row locks to a running transaction while storage is full.
+"""The size limit that applies, while storage is full, to commands that add branches or row locks to a running transaction.
 
 Larger commands are refused like any other new data. Otherwise a few hundred sagas with large arguments could exhaust a node's memory.
 """
@@ -48,7 +48,7 @@ _QUERIES: Mapping[int, type[AnyQuery]] = by_tag(AnyQuery)
 
 
 class SnapshotHeader(NamedTuple):
-    """The first value of a snapshot. Slices of transactions, of outcomes and of row locks follow."""
+    """The header record of a snapshot. Slices of transactions, of outcomes and of row locks follow."""
 
     version: int
     id: str
@@ -118,7 +118,9 @@ class CoordinatorMachine(Decisions, StateMachine):
             return True
 
     def memory_use(self) -> MemoryUse:
-        """Returns the memory in use. Outcomes are excluded, because their number is bounded and users cannot delete them to free space."""
+        """Returns the memory in use. Retained transaction outcomes are excluded, because their number is bounded and users cannot delete
+        them to free space.
+        """
         return MemoryUse(self._unfinished_bytes + ROW_LOCK_BYTES * len(self.locks))
 
     # Queries

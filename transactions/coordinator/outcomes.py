@@ -31,7 +31,7 @@ class Outcomes:
         self._oldest: deque[str] = deque()
         """The oldest keys of `_ended`, which are the next to be evicted.
 
-        They are fetched in batches, because a dict has to skip all deleted entries to find its first key.
+        These keys are fetched in batches, because a dict has to skip all deleted entries to find its first key.
         """
 
     def __len__(self) -> int:

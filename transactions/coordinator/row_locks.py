@@ -1,8 +1,8 @@
-"""The global row locks of AT mode, which record the rows that each undecided transaction has written.
+"""The global row locks of AT mode. The locks record which rows each undecided transaction has written.
 
 A transaction that requests a global lock already holds the row's lock in the database. At most one transaction therefore waits for each
-global lock, and the others queue in the database, so there is no wait queue here. Several branches of a transaction may lock the same row.
-The row is free once all of them have released it.
+global lock, while any other transactions queue in the database. This module needs no wait queue of its own. Several branches of a
+transaction may lock the same row. The row is free once all of them have released it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

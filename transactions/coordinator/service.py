@@ -74,7 +74,7 @@ class TransactionsService(Service):
 
     @property
     def connections(self) -> "NodeClients":
-        """The node's clients of the leader and of the configured services."""
+        """Returns this node's clients for calling the coordinator's leader and the configured HTTP services."""
         if self._connections is None:
             from quorate.transactions.coordinator.callbacks import NodeClients  # Imported lazily, because few nodes need it.
 
@@ -238,7 +238,7 @@ class TransactionsService(Service):
 
     @asynccontextmanager
     async def _calling_services(self, driver: Driver) -> AsyncIterator[None]:
-        """Makes this node confirm and cancel branches at the configured services for the duration of the block."""
+        """Makes this node confirm and cancel branches at the configured HTTP services until the `with` block exits."""
         if not self.settings.services:
             yield
             return

@@ -29,7 +29,7 @@ def _address(address: str) -> str:
 
 
 class TransactionsSettings(BaseModel):
-    """The HTTP services that take part in transactions, and the host names of this node's HTTP port."""
+    """The coordinator's settings: the HTTP services that take part in transactions, and the host names of this node's HTTP port."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, str_strip_whitespace=True)
 

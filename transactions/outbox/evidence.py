@@ -3,7 +3,7 @@
 A client library can raise the same exception in both cases, so the relay checks whether other messages can be published. A message is
 *singled out* when it fails and a later message of the same batch is published.
 
-Invariant: while nothing can be published, a relay attributes failures only to messages that have been singled out, and to at most one other
+Invariant: while nothing can be published, a relay attributes failures only to messages that have been singled out, plus at most one other
 message.
 """
 
@@ -62,7 +62,7 @@ class Batch:
 
     size: int
     failures: list[tuple[int, _Suspect]] = field(default_factory=list)
-    """The index of each failed attempt, paired with the failure history of its message."""
+    """The failed attempts, as pairs of the attempt's index and the failure history of the message."""
 
 
 class FailureClassifier:
@@ -121,8 +121,8 @@ class FailureClassifier:
         """Returns how many of the messages queued behind this failing message may be tried now. The result is usually 0.
 
         Consecutive bad messages with the same key look like an outage until a message behind them is published. Trying those later messages
-        is called a lookahead. It is risky, because good messages become dead letters if a real outage ends during a lookahead. The delay
-        between lookaheads therefore doubles each time, and so does the number of messages tried.
+        is called a lookahead. It is risky, because a real outage might end during the lookahead. The earlier messages would then be wrongly
+        blamed and become dead letters. The delay between lookaheads therefore doubles each time, and so does the number of messages tried.
         """
         depth, suspect = self._lookahead_depth, self._failing.get(id)
         if suspect is None or suspect.failure_count < depth * self._attempts:

@@ -170,7 +170,7 @@ class Outbox(BackgroundService, RenamedMembers):
         event.listen(self._connections.engine.sync_engine, "checkin", self._on_checkin)
 
     async def stop(self) -> None:
-        """Stops the relay and closes the publisher. The coordinator calls this method when its block ends.
+        """Stops the relay and closes the publisher. The coordinator calls this method when its `async with` block ends.
 
         :meta private:
         """

@@ -31,7 +31,8 @@ POSTGRESQL_SCHEMA_OF = "SELECT CAST(CAST(relnamespace AS regnamespace) AS text) 
 async def with_privilege_advice(
     connections: Connections, tables: Collection[Table], control: AsyncConnection | None = None
 ) -> AsyncIterator[None]:
-    """Converts a missing-privilege error in the block into a BadRequest that lists the statements an administrator must run.
+    """Converts a missing-privilege error in the `async with` block into a BadRequest. The new error lists the statements that an
+    administrator must run.
 
     `control` is the connection on which to look up those statements. If it is None, a new connection is opened.
     """

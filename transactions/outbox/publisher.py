@@ -24,7 +24,8 @@ DISCONNECT_TIMEOUT_S = 2.0
 A broker that has stopped reading from its socket never confirms the close. RabbitMQ does this during a resource alarm, for example.
 """
 LATE_CALL_COUNT_MAX = 1_000
-"""The maximum number of timed-out synchronous `publish` calls that are tracked so that a later attempt can use their results.
+"""The maximum number of synchronous `publish` calls that are still tracked after they have timed out. A later attempt can use the result of
+a tracked call.
 
 The limit is needed because a result is never read if another relay takes over the message.
 """
@@ -58,7 +59,7 @@ class Publisher(ABC):
         Raises:
             Unavailable: During an outage. The message is retried for as long as the outage lasts. `ConnectionError` and `TimeoutError` have
                 the same effect.
-            MessageRejected: If the message itself is invalid. It becomes a dead letter after the outbox's `attempts`.
+            MessageRejected: If the message itself is invalid. It becomes a dead letter once it has used up the outbox's `attempts` limit.
         """
 
     async def close(self) -> None:  # noqa: B027

@@ -1,4 +1,6 @@
-"""The publisher for RabbitMQ. Publisher confirms ensure that the broker has stored a message on disk before it leaves the outbox."""
+"""The publisher for RabbitMQ. Publisher confirms ensure that the broker has stored a message on disk before the message leaves
+the outbox.
+"""
 
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -13,9 +15,9 @@ if TYPE_CHECKING:
 ROUTING_KEY_BYTES_MAX = 255
 FRAME_OVERHEAD_BYTES = 8
 ISOLATED_COUNT_MAX = 10_000
-"""The maximum number of message ids that are remembered as having caused a channel to close.
+"""The maximum number of ids in the publisher's record of messages that have caused a channel to close.
 
-Remembered messages are published on a dedicated channel. If an id is evicted, that message closes the shared channel one more time.
+These messages are published on a dedicated channel. If an id is evicted, that message closes the shared channel one more time.
 """
 
 

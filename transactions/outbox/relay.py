@@ -1,7 +1,7 @@
 """The outbox relay: claims messages, publishes them, and records the results.
 
 An attempt starts only in the first half of a message's lease, so that it ends before the lease expires. Messages with the same topic and
-key are published one at a time. If one of them fails, those behind it are returned to the table.
+key are published one at a time. If one of them fails, the messages queued behind it are returned to the table.
 
 During an outage, the relay probes with only a few messages at a time, with backoff. The probes alternate between the oldest messages of
 different topics and the messages with the fewest attempts, because the failures may be confined to one topic or to the oldest messages.
@@ -32,7 +32,7 @@ PROBE_COUNT = 8
 One message would not be enough, because that message might itself be invalid.
 """
 POLL_INTERVAL_S = 1.0
-"""The polling interval. The relay must poll because other processes also send messages and because delays expire."""
+"""The polling interval. The relay must poll because other processes also send messages and because delayed messages become due."""
 STOP_TIMEOUT_S = 5.0
 """How long the relay waits at shutdown for the messages that are being published."""
 BACKOFF_S_MIN = 0.1

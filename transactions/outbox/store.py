@@ -44,7 +44,7 @@ TRANSACTION_TIMEOUT_S = 5.0
 transaction so that other relays can continue.
 """
 EXAMINED_MAX = 20_000
-"""The maximum number of due messages that the relay examines in one query while looking for unblocked messages to claim.
+"""The maximum number of due messages that the relay examines in one query when it looks for messages that it can claim.
 
 At this limit, the query takes at most 0.1 s.
 """
@@ -55,8 +55,8 @@ MYSQL_HEADERS_BYTES_MAX = 65_535
 WITHOUT_SYNC = {"PostgreSQL": "SET LOCAL synchronous_commit = off"}
 """The statement that turns off synchronous commit for the relay's transactions, by database.
 
-Synchronous commit would double the latency. Without it, a crash of the database server can lose a lease or a deletion, which only causes a
-message to be published again.
+Synchronous commit would double the latency. With it turned off, a crash of the database server can lose a lease or a deletion, which only
+causes a message to be published again.
 """
 
 

@@ -1,7 +1,7 @@
 """The outbox and inbox tables, which are created in the application's database.
 
 `quorate_outbox` holds only unpublished messages. A published message is deleted, and a message that has exhausted its attempts moves to
-`quorate_dead_letters`. The table is therefore only as large as the backlog.
+`quorate_dead_letters`. `quorate_outbox` is therefore only as large as the backlog.
 """
 
 from typing import Any
@@ -111,8 +111,8 @@ def now_ms(dialect: Dialect) -> ColumnClause[int]:
 def update_by_key(table: Table) -> Update:
     """Returns an UPDATE that locks only the rows whose primary keys are listed in its WHERE clause.
 
-    InnoDB locks every row that a statement reads, and its optimizer scans the table when the list covers much of it. Such a scan waits for
-    each row that an open transaction has inserted.
+    InnoDB locks every row that a statement reads, and its optimizer scans the table when the list of keys covers much of the table. Such a
+    scan waits for each row that an open transaction has inserted.
     """
     return update(table).with_hint(_BY_PRIMARY_KEY, dialect_name="mysql").with_hint(_BY_PRIMARY_KEY, dialect_name="mariadb")
 

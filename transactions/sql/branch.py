@@ -15,9 +15,7 @@ from quorate.transactions.sql.open_transaction import OpenTransaction, Stage, di
 from quorate.transactions.sql.tables import Mark, Tables, is_tombstone
 
 CONNECTION_HOLD_S = 5.0
-"""How long a prepared branch keeps its connection, so that phase two can reuse it. After this time, the connection is released for other
-work.
-"""
+"""How long a prepared branch keeps its connection for reuse in phase two. After this time, the connection is released for other work."""
 
 
 class Owner(Protocol):
@@ -108,8 +106,8 @@ class SqlWork(_BranchWork):
             self._held = asyncio.get_running_loop().call_later(CONNECTION_HOLD_S, lambda: self._database.spawn(self.leave()))
 
     async def _check_prepared(self) -> None:
-        """Checks whether a PREPARE succeeded after its response was lost. If the branch is not prepared, this method ensures that it never
-        will be.
+        """Finds out whether a PREPARE succeeded when its response has been lost. If the branch is not prepared, this method ensures that it
+        can never be prepared.
         """
         try:
             if self._branch in await self._database.prepared():
@@ -178,8 +176,8 @@ class SqlWork(_BranchWork):
 class LocalWork(_BranchWork):
     """A local transaction whose commit decides the global transaction, because no other branch can vote no.
 
-    The transaction inserts a row into `quorate_branches`. For as long as that row is retained, it proves that the transaction committed. A
-    process that checks the outcome before the commit inserts a tombstone with the same key, which makes the commit fail.
+    The transaction inserts a row into `quorate_branches`. For as long as that row is retained, the row proves that the transaction
+    committed. A process that checks the outcome before the commit inserts a tombstone with the same key, which makes the commit fail.
     """
 
     async def prepare(self) -> None:

@@ -40,7 +40,9 @@ _watched: WeakSet[Engine] = WeakSet()
 
 
 class Connections:
-    """The connections to one database, given as a URL or an AsyncEngine. An engine that the caller passes in is never closed."""
+    """Manages the connections to one database. The database is specified by a URL or an AsyncEngine. An engine that the caller passes in is
+    never closed.
+    """
 
     def __init__(self, name: str, database: str | URL | AsyncEngine) -> None:
         self.name = check_name(name, "database")
@@ -152,8 +154,8 @@ def replace_inherited_connections(engine: AsyncEngine) -> None:
     """Makes the pool replace connections that belong to another process or to a closed event loop. The call is idempotent.
 
     An application that uses its engine at import time, for example with `asyncio.run` under `gunicorn --preload`, leaves such connections
-    in the pool. Workers that shared one would interleave their statements on its socket. Source: SQLAlchemy's manual, "Using Connection
-    Pools with Multiprocessing or os.fork()".
+    in the pool. Worker processes that shared such a connection would interleave their statements on its socket. Source: SQLAlchemy's
+    manual, "Using Connection Pools with Multiprocessing or os.fork()".
     """
     if isinstance(engine.pool, StaticPool):
         return  # The pool's only connection might hold an in-memory database.

@@ -32,7 +32,7 @@ FINISH_TIMEOUT_S = 10.0
 FINISH_ATTEMPTS = 5
 """The maximum number of attempts that `_finish` makes for one branch.
 
-Several attempts can be needed, because another connection can prepare or finish the branch between two statements.
+Several attempts can be needed, because another connection can prepare or finish the branch between two of the method's statements.
 """
 ACTION_TIMEOUT_S = 30.0
 """The lock timeout and the idle timeout of a TCC action's transaction."""

@@ -1,7 +1,7 @@
-"""The differences between databases: their statements, and the meaning of their errors.
+"""Abstracts the differences between databases: the statements that they need, and the meaning of their errors.
 
 Quorate begins and ends each transaction with its own statements, several per round trip, bypassing the transaction handling of SQLAlchemy
-and the driver. In between, the application uses SQLAlchemy as usual.
+and the driver. Within a transaction, the application uses SQLAlchemy as usual.
 """
 
 from abc import ABC, abstractmethod
@@ -59,8 +59,8 @@ class Dialect(ABC):
     """The execution options of a control connection, whose statements are outside any application transaction."""
     has_xa = True
     is_prepared_bound = False
-    """True if the connection that prepared a branch keeps exclusive control of it. No other connection can finish the branch until that
-    connection closes.
+    """True if the connection that prepared a branch keeps exclusive control of that branch. No other connection can finish the branch until
+    that connection closes.
     """
     is_rollback_durable = True
     """True if the rollback of a prepared branch is on disk when the server responds. If False, the rollback is flushed by the server's next

@@ -71,7 +71,7 @@ wait_timeout is used instead. Only MariaDB runs /*M! comments, and only MySQL ru
 WITNESS = "quorate_begun"
 """The name of a savepoint that is set when a local transaction begins.
 
-If the savepoint is missing at commit time, the server has ended that transaction and silently begun another.
+If the savepoint is missing at commit time, the server has ended that transaction and has silently begun another one.
 """
 
 
@@ -271,8 +271,8 @@ class MariaDB(Dialect):
     async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
         """Inserts a row. Returns False if its key already exists.
 
-        The duplicate key error is caught, and rolls back only this statement. INSERT IGNORE is avoided, because drivers would print a
-        warning.
+        The duplicate key error is caught. That error rolls back only the INSERT statement. INSERT IGNORE is avoided, because drivers would
+        print a warning.
         """
         try:
             await connection.execute(text(statement), parameters)

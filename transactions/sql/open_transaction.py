@@ -1,8 +1,8 @@
 """One open database transaction with an ordinary session in it. Only Quorate begins and ends the transaction.
 
-The application may call `commit` on the session. That only flushes, and the writes take effect with the global transaction. `rollback`
-aborts the whole transaction, because the other participants would not know that part of it is missing. Use `begin_nested` for a partial
-rollback.
+The application may call `commit` on the session. That call only flushes the session, and the writes take effect with the global
+transaction. `rollback` aborts the whole transaction, because the other participants would not know that some of the transaction's writes
+are missing. Use `begin_nested` for a partial rollback.
 
 Nothing else may end the transaction. A statement that would do so is refused before it runs. If the server has ended the transaction, for
 example after a deadlock, every later statement and the commit are refused, even if the application has caught the error.
@@ -78,7 +78,7 @@ class OpenTransaction:
         self._end_reason = ""
         """The reason why the server has ended the transaction, or an empty string.
 
-        Even when it is set, `stage` stays `OPEN`, because the connection still needs a rollback.
+        Even when a reason is set, `stage` stays `OPEN`, because the connection still needs a rollback.
         """
         self._is_flushed = False
         self.leftover = ""
@@ -121,8 +121,8 @@ class OpenTransaction:
         return self
 
     async def rollback(self) -> None:
-        """Rolls the transaction back. This method never raises. If the rollback fails, it closes the connection, which makes the database
-        roll back.
+        """Rolls the transaction back. This method never raises. If the rollback fails, the method closes the connection, which makes the
+        database roll back.
         """
         if self.stage in (Stage.ENDED, Stage.PREPARED):
             return

@@ -113,8 +113,8 @@ class PostgreSQL(Dialect):
         return standard_ending(sql)
 
     async def is_pooled(self, driver: str, connection: object) -> bool:
-        """Returns True if the driver is connected to a connection pooler. A pooler is detected by the fake backend process ID that it
-        reports.
+        """Returns True if the driver is connected to a connection pooler. A pooler can be recognized because it reports a fake backend
+        process ID.
         """
         pid = cast(_Asyncpg, connection).get_server_pid() if driver == "asyncpg" else cast(_Psycopg, connection).pgconn.backend_pid
         return await self.sender(driver, connection)(f"SELECT 1 WHERE pg_backend_pid() = {pid}") == "SELECT 0"

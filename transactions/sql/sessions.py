@@ -1,6 +1,6 @@
-"""Creates the application's sessions from its own sessionmaker or session class.
+"""Creates the application's sessions from the sessionmaker or session class that the application supplies.
 
-A session that takes part in a transaction uses that transaction's connection and no other, and cannot commit it.
+A session that takes part in a transaction uses that transaction's connection and no other. The session cannot commit the transaction.
 """
 
 from collections.abc import Callable

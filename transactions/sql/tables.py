@@ -1,4 +1,4 @@
-"""Quorate's tables in a participating database, which record the database's coordinator and the progress of each branch.
+"""Quorate's tables in a participating database. The tables record the database's coordinator and the progress of each branch.
 
 A row of `quorate_branches` is written in the transaction that it describes, so the row exists if and only if that transaction committed.
 The primary key contains the phase instead of the operation. If two operations belong to the same phase, only the first can insert its row.
@@ -19,7 +19,7 @@ from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, root, scalar, verbatim
 
 RETENTION_MS = 60 * 24 * 3_600_000
-"""How long rows are retained after their transaction began (60 days).
+"""How long rows are retained (60 days), measured from the start of their transaction.
 
 A transaction lasts at most 30 days. If a database or service is unavailable for a further 30 days, the proof of a branch's outcome might
 have been deleted. The branch is then reported as heuristic.
@@ -27,7 +27,9 @@ have been deleted. The branch is then reported as heuristic.
 IDENTITY = "identity"
 """The gid of the row that holds the database's identity. It sorts after every real gid, so the row is never deleted."""
 REMOVED_MAX = 500
-"""The maximum number of transactions whose rows one statement deletes, so that it holds locks for only a few milliseconds."""
+"""The maximum number of transactions whose rows are deleted by one statement. The limit ensures that the statement holds locks for only a
+few milliseconds.
+"""
 
 
 class Mark(StrEnum):
@@ -186,8 +188,8 @@ class Tables:
         return known or coordinator
 
     def marker(self, branch: BranchId, operation: Mark = Mark.PREPARE) -> str:
-        """Returns the INSERT statement for the row that proves that a branch committed. The statement fails if the branch has a
-        tombstone.
+        """Returns the statement that inserts a branch's commit marker, the row that proves that the branch committed. The statement fails
+        if the branch has a tombstone.
         """
         values = row(branch, operation)
         return f"INSERT INTO {self.branches} VALUES ('{values.gid}', '{values.branch}', {values.phase}, '{values.operation}')"

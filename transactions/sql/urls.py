@@ -133,7 +133,8 @@ WITHOUT_PREPARED_STATEMENTS: Mapping[str, Mapping[str, object]] = {
 }
 """The connection arguments that disable named prepared statements, by driver.
 
-Behind a pooler, the next transaction can run on another server connection, where the statement is missing or its name is already in use.
+Behind a pooler, the next transaction can run on another server connection, where a prepared statement is missing or its name is already in
+use.
 """
 
 

@@ -1,4 +1,4 @@
-"""The operations and queries of topics, and their results. broker/machine.py applies them.
+"""The operations and queries of the message broker, and their results. broker/machine.py applies them.
 
 A command is a list of operations, each with its own result, so that the concurrent writes of a process share one log entry.
 """
@@ -46,7 +46,7 @@ class Query(IntEnum):
 
 
 class Decision(Record, tag=ResultTag.OK):
-    """The state of a transaction's messages: published (COMMITTED), dropped (ROLLED_BACK) or held (ACTIVE)."""
+    """The result that reports the state of a transaction's messages: published (COMMITTED), dropped (ROLLED_BACK) or held (ACTIVE)."""
 
     state: State
 
@@ -61,19 +61,19 @@ class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
 
 
 class Position(Record, tag=ResultTag.OK):
-    """A position in a topic."""
+    """The result that reports a position in a topic."""
 
     sequence: int
 
 
 class Changed(Record, tag=ResultTag.OK):
-    """The number of dead letters that were scheduled for redelivery or deleted."""
+    """The result that reports how many dead letters were deleted or were scheduled for redelivery."""
 
     letter_count: int
 
 
 class Overview(Record, tag=ResultTag.OK):
-    """All topics, the oldest transactions whose messages are held, and the total memory in use."""
+    """The broker's status: all topics, the oldest transactions whose messages are held, and the total memory in use."""
 
     topics: list[TopicState]
     held_count: int
@@ -88,7 +88,7 @@ class Overview(Record, tag=ResultTag.OK):
 
 
 class DeadLetters(Record, tag=ResultTag.OK):
-    """Dead letters with their bodies, ordered by sequence number."""
+    """The result of `ListDead`, which holds dead letters with their bodies, ordered by sequence number."""
 
     letters: list[FailedMessage]
 
@@ -129,7 +129,7 @@ class Decide(Request[Decision | Unknown], tag=Operation.DECIDE):
 
 
 class Publish(Request[Decision], tag=Operation.PUBLISH):
-    """Publishes the messages of a transaction that contains only messages, and records it as committed in the same step."""
+    """Publishes the messages of a transaction that has no other participants, and records the transaction as committed in the same step."""
 
     id: str
     messages: Sequence[Item[NewMessage]]
@@ -192,7 +192,7 @@ class Forget(Request[Done], tag=Operation.FORGET):
 
 
 class Keep(Request[Done], tag=Operation.KEEP):
-    """Sets the retention of the messages that every group has consumed."""
+    """Sets the retention limits for messages that every consumer group has already consumed."""
 
     topic: str
     kept_ms: int

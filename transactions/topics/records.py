@@ -1,4 +1,6 @@
-"""The records in the log of topics: messages in each of their states, and the summaries for operators."""
+"""The records in the message broker's log, which represent messages in each of their states. The module also defines the summaries that
+operators see.
+"""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -15,7 +17,7 @@ With the backoff in broker/topic.py, reaching this number takes about 45 minutes
 GONE = -1
 """A special value of a group's generation that tells consumers to resubscribe.
 
-It is sent when their group has been removed or their process has been presumed dead.
+A consumer receives this value when its group has been removed or its process has been presumed dead.
 """
 
 
@@ -68,7 +70,7 @@ class FailedMessage(NamedTuple):
 
 
 class HeldMessages(NamedTuple):
-    """The messages of an undecided transaction, which are held back from consumers until it commits."""
+    """The messages of an undecided transaction, which are held back from consumers until the transaction commits."""
 
     id: str
     """The gid of the transaction. If the sender joined the transaction instead of beginning it, a process-specific suffix is appended."""

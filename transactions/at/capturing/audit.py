@@ -40,7 +40,7 @@ class WriteAudit:
         self._expected, self.has_unchecked = None, False
 
     def expect(self, table: Table, row_count: int, *, deleted_count: int = 0, statement_count: int = 1) -> None:
-        """Adds `row_count` to the number of expected row writes. `deleted_count` is the number of those writes that are deletions.
+        """Adds `row_count` to the number of expected row writes. `deleted_count` says how many of those writes are deletions.
 
         For rows that are changed by a foreign key action, pass `statement_count=0`.
         """
@@ -51,7 +51,7 @@ class WriteAudit:
     def allow(self, table: Table, row_count: int) -> None:
         """Tolerates up to `row_count` additional writes that foreign key actions might cause.
 
-        Does nothing if all tables share one counter, because the allowance could then hide a trigger's writes.
+        Does nothing if all tables share one write counter, because the allowance could then hide a trigger's writes.
         """
         if table.counter is not None:
             self.expect(table, row_count, statement_count=0)

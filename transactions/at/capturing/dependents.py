@@ -85,8 +85,8 @@ def dependents(catalog: Catalog, rows: RowAccess, parents: Sequence[AffectedRows
 
 
 def by_identity(table: Table, rows: Sequence[Row]) -> dict[Identity, list[Row]]:
-    """Groups rows by the values that identify them (see `Identity`). A group can hold more than one row only if its rows have no usable
-    key.
+    """Groups rows by the values that identify them (see `Identity`). A group can hold more than one row only if the table has no key or the
+    key contains NULL.
     """
     grouped: dict[Identity, list[Row]] = {}
     for row in rows:

@@ -71,7 +71,8 @@ def _check_updates(capture: CaptureContext, table: Table, changes: Sequence[Chan
 def _upsert_in_postgresql(capture: CaptureContext, statement: Insert, table: Table) -> tuple[Result, list[Change]]:
     """Captures an upsert on PostgreSQL, using a session variable for the before image.
 
-    PostgreSQL evaluates the condition and then RETURNING for one row at a time. The condition sets the variable, and RETURNING clears it.
+    PostgreSQL evaluates the upsert's WHERE condition and then its RETURNING clause for one row at a time. The condition sets the variable,
+    and RETURNING clears it.
     """
     rows, names = capture.rows, table.imaged
     images = rows.expressions(table, names, statement.target.qualifier)

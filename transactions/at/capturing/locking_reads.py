@@ -1,8 +1,8 @@
 """Runs SELECT ... FOR UPDATE and FOR SHARE so that they never return changes made by an undecided global transaction.
 
 The statement runs with its own locking clause, and the row keys are selected as extra columns. The global row locks are checked afterwards.
-If another transaction holds such a lock and then commits, the rows that were read are final. If that transaction rolls back, the read is
-refused.
+If another transaction holds a global lock on one of the rows and then commits, the rows that were read are final. If that transaction rolls
+back, the read is refused.
 """
 
 from collections.abc import Callable
@@ -19,8 +19,8 @@ SKIPS_MAX = 100
 """The maximum number of times that a SKIP LOCKED query is repeated to skip rows that have global row locks."""
 
 WaitForRows = Callable[[list[tuple[Table, Identity]], float], None]
-"""A function that waits until other transactions have released their locks on the rows. It raises Refused if the given number of seconds
-passes first.
+"""A function that waits until other transactions have released their locks on the rows. It raises Refused if the rows are still locked
+after the given number of seconds.
 """
 
 

@@ -91,7 +91,8 @@ def _update_returning(
 ) -> CaptureResult:
     """Captures a simple UPDATE on PostgreSQL in one statement.
 
-    The common table expression locks the rows, so it returns their latest versions even after waiting for another writer.
+    A common table expression reads the before images. Because it locks the rows, it returns their latest versions even after waiting for
+    another writer.
     """
     rows = capture.rows
     names = _updated_columns(table, assigned)
@@ -126,7 +127,8 @@ def _spare_column(table: Table, assigned: dict[str, str]) -> str | None:
 def _joined_update_returning(
     capture: CaptureContext, statement: Modification, source: Source, table: Table, assigned: dict[str, str], spare: str
 ) -> CaptureResult:
-    """Captures an UPDATE with a join on PostgreSQL. The join is evaluated only once, as job queues that use SKIP LOCKED require.
+    """Captures an UPDATE with a join on PostgreSQL. The join is evaluated only once, which is essential for job queues that use SKIP
+    LOCKED.
 
     Just before each row is updated, a no-op assignment copies its before image into a variable. RETURNING then reads that variable.
     """

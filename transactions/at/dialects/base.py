@@ -31,8 +31,8 @@ class ImageDialect(SchemaReader):
     wait_s = 1.0
     """How long a session waits for a global row lock.
 
-    While it waits, the session holds the database's own lock on the row. The transaction that holds the global lock cannot undo its change
-    during that time.
+    While it waits, the session holds the database's own lock on the row. During that time, the holder of the global lock cannot undo its
+    own change to the row.
     """
     has_hidden_writes = True
     """True if any statement can write through a function, or through a trigger or foreign key that the user cannot see."""
@@ -86,7 +86,7 @@ class ImageDialect(SchemaReader):
 
     @contextmanager
     def using(self, sql: SqlExecutor, settings: Settings) -> Iterator[None]:
-        """Applies settings for the duration of the block."""
+        """Applies session settings for the duration of the `with` block."""
         yield
 
     def settings_of_format_1(self, recorded: str) -> Settings:

@@ -43,7 +43,7 @@ WRITE_COUNTERS = "insert", "insert_select", "replace", "replace_select", "update
 COUNTS = f"SHOW SESSION STATUS WHERE variable_name IN ({', '.join(repr(f'Com_{name}') for name in WRITE_COUNTERS)})"
 """The query that reads the write counters.
 
-The counters include statements inside triggers and stored functions. Reading them requires no privilege.
+The counters include statements inside triggers and stored functions. Reading the counters requires no privilege.
 """
 
 TABLE = """
@@ -258,7 +258,7 @@ class MariaDBImageDialect(ImageDialect):
 
     @contextmanager
     def using(self, sql: SqlExecutor, settings: Settings) -> Iterator[None]:
-        """Applies the settings for the duration of the block.
+        """Applies session settings for the duration of the `with` block.
 
         The previous settings are restored even after an error. Otherwise the new settings would outlast the transaction and affect the next
         user of the pooled connection.

@@ -26,8 +26,8 @@ def forms_of(written: WrittenRows) -> set[Hashable]:
 def needs_dry_run(written: WrittenRows) -> bool:
     """Returns True if the undo of these changes has to be tested with a dry run.
 
-    An undo can fail for lack of a privilege, or can fire triggers that the original statement did not fire. One successful dry run for each
-    kind of change is enough to rule out both problems, unless triggers or row-level security make the result depend on the rows.
+    An undo can fail for lack of a privilege, or it can fire triggers that the original statement did not fire. One successful dry run for
+    each kind of change is enough to rule out both problems, unless triggers or row-level security make the result depend on the rows.
     """
     table, forms = written.table, forms_of(written)
     return bool(forms) and (table.has_row_security or not forms.isdisjoint(table.triggered) or not forms <= table.dry_run_forms)
@@ -56,8 +56,8 @@ def _try_undo(capture: CaptureContext, steps: Sequence[Step], keeping: Collectio
 
     Returns a description of the first row that could not be restored, or an empty string if all rows were restored.
 
-    For the tables listed in `keeping`, the function only checks that a DELETE is allowed. It does not delete their new rows, because
-    finding those rows would scan and lock other rows.
+    For the tables listed in `keeping`, the function only checks that a DELETE is allowed. It does not delete the rows that were inserted
+    into them, because finding those rows would scan and lock other rows.
     """
     try:
         for table in keeping:

@@ -77,7 +77,7 @@ class BranchRollback:
                 await self._table.rewrite(connection, earlier, found.position, pack(adjusted))
 
     async def _check_still_latest(self, connection: AsyncConnection, found: UndoLogRow) -> None:
-        """Checks again that the transaction has no later branch.
+        """Checks again that the global transaction has no later branch that must be undone first.
 
         Until the undo has locked its rows, another process can commit a later branch that depends on those rows.
         """

@@ -1,7 +1,7 @@
 """Undoes the steps of a committed local transaction in reverse order.
 
 A row is restored only if it still matches its after image, and the write is kept only if writer.py has verified it. Every other row is left
-unchanged and reported, which makes the outcome `mixed`.
+unchanged and reported, and the transaction's outcome is then `mixed`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -71,7 +71,7 @@ class UndoPass:
         self.has_fired_triggers = False
         self._capture = capture
         self._blocked_rows = {key for step in later for table in step.tables for key in _keys(table)}
-        """The rows that have a change that could not be undone. Earlier changes to these rows must not be undone either."""
+        """The rows for which a change could not be undone. Earlier changes to these rows must not be undone either."""
         self._overridden: dict[tuple[QualifiedName, Identity], dict[str, TriggerOverride]] = {}
         self._failed_count = 0
 
@@ -185,7 +185,7 @@ class UndoPass:
     def _restore_in_any_order(self, pending: list[Restoration]) -> list[Failure]:
         """Restores the rows in an order that the constraints accept, and returns the failures.
 
-        Rows that fail are retried in reverse order for as long as each pass restores at least one more row.
+        Rows that fail are retried in reverse order for as long as each attempt restores at least one more row.
         """
         if not pending or not self._restore(pending):
             return []
@@ -244,7 +244,9 @@ def _keys(table: TableChanges) -> Iterator[tuple[QualifiedName, Identity]]:
 
 
 def _changed_columns(written: Row, now: Row) -> list[str]:
-    """Returns the columns that another writer has changed since the commit. This check keeps the undo from overwriting them."""
+    """Returns the columns that another writer has changed since the commit. This check keeps the undo from overwriting that writer's
+    changes.
+    """
     return [name for name, image in written.items() if now[name] != image]
 
 

@@ -41,7 +41,9 @@ class NotRestored(Exception):
 
 @contextmanager
 def attempt(capture: CaptureContext) -> Iterator[None]:
-    """Runs the block in a savepoint. Any failure that would recur on a retry is rolled back and raised as NotRestored."""
+    """Runs the body of the `with` statement in a savepoint. Any failure that would recur on a retry is rolled back and raised as
+    NotRestored.
+    """
     sql = capture.sql
     sql.execute("SAVEPOINT quorate_attempt")
     try:
@@ -173,7 +175,7 @@ def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration])
 
 
 def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:
-    """Returns True if a trigger is allowed to replace the restored value with the value that it stored (`actual`).
+    """Returns True if a trigger is allowed to replace the restored value with another value (`actual`).
 
     The undo then still counts as complete. `previous` is the value before the undo. docs/guides/transactions/at.md lists the accepted
     cases.

@@ -82,7 +82,7 @@ class LockingRead(Statement):
     waits: bool
     skips_locked: bool
     probes: tuple["LockingRead", ...]
-    """Additional queries that lock the rows behind the statement's subqueries and aggregates.
+    """Additional queries that lock the rows that are read by the statement's subqueries and aggregates.
 
     They are needed because the statement itself cannot return the keys of those rows.
     """

@@ -22,11 +22,11 @@ from quorate.transactions.topics.operations import Fail
 from quorate.transactions.topics.records import GONE, Failure, HeldMessages, Message
 
 AHEAD_MAX = 50_000
-"""The maximum number of messages that can be delivered beyond a group's oldest unacknowledged message."""
+"""The maximum number of messages that can be delivered beyond a consumer group's oldest unacknowledged message."""
 FAILED_MAX = 10_000
-"""The maximum number of messages that await redelivery in one group. At this limit, the group receives no new messages."""
+"""The maximum number of messages that await redelivery in one consumer group. At this limit, the group receives no new messages."""
 BATCH_BYTES = 262_144
-"""The approximate maximum size of the bodies in one notification."""
+"""The approximate maximum size of the message bodies in one notification."""
 BATCH_MAX = 100
 STATUS_CHECK_BACKOFF_MS = Backoff(500, 30_000)
 """The backoff between status checks for one transaction. The checks are retried indefinitely."""
@@ -43,7 +43,7 @@ SCAN_INTERVAL_MS = 200
 
 @dataclass(slots=True, eq=False)
 class Consumer:
-    """A subscription of a process to a group."""
+    """A process's subscription to a consumer group."""
 
     worker: str
     topic: str
@@ -88,7 +88,7 @@ class DeliveryWork:
     charged: list[Fail] = field(default_factory=list)
     """The `Fail` operations to propose, one for each message that a process was handling when it died."""
     undecided: list[HeldMessages] = field(default_factory=list)
-    """The held messages whose outcome must be queried from the coordinator."""
+    """The held messages for which the coordinator must be asked whether their transaction committed."""
 
 
 class Feed:
@@ -119,7 +119,7 @@ class Feed:
         return bool(self._later or self.holders)
 
     def on_settled(self, sequence: int) -> None:
-        """Handles a message that was acknowledged, has failed, or has become a dead letter."""
+        """Updates the delivery state after a message has been acknowledged, has failed, or has become a dead letter."""
         if (holder := self.holders.pop(sequence, None)) is not None:
             holder.has.pop(sequence, None)
         if (failed := self.group.failed.get(sequence)) is not None:
@@ -239,12 +239,13 @@ class Delivery:
         self._scanned_ms = 0
         """The time of the last full scan."""
         self._charged: dict[tuple[Group, int], Fail] = {}
-        """The `Fail` operations for messages of dead processes that are not in the log yet, keyed by group and sequence number.
+        """The `Fail` operations that are not in the log yet, keyed by group and sequence number. Each operation is for a message that a
+        process was handling when it died.
 
-        They are kept here instead of in the `Feed`, because the group might have no consumers left.
+        The operations are kept here instead of in the `Feed`, because the group might have no consumers left.
         """
         self._status_checks: dict[str, tuple[int, int]] = {}
-        """For each set of held messages, by id, the number of status checks so far and the time of the next check."""
+        """The number of status checks so far and the time of the next check, keyed by the id of a transaction's held messages."""
 
     # Events from the state machine
 
@@ -380,8 +381,8 @@ class Delivery:
     def _remove_dead(self, process: Process) -> None:
         """Removes a dead process and redelivers its messages.
 
-        Each of the process's consumers was probably handling its oldest message, so a failure is recorded for that message. A message that
-        keeps crashing its consumers therefore becomes a dead letter.
+        Each of the process's consumers was probably handling the oldest message that it held, so a failure is recorded for that message. A
+        message that keeps crashing its consumers therefore becomes a dead letter.
         """
         del self.processes[process.id]
         for consumer in list(process.consumers):
@@ -397,7 +398,7 @@ class Delivery:
             consumer.send(GONE, [])  # A process that only missed its heartbeats will resubscribe.
 
     def _ask(self, now_ms: int, unix_ms: int) -> list[HeldMessages]:
-        """Sends the status checks that are due. Each check goes to a process that has declared the database that decides the transaction.
+        """Sends the status checks that are due. Each check goes to a process that has declared the transaction's deciding database.
 
         Returns the held messages whose transactions are decided by the coordinator instead. The caller queries the coordinator for their
         outcome.

@@ -1,6 +1,6 @@
-"""The replicated state machine of topics.
+"""The replicated state machine of the message broker.
 
-These are the safeguards and the methods that enforce them. For each one, a test removes it and checks that something breaks.
+These are the safeguards and the methods that enforce them. For each safeguard, a test disables it and checks that something breaks.
 
 - The messages of a transaction are invisible until it commits (`_hide`).
 - The messages of a transaction are published or dropped once, by the first decision to arrive (`_earlier_decision`).
@@ -10,9 +10,9 @@ These are the safeguards and the methods that enforce them. For each one, a test
 - In delivery.py, the messages of a dead consumer are redelivered to others (`Feed._redeliver`).
 - In delivery.py, messages with the same key are delivered one at a time (`Feed._take_key`).
 
-A command consists of the time at which the leader accepted it and a msgpack array of operations. See topics/operations.py.
+A command consists of the time at which the leader accepted it, followed by a msgpack array of operations. See topics/operations.py.
 
-Deliveries are not logged. The leader makes them (delivery.py), and their results come back as operations.
+Deliveries are not logged. The leader delivers messages (delivery.py), and consumers report the results as operations.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -82,7 +82,7 @@ _read_failure = row_reader(Failure)
 
 
 class Listener(Protocol):
-    """Receives notifications of changes while commands are applied. The leader uses them to deliver messages."""
+    """Receives notifications of changes while commands are applied. The leader uses these notifications to deliver messages."""
 
     def on_published(self, topic: Topic) -> None: ...
 
@@ -396,7 +396,7 @@ class TopicsMachine(StateMachine):
             raise Refusal(f"the limit of {TOPICS_MAX} topics has been reached")
 
     def _full(self, named: set[str]) -> str:
-        """Returns the error message that is used when the topics are full.
+        """Returns the error message that is used when the topics have reached their memory limit.
 
         The message names the largest topic only if the request refers to that topic, because the sender might not have permission to see
         other topics.

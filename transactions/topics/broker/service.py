@@ -1,7 +1,7 @@
 """The topics service on a node: handles client requests and runs the leader's background work.
 
 A process keeps a subscription to the leader if it consumes messages or has databases whose transactions send messages. The subscription
-carries messages, and status checks for undecided transactions.
+carries messages, as well as status checks for undecided transactions.
 """
 
 import asyncio
@@ -161,7 +161,7 @@ class TopicsService(Service):
         connection.reply(id, self._leading().on_heartbeat(worker, self.node.clock.now_ms()))
 
     def _databases(self, connection: ServerConnection, id: int) -> None:
-        """Responds with the list of databases whose status checks a connected process can answer. The list is shown to operators."""
+        """Responds with the list of databases for which a connected process can answer status checks. The list is shown to operators."""
         connected = [process for process in self._leading().processes.values() if process.lost_ms is None]
         connection.reply(id, sorted({identity for process in connected for identity in process.databases}))
 

@@ -17,7 +17,7 @@ SNAPSHOT_VERSION = 1
 
 
 class Header(NamedTuple):
-    """The first value of a snapshot. The topics, the held messages, the outcomes and the message ids follow."""
+    """The header record of a snapshot. The topics, the held messages, the outcomes and the message ids follow it."""
 
     version: int
     topic_count: int
@@ -28,7 +28,7 @@ class Header(NamedTuple):
 
 
 class TopicHeader(NamedTuple):
-    """The start of a topic. Its messages and its groups follow."""
+    """The record that begins a topic's section in a snapshot. The topic's messages and consumer groups follow it."""
 
     name: str
     first: int
@@ -40,7 +40,9 @@ class TopicHeader(NamedTuple):
 
 
 class GroupHeader(NamedTuple):
-    """The start of a group. Its settled sequence numbers, failed messages and dead letters follow."""
+    """The record that begins a consumer group's section in a snapshot. The group's settled sequence numbers, failed messages and dead
+    letters follow it.
+    """
 
     name: str
     position: int

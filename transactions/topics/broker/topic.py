@@ -3,7 +3,8 @@
 Invariants:
 
 - A group's position only moves forward, unless an operator replays messages.
-- A message is retained until the group has acknowledged it: in the topic, as a pending redelivery, or as a dead letter.
+- A message is retained until the group has acknowledged it. Until then, it is stored in the topic, as a pending redelivery, or as a dead
+  letter.
 """
 
 from bisect import bisect_left
@@ -33,7 +34,7 @@ def cost(message: Message | NewMessage) -> int:
 
 
 class Group:
-    """A consumer group. Each message of the topic is delivered to one of its consumers."""
+    """A consumer group. Each message of the topic is delivered to one of the group's consumers."""
 
     __slots__ = ("dead", "failed", "generation", "position", "settled")
 

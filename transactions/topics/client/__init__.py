@@ -1,1 +1,3 @@
-"""The part of topics that runs in the application: sending and consuming, messages as a branch of a transaction, and administration."""
+"""The part of the message broker that runs in the application. It sends and consumes messages, makes messages part of a transaction, and
+provides administrative operations.
+"""

@@ -1,4 +1,4 @@
-"""The operator's client of topics: reports backlogs, and manages dead letters, replays and retention."""
+"""The operator's client of the message broker. It reports backlogs, and manages dead letters, replays and retention."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -21,7 +21,7 @@ class TopicsStatus(NamedTuple):
     """The oldest transactions whose messages are held."""
     size: int
     databases: list[str]
-    """The identities of the databases whose status checks a connected process can answer."""
+    """The identities of the databases for which a connected process can answer status checks."""
 
     def waits_for(self, waiting: HeldSummary) -> str:
         """Describes what the held messages are waiting for."""
@@ -34,7 +34,7 @@ class TopicsStatus(NamedTuple):
 
 
 class TopicsAdministration(Topics):
-    """Extends the client of topics with administrative operations."""
+    """Extends the message broker's client with administrative operations."""
 
     async def status(self, *, limit: int = LISTED_MAX) -> TopicsStatus:
         found = await self._ask(operations.GetOverview(limit))
@@ -82,5 +82,5 @@ class TopicsAdministration(Topics):
         await self.write(operations.Forget(topic, group))
 
     async def keep(self, topic: str, *, ms: int, count: int, size: int) -> None:
-        """Sets the retention of the messages that every group has consumed."""
+        """Sets the retention limits for messages that every consumer group has already consumed."""
         await self.write(operations.Keep(topic, ms, count, size))

@@ -1,6 +1,6 @@
 """Messages as a branch of a transaction.
 
-The process buffers the messages until the transaction block ends. The topics' log then holds them back until the transaction is decided.
+The process buffers the messages until the transaction block ends. The broker then holds them back until the transaction is decided.
 
 The decision comes from one of three sources:
 

@@ -42,7 +42,7 @@ PENDING_ACKS_MAX = 10_000
 """The maximum number of acknowledgements and failures that are not in the log yet. At this limit, the consumer waits."""
 LEASE_S = 60.0
 LEAVE_TIMEOUT_S = 1.0
-"""How long a consumer that exits its loop waits for its acknowledgements to be written.
+"""How long a consumer waits for its acknowledgements to be written after it has left its `async for` loop.
 
 After this time, the subscription ends and any unacknowledged messages are redelivered.
 """
@@ -180,7 +180,7 @@ class ConsumerLoop:
 
 
 class Topics(TaskOwner):
-    """One process's client of topics. `worker` is the id of that process."""
+    """The message broker's client in one process. `worker` is the id of that process."""
 
     def __init__(self, client: Client, worker: str, make_id: Callable[[int], str]) -> None:
         super().__init__()
@@ -328,7 +328,7 @@ class Topics(TaskOwner):
     async def _write_acks(self) -> None:
         """Writes the queued acknowledgements, retrying after transient errors.
 
-        If an acknowledgement were lost, the leader would keep waiting for it for as long as this process is alive.
+        If an acknowledgement were lost, the leader would keep waiting for that acknowledgement as long as this process is alive.
         """
         try:
             while self._pending_acks:
