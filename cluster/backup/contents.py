@@ -1,7 +1,7 @@
 """Determines what a backup contains and what is missing from it.
 
-The state of the default group lists every group that a service has created. Comparing that list with the groups in a backup reveals the
-missing groups, whichever release wrote the backup.
+The state of the default group lists every group that a service has created. A group that is in this list but not in the backup is missing.
+This check works for backups written by any release.
 """
 
 from dataclasses import dataclass, field

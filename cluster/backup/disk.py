@@ -101,9 +101,9 @@ def take_from_disk(
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:
     """Applies the group's snapshot and log to the state machine, and returns the term and index of the last applied entry.
 
-    merging.py uses the term and index to find the most recent copy of a group. With Paxos, a node that is catching up accepts old values
-    under the newest ballot. Judged by its ballot, that node could appear to be ahead of a node that already has all values. A ballot is
-    therefore not reported as the term until the log contains a value that was first proposed in that ballot.
+    merging.py uses the term and index to find the most recent copy of a group. With Paxos, the ballot serves as the term, but a node that
+    is catching up accepts old values under the newest ballot. Such a node could appear to be ahead of a node that already has all values. A
+    ballot is therefore not reported as the term until the log contains a value that was first proposed in that ballot.
     """
     term = index = 0
     if recovered.snapshot is not None:

@@ -3,7 +3,7 @@
 Each group is copied in full from the backup with the highest term. Ties are broken by the highest index, as in an election (Raft 5.4.1). A
 longer log from an earlier term is therefore discarded. The extra entries of such a log are usually ones that a deposed leader could not
 commit. However, a later leader might have committed them, and the surviving disks cannot show whether that happened. The merge therefore
-reports every choice that drops entries.
+reports every group in which entries were discarded.
 """
 
 from collections.abc import Callable, Mapping, Sequence

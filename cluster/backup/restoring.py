@@ -60,7 +60,7 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
 def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWriter, contents: BackupContents, *, with_users: bool) -> str:
     """Writes every group of the new cluster to the output backup (`restored`), and returns a fingerprint of the resulting state.
 
-    Nodes that start with the same state get the same fingerprint.
+    Nodes that are restored with the same state compute the same fingerprint.
     """
     missing = _configured_groups(config)
     for group in backup.groups():

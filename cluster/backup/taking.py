@@ -20,11 +20,17 @@ from quorate.errors import Forbidden, NotLeader, ProtocolError, QuorateError, Un
 PROBE_TIMEOUT_S = 1.0
 """How long to wait for a follower to respond before trying the next follower."""
 REPORT_TIMEOUT_S = 3.0
-"""The timeout for reporting a completed backup to a member. If a member is down, the backup command takes this much longer."""
+"""How long the backup command waits for each member when it reports that the backup has completed.
+
+If a member is down, the command is delayed by this time.
+"""
 FREEZE_TIMEOUT_S = 15.0
-"""The timeout of the request that freezes a group's state on a node. It must exceed the node's own timeout for reaching the leader."""
+"""The timeout of the request that freezes a group's state on a node.
+
+The node must contact the leader to serve that request, so this timeout must exceed the node's own timeout for reaching the leader.
+"""
 ELECTION_RETRY_S = 0.25
-"""The delay before a retry. A node refuses a backup request immediately while the group has no leader."""
+"""The delay before a refused backup request is retried. While a group has no leader, a node refuses such requests immediately."""
 
 Write = Callable[[bytes], Awaitable[None]]
 """A function that writes the given bytes and waits until the destination can accept more data."""
@@ -44,8 +50,9 @@ async def take(
 
     `timeout` is in seconds. It applies separately to each chunk and to the wait for each group's leader.
 
-    Users and roles are included if `with_users` is True, or if it is None and the caller has permission to read them. If the backup might
-    include users and roles, `before_secrets` is called before anything is written. The result does not contain user and role counts.
+    Users and roles are included if `with_users` is True. If `with_users` is None, they are included only if the caller has permission to
+    read them. If the backup might include users and roles, `before_secrets` is called before anything is written. The result does not
+    report how many users and roles the backup contains.
     """
     status = await client.status(node or await _choose_source(client))
     if status.unknown_groups:

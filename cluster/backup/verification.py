@@ -1,4 +1,4 @@
-"""Verifies a backup by rebuilding the state of each group and comparing its digest with the one that the node recorded."""
+"""Verifies a backup by rebuilding the state of each group and comparing the state's digest with the digest recorded in the backup."""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,9 +1,9 @@
 """Prevents a node from starting with an empty data directory when its data is really in another directory.
 
 This can happen if the `data` setting is a relative path or begins with `~`, because the directory then depends on the working directory or
-the user. Before a node starts in an empty directory, it searches for existing data. It checks the usual working directories, and the
-directory that it used the last time it ran with the same settings. That directory is recorded in the user's state directory. If the node
-finds its data, it refuses to start. Otherwise it starts, and warns that it is creating a new directory.
+the user. Before a node starts in an empty directory, it searches for existing data. It looks under the usual working directories, and in
+the data directory that it last used with the same settings. The path of that last directory is recorded in the user's state directory. If
+the node finds its data, it refuses to start. Otherwise it starts, and warns that it is creating a new directory.
 """
 
 import json
@@ -87,7 +87,7 @@ class DataLocation:
         return f"creating the new, empty data directory {data}, because `~` is the home directory of the user who runs the node"
 
     def data_elsewhere(self) -> Path | None:
-        """Returns the directory that contains this node's data if it is not the configured directory, and None otherwise.
+        """Returns the path of another directory that contains this node's data, or None if there is no such directory.
 
         Other directories are searched only if the configured directory has no data.
         """

@@ -25,8 +25,8 @@ from quorate.inputs.values import folded, merged
 COMMAND_VARIABLES = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
 """The QUORATE_* variables that are not node settings.
 
-Some of these variables select the cluster that the `quorate` command connects to. The rest are passed to programs that the command runs
-while holding a lock.
+Some of these variables select the cluster that the `quorate` command connects to. The command sets the others for a child program that it
+runs under a lock.
 """
 SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*|\w+_PORT=\w+://.*")
 """Matches the variables that Kubernetes sets in every container for a service whose name begins with "quorate"."""
@@ -40,7 +40,7 @@ class LoadedConfig(NamedTuple):
     soft_errors: list[str]
     """A message for each questionable setting.
 
-    Such settings are rejected on a new node. They are tolerated on a node that has data, because that node has already run with them.
+    A new node rejects such settings. A node that already has data tolerates them, because it has run with them before.
     """
 
 
@@ -116,7 +116,9 @@ def _read_environment(model: type[NodeConfig]) -> Mapping[str, object]:
 
 
 def _unquoted(value: object) -> object:
-    """Removes the quotes that Docker's `--env-file` leaves around a value, unless the quoted value is the name of an existing file."""
+    """Removes the quotes that Docker's `--env-file` leaves around a value. The quotes are kept if they are part of the name of an existing
+    file.
+    """
     if isinstance(value, dict):
         return {name: _unquoted(each) for name, each in value.items()}
     quoted = isinstance(value, str) and not os.path.exists(value) and re.fullmatch(r"""(["'])(.+)\1""", value.strip())

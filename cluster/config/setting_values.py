@@ -35,7 +35,7 @@ Location = tuple[int | str, ...]
 
 
 class WrittenFloat(float):
-    """A float that keeps its original text, because `1.000` may have been intended as one thousand."""
+    """A float that keeps its original text, so that ambiguous input can be detected. For example, `1.000` might mean one thousand."""
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -63,7 +63,9 @@ def read_toml(path: Path) -> dict[str, object]:
 
 
 def _with_plain_spaces(text: str) -> str:
-    """Replaces non-breaking spaces with plain spaces outside strings and comments. Text copied from web pages often contains them."""
+    """Replaces non-breaking spaces with plain spaces, except in strings and comments. Text copied from web pages often contains
+    non-breaking spaces.
+    """
     if "\xa0" not in text:
         return text
     return _STRING_OR_SPACE.sub(lambda found: " " if found[0] == "\xa0" else found[0], text)
@@ -108,7 +110,7 @@ class Converter:
 
     @property
     def soft_errors(self) -> list[str]:
-        """A message for each questionable value, such as `true` or `1.000` for a number.
+        """A message for each questionable value, such as `true` or `1.000` in a numeric setting.
 
         The converter rejects these values, but pydantic alone would accept them as numbers or paths.
         """
@@ -196,7 +198,7 @@ def _scalar(kind: object, value: object, location: Location) -> object:
 def trimmed_path(text: str) -> str:
     """Strips surrounding whitespace from a path, unless a file exists under the unstripped name.
 
-    This also removes the carriage return that an environment file written on Windows leaves behind.
+    This also removes the trailing carriage return from a value in an environment file with Windows line endings.
     """
     return text if os.path.exists(text) else text.strip()
 

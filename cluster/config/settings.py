@@ -161,7 +161,10 @@ class GroupConfig(Section):
 
 
 class Listener(Section):
-    """The address to listen on and the address to advertise. See NodeConfig.peer_address and NodeConfig.client_address."""
+    """The settings of one port: the address to listen on and the address to advertise.
+
+    See `NodeConfig.peer_address` and `NodeConfig.client_address`.
+    """
 
     listen: Address
     advertise: Address | None = None
@@ -214,7 +217,7 @@ class AccessConfig(Section):
 
 
 class TimingConfig(Section):
-    """Timeouts and intervals in milliseconds, rounded to ticks of 10 ms."""
+    """The timing settings of a node. All values are in milliseconds, and are rounded to ticks of 10 ms."""
 
     election_timeout_ms: int = Field(default=1000, ge=100, le=60_000)
     heartbeat_ms: int = Field(default=100, ge=10, le=10_000)

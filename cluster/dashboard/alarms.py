@@ -13,7 +13,9 @@ from quorate.units import format_size
 DISK_FREE_BYTES_MIN, DISK_FREE_FRACTION_MIN = 1 << 30, 0.2
 QUOTA_FRACTION_MAX = 0.8
 SYNC_US_MAX = 100_000
-"""The sync latency above which a disk is reported as slow. Such a sync delays every write, and a slightly slower sync causes elections."""
+"""The sync latency above which a disk is reported as slow. This latency delays every write, and a slightly higher latency
+causes elections.
+"""
 RATE_MINUTES, RATE_COUNT_MAX = 5, 30
 """An alarm is raised if there are more than `RATE_COUNT_MAX` failed handshakes or denied requests within `RATE_MINUTES` minutes."""
 NAMES_SHOWN = 5
@@ -100,7 +102,7 @@ class GroupSummary(NamedTuple):
     def is_at_risk(self) -> bool:
         """True if the next failure would make the group unavailable.
 
-        The value is False for a group with a single voter. Running a single voter is a deliberate choice, so an alarm would not be
+        The value is False for a group with a single voter. Running a single voter is a deliberate choice, so an alarm about it would not be
         actionable.
         """
         return self.spare == 0 and self.voter_count > 1

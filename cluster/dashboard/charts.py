@@ -12,7 +12,7 @@ from quorate.cluster.wire.meters import LATENCY_NS_BOUNDS
 LATE_SLOTS_MAX = 2
 """The maximum number of time slots that the charts wait for a node whose data is late.
 
-Within this limit, the charts end at the last time slot that all running nodes have recorded.
+As long as no node is later than this, the charts end at the last time slot that all running nodes have recorded.
 """
 
 
@@ -49,7 +49,7 @@ class Chart(NamedTuple):
 
 
 class Histories:
-    """The data points that each node has reported. The points are kept for ten minutes, even if the node stops or restarts."""
+    """A cache of the data points that each node has reported. The points are kept for ten minutes, even if the node stops or restarts."""
 
     def __init__(self) -> None:
         self._points: dict[str, dict[int, Point]] = {}

@@ -35,7 +35,9 @@ CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 class KeyRow(NamedTuple):
-    """One row of a key listing. The row describes a key without its value, or a folder if `item` is None."""
+    """One row of a key listing. The row describes a folder if `item` is None. Otherwise it describes a key, but does not hold the key's
+    full value.
+    """
 
     path: bytes
     item: KeyValue | None = None

@@ -118,7 +118,7 @@ def render(
 ) -> str:
     """Renders the overview page from the given node's point of view. `unix_ms` is the current time.
 
-    If the node does not know any other nodes, `notice` explains why.
+    `notice` is the explanation to display if the node does not know any other nodes.
     """
     details = details or details_of(view, {}, Histories(), unix_ms)
     left, leader = spare(view), view.leader

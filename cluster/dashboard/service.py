@@ -62,7 +62,8 @@ class DashboardService(Service):
     def needs_of_route(self, method: str, path: str) -> Iterable[Permission]:
         """Returns a permission requirement that any user satisfies.
 
-        Each page checks the specific permissions itself, so that its error page can link to the pages that the user is allowed to see.
+        Each page checks its own permissions instead. When access is denied, the error page can then link to the pages that the user is
+        allowed to see.
         """
         return ANY_USER
 

@@ -17,8 +17,8 @@ CHALLENGE = {"WWW-Authenticate": 'Basic realm="quorate", charset="UTF-8"'}
 REFRESH = "X-Quorate-Refresh"
 """The header that marks a page's automatic refresh request.
 
-Such a request never gets an authentication challenge. A challenge would open a login dialog, which blocks the request until the user closes
-the dialog.
+Such a request never gets an authentication challenge. A challenge would make the browser open a login dialog, and the refresh would hang
+until the user closed that dialog.
 """
 
 

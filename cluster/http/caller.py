@@ -1,4 +1,5 @@
-"""Identifies the caller of the current HTTP request. Routes need this when their required permissions depend on request parameters.
+"""Identifies the caller of the current HTTP request. A route needs the caller if the permissions that it requires depend on request
+parameters.
 
 `HttpCaller.check` performs the same access check as the client port, including audit logging. The other methods predict the result of that
 check without enforcing it, so that a page can hide actions that would be denied.

@@ -60,7 +60,7 @@ class HttpGuard:
     tls: NodeTls | None = None
     access: AccessControl | None = None
     needs: Callable[[str, str], Iterable[Permission]] = lambda method, path: OPERATOR
-    """Returns the permissions that a route requires, given its method and its path as declared."""
+    """Returns the permissions that a route requires, given the route's HTTP method and path pattern."""
     show_keys: Literal["auto", "always", "never"] = "auto"
     client_hosts: Callable[[], Collection[str]] = tuple
     """Returns the IP addresses that the client port listens on."""
@@ -95,8 +95,8 @@ class HttpGuard:
     def _keys_hidden_reason(self, request: "web.Request") -> str:
         """Returns the reason why keys must be hidden from this request regardless of permissions, or an empty string if keys can be shown.
 
-        The HTTP port must not expose keys to machines that cannot reach the client port. Firewall rules, which the node cannot see, often
-        leave the HTTP port open to more machines.
+        The HTTP port must not expose keys to machines that cannot reach the client port. Firewalls often allow more machines to reach the
+        HTTP port than the client port, and the node cannot see the firewall rules.
         """
         if self.show_keys == "never":
             return 'keys and locks are not shown on this port, because http.show_keys is "never"'

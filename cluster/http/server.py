@@ -42,7 +42,7 @@ The key browser's URLs contain a key of up to 4 KiB, and percent-encoding uses u
 PLAIN_PROBE = re.compile(rb"GET (?P<path>/health|/ready) HTTP/1\.[01]\r\n(?:[^\r\n]+\r\n)*(?P<end>\r\n)?")
 """Matches a complete or partial GET request for /health or /ready, provided that the data ends at a line break."""
 PLAIN_PROBE_BYTES_MAX = 4_096
-"""The maximum size of a probe request that is handled without aiohttp. It is several times the size of a load balancer's request.
+"""The maximum size of a probe request that is handled without aiohttp. The limit is several times the size of a load balancer's request.
 
 Longer requests are passed to aiohttp, which has its own limits.
 """

@@ -4,8 +4,8 @@ The default group takes a member's addresses from the `Hello` message that the m
 addresses from the default group. A leader uses each `Hello` only once. An operator can therefore run `quorate member move` before
 restarting the node at its new address, and the old `Hello` does not undo the move.
 
-Peer connections do not wait for addresses to be recorded (peers.py). The recorded addresses are used by clients, and by nodes that have not
-yet heard from the member.
+Peers connect to a new address without waiting for it to be recorded (peers.py). The recorded addresses are used by clients, and by nodes
+that have not yet heard from the member.
 """
 
 import asyncio
@@ -84,8 +84,8 @@ class AddressRecorder:
 def announces_addresses(config: NodeConfig, directory: DataDirectory) -> bool:
     """Returns True if this node's advertised addresses should replace the addresses recorded in the membership.
 
-    The result is False if the advertised addresses have always differed from the node's entry under `members`. Such a node is behind a
-    proxy or NAT and has not moved.
+    The result is False if the advertised addresses have always differed from the node's entry under `members`. In that case the difference
+    means that the node is behind a proxy or NAT, not that the node has moved.
     """
     advertised = config.peer_address, config.client_address
     has_moved = directory.record_addresses(" ".join(advertised))

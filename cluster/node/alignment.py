@@ -1,11 +1,13 @@
 """Keeps the membership of service groups consistent with the membership of the default group. Each group's leader does this work.
 
-The default group's membership, read after a read barrier, is authoritative. The leader compares the two memberships periodically and makes
-one change at a time. If an interrupted command or a crashed leader leaves a change unfinished, the change is therefore completed later.
+The default group's membership is authoritative, and is read after a read barrier. The leader of a service group compares the two
+memberships periodically and makes one change at a time. A change that an interrupted command or a crashed leader left unfinished is
+therefore completed later.
 
 `quorate member` changes one group at a time, and changes the default group last. To avoid undoing a command that is still running, the
-leader does not correct a difference until the difference has lasted longer than such a command takes. The exception is a member that has
-just joined the default group. The command that added this member must have finished, so the member is added immediately.
+leader corrects a difference only after it has persisted for longer than the command normally takes. The exception is a member that has just
+joined the default group. Because the default group is changed last, the command that added this member must have finished. The member is
+therefore added to the service group immediately.
 """
 
 import asyncio
@@ -34,7 +36,7 @@ CHANGES_MAX = 16
 FAILED_BARRIERS_MAX = 6
 """The number of consecutive failed read barriers after which this node transfers leadership of a service group.
 
-Repeated failures suggest that the node has been removed from the cluster.
+The barriers run in the default group, so repeated failures suggest that the node has been removed from the cluster.
 """
 
 

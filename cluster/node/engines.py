@@ -1,7 +1,7 @@
 """Builds an engine's protocol core from a node's configuration.
 
-Each engine has an adapter function that returns the engine's core factory and options. Only the engine that the node runs is imported,
-because importing all engines would slow down every start.
+Each engine has an adapter function that returns the engine's core factory and options. A node imports only its configured engine, because
+importing all engines would slow down every start.
 """
 
 from collections.abc import Mapping
@@ -26,7 +26,9 @@ def load(engine: str) -> None:
 
 
 def known_messages() -> Mapping[int, type[Message]]:
-    """Returns the message types of all engines by tag, for proxies that do not know which engine the nodes run."""
+    """Returns the message types of all engines, keyed by tag. A proxy needs all of them, because it does not know which engine the nodes
+    run.
+    """
     for engine in ENGINES:
         load(engine)
     return TAGS

@@ -66,7 +66,7 @@ class Environment:
     records_activity: bool = True
     """True if the node measures its requests and keeps a history for the dashboard.
 
-    Recording requires the real clock and a timer. It is disabled if `has_ports` is False.
+    Recording requires the real clock and a timer, and is always disabled if `has_ports` is False.
     """
     on_hosting: Callable[[], None] = _freeze_memory
     """Called once the node is hosting its groups. All objects that the node has loaded by then are long-lived."""

@@ -58,9 +58,9 @@ class GroupHost:
         self._directory = directory
         self._journal = journal
         self._held_back: dict[str, int] = {}
-        """Maps each group that pins old log segments to the number of bytes that it pinned when its last snapshot was triggered.
+        """Maps each group that pins old log segments to the number of bytes that the group pinned when its last snapshot was triggered.
 
-        A group stays in this mapping for as long as its pinned amount keeps growing.
+        A group stays in this mapping for as long as the number of bytes that it pins keeps growing.
         """
         journal.on_held_back = self._on_held_back
         self._clock = clock
@@ -146,9 +146,9 @@ class GroupHost:
     def _on_held_back(self, sizes: dict[str, int]) -> None:
         """Triggers snapshots of groups that pin old log segments.
 
-        All groups share the log, so a group that rarely writes prevents the deletion of segments filled by other groups. Such a group takes
-        a snapshot once the pinned log is larger than the snapshots would be. If the group's engine does not compact the log after that
-        snapshot, the group takes another snapshot when the pinned amount has doubled.
+        All groups share the log, so a group that rarely writes prevents the deletion of segments filled by other groups. Such groups take
+        snapshots once the pinned segments use more space than those snapshots would. If a group's engine does not compact the log after the
+        snapshot, the group takes another snapshot when the size of the pinned segments has doubled.
         """
         replicas = [self._groups[group] for group in sizes if group in self._groups]
         least = max(self._config.log.snapshot_mib << 20, sum(replica.snapshots.size for replica in replicas))

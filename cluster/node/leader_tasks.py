@@ -10,8 +10,8 @@ from quorate.cluster.replica.replica import Replica
 from quorate.logs import logger
 
 BARRIER_S = 5.0
-"""The timeout of a new leader's read barrier, which waits until previously committed entries have been applied. The barrier is retried on
-timeout.
+"""The timeout of a new leader's read barrier. The barrier waits until previously committed entries have been applied, and is retried if it
+times out.
 """
 RESTART_S = 1.0
 """The delay before a failed task is restarted, so that a task that fails immediately does not keep the node busy."""

@@ -5,8 +5,8 @@ The node's components are created in wiring.py.
 At startup, the node opens the data directory, the HTTP port (so that /health responds) and the peer port. It then bootstraps or recovers,
 loads its state, and serves clients.
 
-On SIGTERM or SIGINT, the node transfers leadership, stops its replicas, flushes the log and marks it as cleanly closed, and exits with
-status 0.
+On SIGTERM or SIGINT, the node transfers leadership, stops its replicas and flushes the log. It then marks the log as cleanly closed and
+exits with status 0.
 """
 
 import asyncio

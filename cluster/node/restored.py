@@ -32,21 +32,22 @@ No group sustains a million entries per second, so a log index never overtakes t
 """
 
 STEP = 1 << 40
-"""The amount that is added to the backup's index when the clocks are unusable. It exceeds the number of entries written in a year at 35,000
-writes per second.
+"""The amount that is added to the backup's index to get the starting index, if the members' clocks are unusable.
+
+The amount exceeds the number of entries written in a year at 35,000 writes per second.
 """
 
 START_INDEX_MAX = (1 << 53) - STEP
 """The highest index at which a restored log can start.
 
-Indexes must stay below 2^53, because caller-chosen lease ids begin there and float64 loses precision above it. The Unix time in
-microseconds reaches this limit in the year 2255.
+Indexes must stay below 2^53, because larger numbers are reserved for caller-chosen lease ids and cannot be represented exactly as float64.
+The Unix time in microseconds reaches this limit in the year 2255.
 """
 
 
 @runtime_checkable
 class _RenumbersBytes(Protocol):
-    """A state machine that can renumber its encoded state without loading the state into memory."""
+    """A state machine that can adjust the revisions in its encoded state for a restored cluster, without loading the state into memory."""
 
     def renumbering(self, index: int) -> StateMachine: ...
 

@@ -25,7 +25,7 @@ from quorate.protocols.core import Member
 BARRIER_S, BARRIER_RETRY_S = 5.0, 0.1
 """The timeout for refreshing this node's copy of the users and roles, and the delay between attempts."""
 EXPIRY_ALARM_S = 14 * 86_400
-"""The dashboard raises an alarm if a certificate expires within this time. The value matches deploy/alerts.yaml."""
+"""The remaining validity of a certificate below which the dashboard raises an alarm. The value matches deploy/alerts.yaml."""
 REMEDIES = (
     'set tls.mode and access.mode to "required" (docs/operations/security.md), listen on 127.0.0.1, '
     "or set insecure = true if only trusted machines can reach it"

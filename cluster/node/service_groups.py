@@ -65,7 +65,8 @@ class ServiceGroups:
 
     @property
     def expected(self) -> list[str]:
-        """The service groups that this node is expected to host: groups that already exist, and groups that any leader would create.
+        """The service groups that this node is expected to host. These are the groups that already exist, and the groups that will be
+        created no matter which node is the leader.
 
         Other groups are excluded, because their creation depends on the leader's settings and services. Waiting for those groups could
         block a rolling restart.

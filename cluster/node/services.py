@@ -180,8 +180,8 @@ class Service:
     """The names of groups to create automatically on every node. The groups use this service's state machine, and each name must begin with
     `_`.
 
-    `/ready` takes these groups into account unless they have stopped. The groups are not hosted if the cluster runs an engine that can lose
-    acknowledged writes.
+    A node is ready (`/ready`) only when these groups are ready, but groups that have stopped are ignored. The groups are not hosted if the
+    cluster runs an engine that can lose acknowledged writes.
     """
     http_modules: ClassVar[Sequence[str]] = ()
     """The names of modules that are needed only by `routes`, `samples` or `facts`, and that can therefore be imported lazily.
@@ -251,7 +251,7 @@ class Service:
     def may_use_quota_reserve(self, command: bytes) -> bool:
         """Returns True if a command that adds data is allowed to exceed the storage quota slightly.
 
-        Return True for commands that applications need in order to remove data, for example acquiring a lock.
+        Return True for commands that an application must run before it can remove data, for example a command that acquires a lock.
 
         Args:
             command: The encoded command.
@@ -326,7 +326,7 @@ class Service:
         return result
 
     def claim(self, replica: "Replica", command: bytes, owner: bytes) -> bytes | None:
-        """Marks the calling user as the owner in a command that creates a resource, for example a lease.
+        """Rewrites a command that creates a resource, such as a lease, so that the calling user becomes the resource's owner.
 
         Args:
             replica: The replica of the group.

@@ -3,9 +3,9 @@
 Until the upgrade is finished, nodes send, log and store only data that the older release can read, so any node can be downgraded. Finishing
 the upgrade appends a version marker to the default group's log. The marker is an entry that contains this release's command version.
 
-A node that applies the marker raises the format version of its data directory and stops accepting the older protocol. It also appends a
-marker to the log of every group that it leads. Groups that do not exist in the older release are created only after the marker
-(group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
+When a node applies the marker, it raises the format version of its data directory and stops accepting the older protocol. The node also
+appends a marker to the log of every group that it leads. Groups that do not exist in the older release are created only after the marker
+has been applied (group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
 """
 
 import asyncio

@@ -176,7 +176,9 @@ class WiredNode(ServingNode):
 
     @property
     def cluster_id(self) -> str:
-        """The id that distinguishes this cluster from other clusters with the same name. It is empty until this node has learned the id."""
+        """The id that distinguishes this cluster from other clusters with the same name, or an empty string if this node has not learned
+        the id yet.
+        """
         return self.opened.directory.cluster_id
 
     @property

@@ -68,7 +68,9 @@ def _summarize_error(message: str, address: str) -> str:
 
 
 def view_local(record: "ClusterRecord", credentials: "Credentials | None" = None) -> View:
-    """Queries the nodes of a local cluster and inspects their processes. A removed node is shown for as long as it is running."""
+    """Queries the nodes of a local cluster and inspects their processes. A node that was removed from the cluster is included until its
+    process exits.
+    """
     nodes = {name: node for name, node in record.nodes.items() if node.running or not node.removed}
     with ThreadPoolExecutor(max_workers=max(1, len(nodes))) as pool:
         views = list(pool.map(partial(_query_node, credentials or record.credentials), [node.client for node in nodes.values()]))

@@ -117,7 +117,7 @@ class View:
     def role(self, node: NodeView) -> str:
         """Returns the node's role, taking the leader's member list into account.
 
-        The node's own report is not enough, because a node that the leader does not recognize reports itself as `learner`.
+        The node's own report is not enough, because a node reports itself as `learner` even if the leader does not list it as a member.
         """
         members = self.members
         if node.reported is None or not members:

@@ -51,7 +51,7 @@ class Bootstrapper:
         self._refusal = ""
         self._discovery = MemberDiscovery(config.discover, identity, resolve) if config.discover.is_on else None
         self.is_upgraded = False
-        """True if the cluster starts without any node that runs the older release."""
+        """True if none of the cluster's initial members runs the older release."""
         self.detail = "checking whether the other members already belong to a cluster"
 
     async def run(self) -> Configuration:

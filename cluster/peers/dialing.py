@@ -71,7 +71,7 @@ async def say_hello(
     """Connects to a peer and performs the handshake. Returns a pair: the open connection and the peer's `Welcome` message.
 
     Raises `OSError`, `TimeoutError`, or the error with which the peer rejected the handshake. The timeout does not cover name resolution,
-    so the caller can apply a separate limit to that.
+    for which the caller can set a separate limit.
     """
     addresses = await resolve(*split_address(address))
     try:

@@ -1,4 +1,4 @@
-"""The peer handshake, in which two nodes exchange and verify their cluster, node names, protocol versions and storage ids."""
+"""The peer handshake, in which two nodes exchange and verify their cluster names, node names, protocol versions and storage ids."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -36,7 +36,9 @@ class PeerIdentity:
         self.bootstrap = b""
         self.member = False
         self.client_address = ""
-        """The advertised client address. It is empty if the cluster should not record this node's addresses, for example behind a proxy."""
+        """The advertised client address. It is empty if the cluster should not record this node's addresses, for example because the node
+        is behind a proxy.
+        """
         self.quota_bytes = 0
         self.is_upgraded = False
         """True if the cluster has finished its upgrade to this release."""
@@ -135,8 +137,8 @@ class PeerIdentity:
     def _check_cluster_id(self, peer: NodeId, storage: str, cluster_id: str) -> None:
         """Raises `BadRequest` if the peer has a different cluster id.
 
-        A node that joined after the bootstrap does not know the cluster id at first. It adopts the id here, from a peer whose storage id is
-        listed in the node's own configuration.
+        A node that joined after the bootstrap does not know the cluster id at first. In this method, such a node adopts the peer's cluster
+        id, provided that the node's own configuration lists the peer's storage id.
         """
         if cluster_id in ("", self.cluster_id):
             return
@@ -194,8 +196,8 @@ class PeerIdentity:
         A peer with a replaced disk must not vote under its old name.
 
         When this node dials a peer, the check uses the configuration that the peer reported in its last `Hello`. This matters while a
-        joining node replays old configurations, because those can list the leader's previous disk. The joining node must still respond to
-        the leader, or it would never receive the newer configuration.
+        joining node replays the log, because old configurations in the log can list the leader's previous disk. The joining node must still
+        respond to the leader. Otherwise the node would never receive the newer configuration.
         """
         configuration = self.configuration()
         disk, claimed = self._claims.get(peer, ("", ()))

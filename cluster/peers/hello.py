@@ -51,13 +51,16 @@ class Hello:
     The list is empty unless that configuration lists the sender with its current storage id.
     """
     address: str
-    """The peer address of the sender. Responses are sent to this address, even by a node that does not know the sender yet."""
+    """The peer address of the sender. The receiving node sends its responses to this address, even if it does not know the sender yet."""
     engine: str
-    """The consensus engine of the sender. It is checked because different engines in one group would silently ignore each
-    other's messages.
+    """The consensus engine of the sender. The receiver checks it, because nodes with different engines would silently ignore each other's
+    messages.
     """
     group_claims: dict[str, list[int]]
-    """The equivalent of `claim` for each group other than the default group. Groups with an empty value are omitted."""
+    """The (term, index) of the sender's newest configuration in each group other than the default group.
+
+    As with `claim`, a configuration counts only if it lists the sender with its current storage id. Other groups are omitted.
+    """
     oldest_protocol: int = 0
     """The oldest protocol version that the sender supports, or 0 if the sender supports only the version in `protocol`."""
     cluster_id: str = ""
@@ -65,7 +68,9 @@ class Hello:
     client_address: str = ""
     """The client address of the sender. If it is set, the sender's addresses replace those recorded in the membership (addresses.py)."""
     quota_bytes: int = 0
-    """The sender's own storage quota. The value is 0 if the sender has no quota or its release does not send this field."""
+    """The sender's own storage quota. The value is 0 if the sender has no quota, or if the sender runs a release that does not send this
+    field.
+    """
 
     @property
     def protocols(self) -> range:

@@ -34,7 +34,7 @@ LINK_QUEUE_MAX = 32 << 20
 The limit is twice the amount of unacknowledged data that a leader can have in flight to one follower.
 """
 REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
-"""The backoff between connection attempts. A peer that connects to this node is dialed back immediately."""
+"""The backoff between connection attempts. The backoff is skipped when the peer connects to this node."""
 REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
 FRAME_TIMEOUT_S = 4.0
@@ -350,7 +350,7 @@ class PeerNetwork:
     def announced(self) -> dict[NodeId, str]:
         """Returns the addresses that the connected peers have announced.
 
-        Peers behind a proxy are omitted, because dialing their own addresses would bypass the proxy.
+        Peers behind a proxy are omitted, because dialing such a peer directly would bypass the proxy.
         """
         return {name: hello.address for name, hello in self.hellos().items() if hello.client_address}
 
@@ -448,7 +448,7 @@ class PeerNetwork:
     def notify_low_disk(self) -> None:
         """Notifies the peers that this node is low on disk (disk_reserve.py).
 
-        Peers that run an older release are skipped, because they would respond by closing the connection.
+        Peers that run an older release are skipped, because they do not know this notification and would close the connection.
         """
         for link in self.links.values():
             if link.is_up and link.protocol >= LOW_DISK_PROTOCOL:

@@ -22,7 +22,7 @@ from quorate.protocols.core import NodeId
 CHECK_S = 0.25
 """The interval between checks of the free disk space.
 
-Even a log that grows by 100 MiB per second uses only a tenth of the default reserve between two checks.
+The interval is short enough that a log growing by 100 MiB per second uses only a tenth of the default reserve between two checks.
 """
 NOTIFICATION_TTL_MS = 2_000
 """How long a peer is considered low on disk after its last notification."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 """The names of the files that hold memory limits, by cgroup file system type.
 
-memory.high counts as a limit. The kernel throttles a process that exceeds it so heavily that peers consider the node down.
+`memory.high` counts as a limit, because a process that exceeds it is throttled heavily, and its peers then consider the node down.
 """
 M_ARENA_MAX = -8
 """The parameter of mallopt(3) that limits the number of arenas."""

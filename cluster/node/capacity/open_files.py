@@ -1,7 +1,8 @@
 """Reserves file descriptors for the log, so that clients cannot exhaust the process's limit on open files.
 
-A new file gets the lowest free descriptor, so the descriptor of an accepted connection shows how many files are open. A connection whose
-descriptor is too close to the limit is refused. The remaining descriptors are kept for the log, snapshots and peer connections.
+A new file gets the lowest free descriptor number, so the number of an accepted connection's descriptor shows how many files are open. If
+that number is too close to the limit, the connection is refused. The remaining descriptors are kept for the log, snapshots and peer
+connections.
 """
 
 import resource
@@ -19,8 +20,8 @@ BACKLOG_MAX = 100
 RESERVED_PARTS = {"client": 1.0, "http": 0.75, "peer": 0.5}
 """For each port, the fraction of the reserved file descriptors that must stay free when the port accepts a connection.
 
-The fractions differ so that /health still responds after clients have exhausted their share of descriptors, and peers can still connect
-after HTTP clients have exhausted their share.
+The fractions differ so that the client port is the first to refuse connections, then the HTTP port, and the peer port last. /health
+therefore still responds when there are too many clients, and peers can still connect when there are too many HTTP connections.
 """
 WARNING_INTERVAL_S = 10.0
 """The minimum interval between warnings about refused connections. A persistent client retries many times per second."""
@@ -44,8 +45,8 @@ class ConnectionLimit:
         self.backlog = max(1, min(BACKLOG_MAX, self._reserved // 4))
         """The listen backlog of each port.
 
-        The backlog must not exceed the number of reserved descriptors. The event loop accepts all pending connections at once, and each
-        connection holds a descriptor until it can be refused in the next loop iteration.
+        The backlog must not exceed the number of reserved descriptors. The event loop accepts all pending connections at once, but can
+        refuse them only in its next iteration. Until then, each of these connections holds a descriptor.
         """
         self._warned_at = -WARNING_INTERVAL_S
         self.refused_count = 0

@@ -47,10 +47,12 @@ TRIMMED_SHARE = 3 / 4
 """History is trimmed to this fraction of its budget, so that the next trim is not due immediately."""
 
 IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 1 / 4, 1 / 8
-"""The fractions of the working memory that are allotted to four uses.
+"""The fractions of the working memory (see `WORKING_BYTES_MIN`) that are allotted to four uses, in this order:
 
-In order, these are proposals in flight, the log growth that triggers a snapshot, the log that is retained after a snapshot, and one log
-segment.
+- proposals in flight
+- the log growth that triggers a snapshot
+- the log that is retained after a snapshot
+- one log segment
 """
 WORKING_BYTES_MIN = 32 * MIB
 """The minimum working memory, which is the budget for proposals in flight and the log.
@@ -150,7 +152,7 @@ class Quota(AdmissionControl):
         self._unchecked_bytes = 0
         self._was_exceeded = False
         self._reserve_start_bytes: int | None = None
-        """The data size from which the reserve for coordination commands is counted.
+        """The data size to which the reserve for coordination commands is added.
 
         The data size is measured whenever a coordination command arrives. This value is the smallest measurement since the quota was
         exceeded.
@@ -258,7 +260,7 @@ class Quota(AdmissionControl):
         self.limit_bytes, self.limiting_node = min((each for each in limits if each[0]), key=lambda each: each[0], default=limits[0])
 
     def _measure(self) -> bool:
-        """Brings the totals up to date, and returns whether they have changed."""
+        """Updates the total memory use of all groups, and returns True if it has changed."""
         groups = self._groups.values()
         if not [group for group in groups if group.measure()]:
             return False

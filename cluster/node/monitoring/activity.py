@@ -71,7 +71,7 @@ class Point(NamedTuple):
     entry_count: int = 0
     """The number of entries appended to the logs of all groups.
 
-    Every replica sees these entries, so this measure of load remains available after a leader is lost.
+    Followers count these entries too, so the cluster's load can still be charted if the leader is lost.
     """
 
 
@@ -168,7 +168,7 @@ class ActivityRecorder:
 def _add_lags(replica: Replica, status: Status, lags: Counter[str]) -> None:
     """Adds the replication lags that this replica knows about to `lags`.
 
-    Only the leader knows how far behind a follower is, because the follower's own commit index is behind too.
+    Only the leader knows how far behind a follower is. A lagging follower cannot tell, because its own commit index is also out of date.
     """
     lags[replica.node] += replica.applier.backlog
     if replica.is_leader:

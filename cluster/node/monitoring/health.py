@@ -43,8 +43,9 @@ def ready(node: WiredNode) -> tuple[bool, str]:
 def is_ignored(node: WiredNode, replica: Replica) -> bool:
     """Returns True if the readiness check should ignore the replica's group.
 
-    A third-party service group is ignored if it has stopped, or if it cannot elect a leader because too few nodes host it yet. Otherwise a
-    faulty service would make all nodes unready, and a rolling restart that installs a new service could not continue.
+    A third-party service group is ignored if it has stopped, or if it cannot elect a leader because too few nodes host it yet. If such
+    groups were not ignored, a faulty service would make all nodes unready, and a rolling restart that installs a new service could not
+    continue.
     """
     if replica.group not in node.service_groups or replica.group in BUILT_IN_GROUPS:
         return False

@@ -30,7 +30,7 @@ interval.
 TOLERANCE_HEARTBEATS = 8
 """The minimum time that a read barrier is allowed to take, in heartbeat intervals. It must exceed `SETTLING_HEARTBEATS`."""
 SETTLING_HEARTBEATS = 3
-"""The number of heartbeats that a log shipping replica must receive before it trusts the primary's commit index.
+"""The number of heartbeats that a replica in the logship engine must receive before it trusts the primary's commit index.
 
 The primary needs the responses to two heartbeats to notice that a replica lacks entries, and only then ships those entries.
 """
@@ -48,7 +48,7 @@ Without a limit, the barriers of 1,000 groups would delay each other on a busy n
 POLL_S, CATCHING_UP_POLL_S = 0.25, 0.02
 """Two polling intervals. The first is the default. The second is shorter, and applies while a group is catching up with its leader."""
 POLL_S_PER_GROUP = 0.0001
-"""The polling interval per hosted group while groups are catching up.
+"""The polling interval while groups are catching up is this value multiplied by the number of hosted groups.
 
 A node with many groups polls less often, so that polling does not take CPU time away from catching up.
 """
@@ -197,7 +197,7 @@ class _Lag:
             self.fail(0, error)
 
     def _barrier_from_heartbeats(self, core: HearsPrimary) -> Iterator[None]:
-        """Emulates a read barrier on a log shipping replica.
+        """Emulates a read barrier on a replica in the logship engine.
 
         The barrier waits until the replica has stored and acknowledged all entries up to the commit index that the primary announced.
         """

@@ -1,4 +1,4 @@
-"""Builds a node's identity and status responses, which contain only built-in types, and the node's samples for /metrics."""
+"""Builds a node's identity and status responses, and its samples for /metrics. The responses contain only built-in types."""
 
 from collections.abc import Iterator
 

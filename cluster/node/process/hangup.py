@@ -16,7 +16,7 @@ LOG_MODE = 0o640
 """The permissions of a new log file. Audit records contain user names and keys, so the file is not world-readable."""
 
 _log_path: str | None = None
-"""The path of the file that receives standard error, as it was before any log rotation.
+"""The path of the file that receives standard error. The path is determined once, so it does not change when log rotation renames the file.
 
 The value is an empty string if standard error is not a file, and None if the path has not been determined yet.
 """

@@ -27,7 +27,8 @@ YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS = 10_000, 2, 50_000
 """The garbage collector's thresholds for its three generations.
 
 A partial collection scans 30,000 objects in about 3 ms, and requests wait during that time. A full collection takes seconds because the
-node's state is large. The state has no reference cycles, so full collections are deferred until a billion objects have been allocated.
+node's state is large. The state has no reference cycles, so a full collection would free almost nothing. Full collections are therefore
+deferred until a billion objects have been allocated.
 """
 SWITCH_INTERVAL_S = 0.0005
 """The longest time for which the event loop can hold the GIL while the log thread is waiting for it.

@@ -46,8 +46,8 @@ WantedBy=multi-user.target
 def unit(program: Path, config: Path, *, data: Path, node: str, cluster: str, user: str) -> str:
     """Returns the text of the systemd unit file.
 
-    If `data` is a relative path, the unit sets `WorkingDirectory` to the current directory. That value is not quoted, because systemd does
-    not accept quotes there.
+    If `data` is a relative path, the unit sets `WorkingDirectory` to the current directory. The directory is not quoted, because systemd
+    does not accept quotes in that setting.
     """
     working_directory = "" if data.is_absolute() else f"WorkingDirectory={str(Path.cwd()).replace('%', '%%')}\n"
     paths = {"program": _quoted(program), "config": _quoted(config), "data": _quoted(data)}

@@ -20,14 +20,16 @@ from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded
 
 CHUNK_BYTES = 256 << 10
-"""The size of a backup chunk. It is small enough not to delay other responses, and large enough to make the round trip negligible."""
+"""The size of a backup chunk. A chunk is small enough not to delay other responses, and large enough to make the cost of a round trip
+negligible.
+"""
 READERS_MAX = 4
 """The maximum number of concurrent backups. Each backup can keep overwritten data in memory, up to the size of the whole state."""
 BUSY_ENTRIES = 16
 """A node is considered busy if it has applied this many entries since it sent the previous chunk of a backup."""
 THROTTLE_FACTOR = 30
-"""The factor that throttles a backup on a busy node. After each chunk, the node waits this many times as long as it took to encode the
-chunk.
+"""The factor that throttles a backup on a busy node. After each chunk, the node waits for the chunk's encoding time multiplied by this
+factor.
 
 A backup therefore uses about a thirtieth of a busy node's time.
 """
