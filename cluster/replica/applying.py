@@ -44,8 +44,8 @@ This is a plain tuple because a named tuple would be much slower to create.
 
 
 class Read(NamedTuple):
-    """A read that is waiting for its read barrier. `query` is either the argument for the state machine's `query` method or a function to
-    call.
+    """A read that is waiting for its read barrier. The `query` field holds either a function to call, or the argument for the state
+    machine's `query` method.
     """
 
     responder: Responder
@@ -202,7 +202,8 @@ class Applier:
     def roll_back(self, snapshot: Snapshot) -> None:
         """Prepares to restore a snapshot that can be older than the applied state.
 
-        This does the same as `expect`, and also fails all pending reads, because their log indexes refer to the discarded history.
+        This does the same as `expect`, and also fails all pending reads, because the log indexes that they wait for belong to the discarded
+        history.
         """
         self.expect(snapshot)
         self.index, self.term = snapshot.index, snapshot.term
@@ -280,7 +281,7 @@ class Applier:
     def fail_proposals_until(self, token: Token, reason: str) -> None:
         """Fails all pending proposals up to and including the proposal with the given request token.
 
-        The error is `Uncertain`, because the proposals have timed out but might still commit.
+        The proposals fail with `Uncertain`, because they have timed out but might still commit.
         """
         while self.waiting:
             oldest = next(iter(self.waiting))

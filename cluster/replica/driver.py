@@ -28,7 +28,8 @@ class EffectHandler(Protocol):
     def handle_effects(self, effects: Effects) -> None:
         """Handles one batch of the core's effects.
 
-        These are committed entries, confirmed reads, completed and refused requests, snapshots, snapshot transfers and log events.
+        A batch can contain committed entries, confirmed reads, completed requests, refused requests, snapshots, snapshot transfers and
+        events to log.
         """
 
     def fail(self, error: Exception) -> None:
@@ -40,13 +41,15 @@ class EffectHandler(Protocol):
         """
 
     def check_deadlines(self) -> None:
-        """Proposes the state machine's scheduled commands that are due, and fails overdue requests. It is called ten times per second."""
+        """Proposes any commands that the state machine has scheduled for now, and fails overdue requests. This method is called ten times
+        per second.
+        """
 
 
 class _HeldSends(NamedTuple):
-    """The outgoing messages from one batch of effects, which are waiting for a log write.
+    """The outgoing messages from one batch of effects, held back until a log write is durable.
 
-    `serial` is the number of the batch. The messages are sent once the log write with the serial number in the `after` field is durable.
+    `serial` is the serial number of the batch. The `after` field is the serial number of the log write that the messages are waiting for.
     """
 
     after: int
@@ -76,7 +79,7 @@ class Driver:
         self._durable = 0
         """The serial number of the last batch of effects that the log has made durable."""
         self._applies_later = False
-        """True if applying committed entries is deferred to the next scheduler pass, which follows the log sync or the next tick.
+        """True if applying committed entries is deferred to the next scheduler pass. That pass runs after the log sync or on the next tick.
 
         Applying is never deferred twice in a row.
         """

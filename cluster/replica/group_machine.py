@@ -11,8 +11,8 @@ an error result, and this behaviour must be preserved for those entries.
 A `CREATE_GROUP` entry in the default group's log names a new group and its initial members. Only the first such entry for each name takes
 effect.
 
-A snapshot starts with `MARKED`, in the position where a release without versioning stored the session count. The versions and the created
-groups follow.
+A snapshot starts with the constant `MARKED`, followed by the command versions and the list of created groups. In releases without
+versioning, a snapshot started with the session count instead.
 """
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
@@ -88,8 +88,8 @@ class GroupMachine(Sessions):
         self._members = members
         self._on_group_created = on_group_created
         self._proposed: dict[bytes, int] = {}
-        """The time at which each control command was proposed in this term. It prevents duplicate proposals while a command is being
-        replicated.
+        """The time at which each control command was proposed in this term. These times prevent duplicate proposals while a command is
+        being replicated.
         """
         self._term = -1
 
@@ -116,8 +116,8 @@ class GroupMachine(Sessions):
     def opening(self, now_ms: int, term: int) -> Iterable[bytes]:
         """Returns a version marker for a new leader to propose as the first entry of its term.
 
-        This is needed for engines that do not append such an entry themselves. Until an entry of the new term has been applied, the
-        leader's state might be out of date.
+        A leader's state might be out of date until an entry of its own term has been applied. The marker provides that entry for engines
+        that do not append one themselves.
         """
         return self._once(self.mark(self._allowed_version), now_ms, term)
 

@@ -1,7 +1,7 @@
 """Assigns unique tokens to this node's requests in one group, and detects requests that have waited too long.
 
-The token is stored in the request's log entry as `Entry.origin`. A token is never reused, and tokens increase over time. A single token can
-therefore represent a request and all earlier requests, so deadlines do not have to be tracked for each request.
+Each token is stored in the request's log entry as `Entry.origin`. A token is never reused, and tokens increase over time. A single token
+can therefore represent a request and all earlier requests, so deadlines do not have to be tracked for each request.
 """
 
 from collections import deque
@@ -57,7 +57,8 @@ class Origins:
     def renumber(self, number: int) -> None:
         """Changes the numeric node ID that new tokens contain.
 
-        The counter is not reset, because the node might have used the same ID earlier in this incarnation.
+        The counter within the tokens is not reset. The node might have used the same ID earlier in this incarnation, so a reset could
+        repeat a token.
         """
         if number != self.number:
             self._set(number, self._next & COUNTER_MAX)

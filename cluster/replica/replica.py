@@ -183,7 +183,7 @@ class Replica(RequestHandler):
 async def _observe(callbacks: list[Callable[[], None]], value: Callable[[], T]) -> AsyncIterator[T]:
     """Yields `value()` immediately, and again each time that the functions in `callbacks` are called.
 
-    The cleanup code does not await anything, because the event loop might already be closed.
+    The generator's cleanup does not await anything, because it might run after the event loop has been closed.
     """
     called = asyncio.Event()
     callbacks.append(called.set)

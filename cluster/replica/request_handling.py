@@ -49,7 +49,7 @@ WARNING_NOTES = frozenset({"errant_truncated", "follower_lost_log", "promoted_by
 CHANGE_RETRY_S = 0.05
 """The retry delay suggested to a caller whose membership change was refused because another change is in flight.
 
-The earlier change, or the first entry of a new leader, usually commits within this time.
+A change must wait until the previous change, or a new leader's first entry, has committed. That usually happens within this time.
 """
 
 
@@ -180,7 +180,8 @@ class RequestHandler:
     def _number(self) -> int:
         """This node's numeric member ID, which is part of its request tokens.
 
-        A new node learns its ID from the configuration that adds the node, and cannot become the leader before that.
+        A new node learns its ID from the configuration that adds it to the group. The node cannot become the leader until it has that
+        configuration.
         """
         member = self.core.configuration.get(self.node)
         return member.number if member is not None else NUMBER_MAX
@@ -247,11 +248,11 @@ class RequestHandler:
         self.driver.wake()
 
     def command_that_adds_data(self, envelope: bytes) -> bytes | None:
-        """Returns the command without its session header if the command adds data, and None otherwise. Such commands are refused when space
-        is low.
+        """Returns the command without its session header if the command adds data, and None otherwise. Commands that add data are refused
+        when space is low.
 
-        Opening and closing sessions is never refused, because deleting data requires a session. On a follower, the result is always None,
-        because a follower redirects the client to the leader instead.
+        Commands that open or close a session are never refused, because a client needs a session in order to delete data. On a follower,
+        the result is always None, so that the client is redirected to the leader rather than refused.
         """
         if not self.is_leader or not envelope or envelope[0] not in (sessions.PLAIN, sessions.IN_SESSION):
             return None

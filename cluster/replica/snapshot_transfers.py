@@ -17,7 +17,7 @@ from quorate.protocols.core import Message, NodeId, Snapshot, Transport, message
 CHUNK_BYTES = 256 << 10
 """The size of a snapshot chunk.
 
-A chunk is small enough not to delay the heartbeats queued behind it, and large enough to make the round trip negligible.
+A chunk is small enough not to delay the heartbeats queued behind it, and large enough to make the cost of a round trip negligible.
 """
 PULL_RETRY_MS = 500
 """The time after which a chunk is considered lost and is requested again."""

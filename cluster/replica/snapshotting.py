@@ -43,7 +43,7 @@ class ReplicaSnapshots:
         self._log = logger()
         self._logged_bytes = 0
         self._taking_bytes = 0
-        """The bytes of log that the snapshot in progress will cover."""
+        """The number of log bytes that the snapshot in progress will cover."""
         self._replayed_index = 0
         """The index of the last entry that was in the log at startup."""
         self._taking = False
@@ -85,8 +85,8 @@ class ReplicaSnapshots:
     async def attach(self, replica: Replica, recovered: Snapshot | None, logged_bytes: int = 0, logged_index: int = 0) -> None:
         """Attaches to a replica, and restores the replica's state from the snapshot that precedes its log.
 
-        `logged_bytes` is the size of the entries that are already in the log, and `logged_index` is the index of the last of them. If these
-        entries were not counted, a node that restarts often would never take a snapshot.
+        `logged_bytes` is the size of the entries that are already in the log, and `logged_index` is the index of the last of them. These
+        entries count towards the log growth that triggers a snapshot. Otherwise a node that restarts often would never take a snapshot.
         """
         self._replica = replica
         self._log = self._log.bind(group=replica.group)
@@ -196,7 +196,8 @@ class ReplicaSnapshots:
     def begin_after(self, snapshot: Snapshot) -> None:
         """Handles the core's report that its log now starts after `snapshot`.
 
-        The snapshot is either a local snapshot, or a snapshot from a peer that is ahead of this node's commit index and must be installed.
+        The snapshot was either taken locally or received from a peer. A received snapshot that is ahead of this node's commit index must be
+        installed.
         """
         if self._replica.applier.needs(snapshot):
             self._begin_with(snapshot)

@@ -63,7 +63,9 @@ class TurnScheduler:
         self.timer_count = 0
         """The number of ticks counted by timer events. Unlike `ticks`, it excludes the time during which the process was paused."""
         self._drivers: tuple[dict[ScheduledDriver, None], ...] = tuple({} for _ in range(CHECK_INTERVAL))
-        """The drivers, divided into `CHECK_INTERVAL` buckets. On each tick, only the drivers in one bucket check their deadlines."""
+        """The drivers, divided into as many buckets as `CHECK_INTERVAL` specifies. On each tick, only the drivers in one bucket check their
+        deadlines.
+        """
         self._slots = count()
         self._woken: list[ScheduledDriver] = []
         self._turn_due = False

@@ -22,7 +22,7 @@ from quorate.protocols.core.values import OPTIONAL_TRAILING
 FORMAT = 1
 MAGIC = b"QUORBACK"
 START = Struct("<8sII")
-"""The start of a backup: the magic bytes, the format version and a CRC of both."""
+"""The layout of a backup's first bytes, which are the magic bytes, the format version and a CRC of both."""
 FRAME = Struct("<IBQ")
 """The header of a frame: the length of its body, its kind and its checksum."""
 FRAME_BYTES_MAX = 1 << 20
@@ -62,7 +62,7 @@ class GroupHeader:
 
 @dataclass(frozen=True, slots=True)
 class GroupEnd:
-    """The expected size and digest of a group's state."""
+    """The record that ends a group's section in a backup. It holds the size and digest of the group's state."""
 
     size: int
     digest: str

@@ -1,4 +1,4 @@
-"""Group commit. A dedicated thread writes all records that were queued during the previous sync as one batch.
+"""Group commit. A dedicated thread collects the records that were queued during the previous sync, and writes them as one batch.
 
 The event loop puts records into a queue. After each disk write, the thread reports the serial number of each group's last record in the
 batch.
@@ -31,7 +31,9 @@ FEW_ENTRIES = 1_000
 
 SYNC_MS_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
 SYNC_NS_BOUNDS = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
-"""The upper bounds of the sync duration buckets. They range from a good SSD to a disk that is about to fail."""
+"""The upper bounds of the sync duration buckets. The bounds range from the latency of a good SSD to that of a disk that is
+about to fail.
+"""
 
 DurableSerials = dict[str, tuple[int, Callable[[int], None]]]
 """Maps each group to a pair: the serial number of the group's last durable record, and the callback that receives this number."""
@@ -52,9 +54,9 @@ class QueuedRecord:
     promise: bytes | None
     last: int | None
     version: int | None = None
-    """For a rewritten record, the value of `GroupRetention.version` when the record was copied.
+    """The value of `GroupRetention.version` when this record was copied from an old segment. It is used only for such copies.
 
-    The rewritten record is valid only if the group has not written anything since then.
+    A copy is valid only if the group has not written anything since the copy was made.
     """
 
 
@@ -75,7 +77,7 @@ class Counters:
     roll_stall_count: int = 0
     """The number of segments that were created on demand because no spare segment was ready.
 
-    The batch being written must wait for such a segment, and syncs to the segment are slower.
+    The current batch must wait while such a segment is created, and syncs to that segment are slower.
     """
     rewritten_count: int = 0
     released_count: int = 0
@@ -251,8 +253,8 @@ class GroupCommit:
         """Copies the records of idle groups from the oldest segments to the end of the log. This is called after a new segment has been
         started.
 
-        Without copying, the old segments could never be freed. A copy of an active group's records is usually outdated before it can be
-        written, so an active group is asked to take a snapshot instead.
+        Without copying, the old segments could never be freed. An active group is asked to take a snapshot instead, because a copy of its
+        records would usually be outdated before it could be written.
         """
         held_back: dict[str, int] = {}
         keep_from = self.wal.segment - self._segments_max + 1
@@ -272,7 +274,7 @@ class GroupCommit:
             self._post(self._held_back, held_back)
 
     def _is_current(self, write: QueuedRecord) -> bool:
-        """Returns True if the group has not written anything since this rewritten record was copied."""
+        """Returns True if the record's group has not written anything since the record was copied from an old segment."""
         is_current = self.retention.of(write.group).version == write.version
         self._counters.rewritten_count += is_current
         return is_current

@@ -87,7 +87,9 @@ class DataDirectory:
 
     @property
     def cluster_id(self) -> str:
-        """The id that distinguishes this cluster from other clusters with the same name. It is empty until this node has learned the id."""
+        """The id that distinguishes this cluster from other clusters with the same name, or an empty string if this node has not learned
+        the id yet.
+        """
         return cluster_id_of(self.bootstrap) if self.bootstrap is not None else str(self._identity.get("cluster_id", ""))
 
     @property
@@ -108,8 +110,8 @@ class DataDirectory:
     ) -> "DataDirectory":
         """Creates or opens the directory and starts a new incarnation. Raises StorageError if the directory cannot be used.
 
-        `rng` generates the storage id, which must be unique. It defaults to the system's randomness, and is replaced only in simulations.
-        `unix_ms` is the current time, which becomes part of the storage id at the first start after a restore.
+        `rng` generates the storage id, which must be unique. The default generator uses the system's randomness, and only simulations
+        replace it. `unix_ms` is the current time, which becomes part of the storage id at the first start after a restore.
         """
         files = files or RealFiles()
         where = os.path.abspath(path)

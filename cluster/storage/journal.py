@@ -2,9 +2,9 @@
 
 Each group sees only its own records, through the `Storage` protocol.
 
-`write` only queues a record, so its cost in the event loop is building a header and adding a queue item. Entries are written to disk in the
-encoded form in which they arrived. Each group numbers its writes with its own serial numbers. After each disk write, a single event loop
-callback reports the last durable serial number to each group. That report implies that all earlier writes are durable too, so they are not
+`write` only queues a record, so the event loop merely builds a header and adds a queue item. Entries are written to disk in the encoded
+form in which they arrived. Each group numbers its writes with its own serial numbers. After each disk write, a single event loop callback
+reports the last durable serial number to each group. That report implies that all earlier writes are durable too, so those writes are not
 reported individually.
 """
 
@@ -106,7 +106,7 @@ class GroupLog:
     def durable(self, serial: int, synced: Callable[[int], None]) -> None:
         """Reports that all writes up to the given serial number are durable.
 
-        Later batches that have nothing to write become durable at the same time, because they were waiting only for these writes.
+        Later batches that have nothing to write are reported as durable too, because they were waiting only for these writes.
         """
         self._durable = serial
         while self._marks and self._marks[0][0] <= serial:

@@ -40,9 +40,7 @@ class Record:
 def pack_head(
     name: bytes, serial: int, mark: bytes | None, truncate: int | None, promise: bytes | None, first: int, last: int, size: int
 ) -> bytes:
-    """Encodes all of a record except its entries. `size` is the length in bytes of the encoded entries, which the caller
-    appends unchanged.
-    """
+    """Encodes a record without its entries, which the caller appends unchanged. `size` is the length of the encoded entries in bytes."""
     flags = 0
     mark_size = promise_size = 0
     if mark is not None:

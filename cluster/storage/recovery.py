@@ -41,7 +41,7 @@ class Recovery:
 
 @dataclass(slots=True)
 class _Chain:
-    """The point up to which the chain of batches has been verified."""
+    """The progress of recovery, which is the point up to which the chain of batches has been verified."""
 
     salt: int
     sequence: int

@@ -4,7 +4,7 @@ A group needs the segments that contain its newest voting state (`promise`), its
 snapshot. Truncated entries are not needed. Segments are freed oldest first, so truncated entries cannot outlive the record that truncated
 them.
 
-Before the log thread starts, recovery uses this module. From then on, only the log thread uses it.
+This module is first used by recovery, before the log thread starts. From then on, it is used only by the log thread.
 """
 
 from dataclasses import dataclass, field
@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class GroupRetention:
-    """The records that one group still needs, and the segments that contain them. `version` is incremented for each record that the group
-    writes.
+    """Tracks the records that one group still needs, and the segments that contain them. `version` is incremented for each record that the
+    group writes.
     """
 
     name: str

@@ -1,10 +1,10 @@
 """The files of the write-ahead log: numbered segments of a fixed size, and spare files that become future segments.
 
-A segment is either filled with zeros in advance or recycled from an old segment. Syncing blocks that have already been written costs half
-as much as syncing newly allocated blocks, because the file system must journal the extents of new blocks.
+A segment is either filled with zeros in advance or recycled from an old segment. This halves the cost of a sync, because the file system
+does not have to journal the allocation of new disk blocks.
 
 A segment gets its final file name only after its header is durable, so every segment file has a header. Old batches in a recycled file have
-lower sequence numbers than the new header, so they are never mistaken for new batches.
+lower sequence numbers than the one in the new header, so they are never mistaken for new batches.
 """
 
 import os
@@ -69,7 +69,7 @@ class SegmentHeader(NamedTuple):
 class Segments:
     """The directory that contains the log's segments and spare files.
 
-    The log thread calls all methods except `prepare` and `recycle`, which are called from a single background thread.
+    `prepare` and `recycle` are called from a single background thread. All other methods are called from the log thread.
     """
 
     def __init__(self, files: Files, directory: str, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -179,7 +179,7 @@ class Segments:
     def _spare_name(self) -> str:
         """Returns an unused name for a spare file.
 
-        The log thread must not call this method, because it could pick the same name as the background thread.
+        The log thread must not call this method, because the log thread and the background thread could then pick the same name.
         """
         while True:
             self._spare_count += 1

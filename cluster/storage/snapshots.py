@@ -1,13 +1,13 @@
 """Stores the snapshots of one group.
 
-Each snapshot is written under a temporary name, verified and then renamed. Old snapshots are kept for as long as the log needs them.
+Each snapshot is written under a temporary name, verified and then renamed.
 
 A snapshot file consists of the state machine's data, the manifest (an encoded `Snapshot`), and a trailer that locates the manifest. A file
-loses its `.partial` or `.receiving` suffix only when it is complete and synced, so a crash leaves either the old snapshot alone, or both
-the old and the new snapshot. Data that an earlier transfer left in a `.receiving` file might never have reached the disk, so that data is
-rewritten before it is trusted.
+loses its `.partial` or `.receiving` suffix only when it is complete and synced. After a crash, the old snapshot therefore still exists, and
+the new snapshot is either complete or absent. Data that an earlier transfer left in a `.receiving` file might never have reached the disk,
+so that data is rewritten before it is trusted.
 
-The log determines which older snapshots can be deleted, because the log depends on the last snapshot that it has durably recorded.
+An old snapshot is kept until the log has durably recorded that it starts after a newer snapshot.
 """
 
 import os

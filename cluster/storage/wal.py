@@ -51,7 +51,9 @@ def aligned(offset: int) -> int:
 
 
 class Wal:
-    """Appends batches to the log. An instance must be used by only one thread at a time, and must not be used again after an `OSError`."""
+    """Appends batches to the log. An instance must be used by only one thread at a time, and must not be used again after it has raised
+    `OSError`.
+    """
 
     def __init__(self, segments: Segments, position: LogPosition) -> None:
         self._segments = segments

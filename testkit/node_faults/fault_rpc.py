@@ -20,7 +20,7 @@ from quorate.errors import BadRequest
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 
 TTL_MS_MAX = 3_600_000
-"""The maximum TTL of a fault, which is the same as in the fault proxy."""
+"""The maximum TTL of a fault. The fault proxy has the same limit."""
 STALL_MS_MAX = 10_000
 REPLY_S = 0.02
 """The delay between responding to a crash request and crashing, so that the event loop can write the response."""
@@ -150,8 +150,8 @@ class FaultService:
     def _crash(self, connection: ServerConnection, id: int, torn: bool, seed: int, stall_ms: int) -> None:
         """Stalls the disk for `stall_ms` so that unsynced data accumulates, and then kills the process.
 
-        Unsynced data is lost. If `torn` is true, only the end of the last write is lost, and `seed` determines where that write is cut off.
-        The response contains the number of unsynced bytes.
+        By default, all unsynced data is lost. If `torn` is true, only the end of the last write is lost, and `seed` determines where that
+        write is cut off. The response contains the number of unsynced bytes.
         """
         if not 0 <= stall_ms <= STALL_MS_MAX:
             raise BadRequest(f"stall_ms must be from 0 to {STALL_MS_MAX}, got {stall_ms}")

@@ -1,9 +1,9 @@
 """A fault-injecting file layer. It has its own page cache, so that unsynced data can really be lost.
 
 The layer wraps real files. Writes, creations, renames and removals stay in this process's memory until they are synced, and only then reach
-the underlying files. A process that is killed with SIGKILL therefore loses its unsynced data, which the operating system's page cache would
-have kept. A test can also simulate a crash at any disk operation, with only some of the unsynced sectors written. The fields of `Faults`
-turn faults on and off, and can be changed while a node is running.
+the underlying files. A process that is killed with SIGKILL therefore loses its unsynced data. Without this layer, that data would survive
+in the operating system's page cache. A test can also simulate a crash at any disk operation, with only some of the unsynced sectors
+written. The fields of `Faults` turn faults on and off, and can be changed while a node is running.
 """
 
 import os
@@ -106,7 +106,9 @@ class _Contents:
         return bytes(view)
 
     def sync(self) -> None:
-        """Makes all changes since the last sync durable. Data from a failed sync becomes durable only where it has been written again."""
+        """Makes all changes since the last sync durable. Data from an earlier failed sync becomes durable only if it has been written
+        again.
+        """
         for change in self.unsynced:
             self.persist(change)
             if self.lost:
@@ -280,8 +282,8 @@ class FaultyFiles(Files):
         self.fault_counts = FaultCounts()
         self.lock = RLock()
         self.sync_below = sync_below
-        """True if a sync also syncs the underlying file. Tests can turn this off, because only a real power failure would reveal the
-        difference.
+        """True if a sync also syncs the underlying file. Tests can turn this off, because the underlying sync matters only in a real power
+        failure.
         """
         self.sleep = sleep
         self.life = 1
@@ -445,7 +447,7 @@ class FaultyFiles(Files):
         return self._below.claim(path)
 
     def sweep(self) -> None:
-        """Evicts the cached files whose contents are identical to the underlying files."""
+        """Evicts each cached file that is identical to its underlying file."""
         with self.lock:
             for path, node in list(self._live.items()):
                 if not self._unsynced.get(os.path.dirname(path)) and (node is None or node.idle):

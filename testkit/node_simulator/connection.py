@@ -1,7 +1,7 @@
 """One end of a simulated TCP connection, including both the application side and the kernel side.
 
-Data is delivered in order and without gaps, even if individual frames are lost. The kernel side keeps running while the process is paused,
-and still delivers data that a killed process had sent.
+Data is delivered in order and without gaps, even if individual frames are lost. The kernel side keeps running while the process is paused.
+If the process is killed, the kernel side still delivers the data that was already sent.
 """
 
 import asyncio
@@ -92,8 +92,8 @@ class StreamEnd(asyncio.Transport):
         self._unacked_bytes = 0
         self._numbers = count(1)
         self._oldest_ns = 0
-        """The start time of the retransmission timer. It is set when the oldest unacknowledged segment is first sent, or when the segment
-        before it is acknowledged.
+        """The time at which the retransmission timer started. The timer starts when the oldest unacknowledged segment is first sent, and
+        restarts when an acknowledgement makes another segment the oldest.
         """
         self._rto_ns = RTO_NS_MIN
         self._timer_due = False

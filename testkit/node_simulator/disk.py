@@ -1,7 +1,8 @@
-"""The disk of a simulated machine: the real fault-injecting file layer on top of in-memory files, with an fsync that takes virtual time.
+"""The disk of a simulated machine. It runs the real fault-injecting file layer on top of in-memory files, and each fsync takes virtual
+time.
 
-On power loss, the seed determines which part of the unsynced data survives. Nothing that a killed process writes afterwards reaches the
-disk.
+On power loss, the seed determines which part of the unsynced data survives. Once a process has been killed, none of its further writes
+reach the disk.
 """
 
 import os

@@ -79,7 +79,7 @@ class Host:
         """The offset of this machine's wall clock from the true time."""
         self.life = 0
         self._is_killed = False
-        """True while a write is being interrupted by a process kill rather than by a power loss."""
+        """True while a process kill is interrupting a disk write. The value is False if the cause of the interruption is a power loss."""
         self._loop, self._streams, self._trace, self._settings, self._make_core = loop, streams, trace, settings, core
         self.rng = Random(f"{seed}/{self.name}")
         self.clock = HostClock(loop, self.rng)
@@ -159,7 +159,7 @@ class Host:
                 self._down(power_loss=False)
 
     def crash(self, *, power_loss: bool) -> None:
-        """Kills the process, or cuts the machine's power. After a power loss, the peers' connections are not reset."""
+        """Kills the process, or cuts the machine's power. A kill resets the machine's TCP connections, but a power loss does not."""
         if self.process is not None and self.process.alive:
             self._is_killed = not power_loss
             self.process.context.run(self._steps.interrupt, self.disk, self.rng)

@@ -56,8 +56,8 @@ class Process:
         self.backlog: list[Call] = []
         """The callbacks that became due while the process was paused."""
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        """The process's tasks. References to them are kept after the process is killed, so that garbage collection does not run their
-        cleanup code.
+        """The process's tasks. References to the tasks are kept after the process is killed, so that garbage collection does not run the
+        tasks' cleanup code.
         """
         self.work_ns: Callable[[], int] | None = None
         """A function that returns the simulated duration of the next executor call, or None if the process has no executor."""
@@ -248,7 +248,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             _set_running_loop(None)
 
     def close(self) -> None:
-        """Kills all processes. Any cleanup code that they run afterwards cannot affect the simulation."""
+        """Kills all processes. Cleanup code that runs in those processes afterwards cannot affect the simulation."""
         self._is_closed = True
         self.ready.clear()
         for process in self.processes:
@@ -268,8 +268,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         return False
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Records an uncaught exception. Unretrieved exceptions of futures are ignored, because the garbage collector reports them at
-        nondeterministic times.
+        """Records an uncaught exception. "Exception was never retrieved" reports are ignored, because the garbage collector triggers them
+        at nondeterministic times.
         """
         if "never retrieved" not in context["message"] and not self._is_closed:
             self.problems.append(f"{context['message']}: {context.get('exception')!r}")

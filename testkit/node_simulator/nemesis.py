@@ -203,7 +203,7 @@ class Nemesis:
         return bool(pairs)
 
     def _bandwidth(self) -> bool:
-        """Limits a link's bandwidth so much that a busy link falls behind."""
+        """Limits a link's bandwidth so severely that messages queue up if the link is busy."""
         pairs = self._pair()
         self._cluster.set(pairs, replace(self._settings.rule, bytes_per_s=self._rng.choice((20_000, 200_000))))
         return bool(pairs)

@@ -1,6 +1,6 @@
 """The settings of a run: the number of nodes, the network, the disks, and the kinds and frequency of faults.
 
-`swarm` derives all of them from the seed. Any fault rate can be zero.
+`swarm` derives all of these settings from the seed. Any fault rate can be zero.
 """
 
 from dataclasses import dataclass, field
@@ -56,7 +56,7 @@ class RunSettings:
     weights: dict[str, int] = field(default_factory=dict)
     """The relative probability of each fault in NODE_FAULTS, keyed by the fault's name or alias."""
     repair_ns: int = 500 * MILLISECOND
-    """The mean time until a crashed node restarts. A disconnected link takes four times as long to be restored."""
+    """The mean time until a crashed node restarts. The mean time until a disconnected link is restored is four times this value."""
     groups: int = 0
     """The number of additional groups, named "g1", "g2" and so on. Each group has its own worker and its own history."""
 
@@ -66,7 +66,7 @@ class RunSettings:
 
 
 def swarm(seed: int, engine: EngineName = "raft") -> RunSettings:
-    """Derives random settings from a seed (swarm testing). A seed gives the same settings for every engine."""
+    """Derives random settings from a seed (swarm testing). A given seed produces the same settings regardless of the engine."""
     rng = Random(f"{seed}/runtime swarm")
     pick = rng.choice
     election_ms = pick((150, 300, 1_000))

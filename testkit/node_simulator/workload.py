@@ -171,8 +171,8 @@ class Workload:
                 await sleep(self._timing, RETRY_DELAY_MS)
 
     async def _lease(self, client: Client, name: str) -> None:
-        """Grants leases in a loop. Every other lease is revoked, and the rest are left to expire. In both cases, the lease's keys must be
-        deleted.
+        """Grants leases in a loop. Half of the leases are revoked, and the rest are left to expire. In both cases, the cluster must delete
+        the lease's keys.
         """
         for number in count(1):
             if not self.on:
