@@ -177,7 +177,8 @@ class KeepAlives:
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
                     raise Overloaded(
-                        f"too many keep-alive requests are waiting for a pending lease expiry to be applied (the limit is {PENDING_MAX})"
+                        f"lease {lease} is about to expire, and {PENDING_MAX} keep-alive requests (the limit) are already "
+                        "waiting to learn whether their leases have expired; retry later"
                     )
                 self._pending.append((connection, id, lease))
             case Renewal.NOT_LEADING:
