@@ -65,7 +65,8 @@ class Replica(RequestHandler):
             case sessions.Status.EXPIRED:
                 raise SessionExpired
             case status:
-                raise BadRequest(f"the command was not applied: {sessions.Status(status).name.lower()}")
+                name = sessions.Status(status).name
+                raise BadRequest(f"the command was not applied, because the session layer rejected it with the unexpected status {name}")
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = Consistency.LINEARIZABLE) -> bytes:
         """Runs a read-only query against the state machine.

@@ -50,6 +50,8 @@ POLL_S, CATCHING_UP_POLL_S = 0.25, 0.02
 POLL_S_PER_GROUP = 0.0001
 """The polling interval while groups are catching up is this value multiplied by the number of hosted groups.
 
+The result is kept between `CATCHING_UP_POLL_S` and `POLL_S`.
+
 A node with many groups polls less often, so that polling does not take CPU time away from catching up.
 """
 
