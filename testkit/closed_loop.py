@@ -45,8 +45,8 @@ class Driver:
     def __init__(self, *tolerated: type[Exception], error_pause_s: float = ERROR_PAUSE_S) -> None:
         self.stopping = asyncio.Event()
         self.recorded: list[Iterable[tuple[float, float]]] = []
-        """The (start, end) times of the successful requests, with one collection per loop. A loop that does its own timing appends its own
-        list.
+        """The (start, end) times of the successful requests, with one collection per request loop. A loop that does its own timing adds its
+        own list of such pairs.
         """
         self.errors: Counter[str] = Counter()
         """The number of errors by `code`, or by class name for errors that have no code."""
@@ -122,8 +122,8 @@ class Driver:
 
     @asynccontextmanager
     async def running(self, loops: Iterable[Loop]) -> AsyncIterator[None]:
-        """Returns a context manager that keeps the loops running. If its body raises, requests in flight are cancelled instead
-        of awaited.
+        """Returns a context manager that keeps the request loops running. If the `async with` block raises an exception, requests in flight
+        are cancelled instead of awaited.
         """
         self.start(loops)
         try:

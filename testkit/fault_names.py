@@ -31,7 +31,9 @@ NODE_FAULTS = (
     *_PARTITIONS,
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
 )
-"""The faults that the whole-node simulator injects. `snapshot` makes a node compact its log, so that lagging nodes need the snapshot."""
+"""The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
+up from a snapshot.
+"""
 
 _RECORDED_AS = {
     "crash": "kill",

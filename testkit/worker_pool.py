@@ -99,8 +99,8 @@ class WorkerPool(Generic[Task, TaskResult]):
                 process.join()
 
     def run(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, TaskResult]]:
-        """Runs the given tasks and yields each one with its result, in order of completion, until every task that was started
-        has finished.
+        """Runs the given tasks and yields each one with its result, in order of completion. The iteration ends when all started tasks have
+        finished.
         """
         left = iter(tasks)
         assigned: dict[Connection, Task] = {}

@@ -154,7 +154,9 @@ def _attempts(results: Results) -> Iterator[Claim]:
 
 
 def _availability(results: Results) -> Iterator[Claim]:
-    """Yields the verdicts on availability. In every measured partition some node still reaches a majority, so progress is possible."""
+    """Yields the verdicts on availability. Every measured partition leaves at least one node connected to a majority, so progress is
+    possible.
+    """
     for engine in results.engines:
         shapes = {shape.name: cell for shape in SHAPES if (cell := results.get(f"cut.{shape_key(shape.name)}.leader", engine)) is not None}
         if shapes:
@@ -177,7 +179,7 @@ def _majority(results: Results) -> Iterator[Claim]:
 
 
 def _rates(results: Results) -> Iterator[Claim]:
-    """Yields the verdicts on whether each engine reaches RATIO_TARGET on live nodes."""
+    """Yields the verdicts on whether each engine's live throughput reaches the target fraction of Raft's (`RATIO_TARGET`)."""
     for name in COMPARED_WITH_RAFT:
         for in_flight in HIGH_LOADS:
             ratio = results.measurement(f"live.ratio.{in_flight}", name)

@@ -54,7 +54,9 @@ def simulated_engine(name: str) -> SimulatedEngine:
 
 
 def election_cluster(name: str, seed: int, *, nodes: int) -> ElectionCluster:
-    """Returns a simulated cluster that elects its leader with `name`, which is either an engine or one of the log-free `ALGORITHMS`."""
+    """Returns a simulated cluster that elects its leader with the named engine, or with the named textbook election algorithm (one of
+    `ALGORITHMS`).
+    """
     if name in ALGORITHMS:
         return advisory_cluster(name, seed, nodes=nodes)
     one = simulated_engine(name)
@@ -86,8 +88,8 @@ def wire_bytes(message: Message) -> int:
 
 
 def paxos_bytes(message: PaxosMessage) -> int:
-    """Returns the frame size of a single-decree Paxos message. Real nodes never send these messages, so they have no type tag, and 0 is
-    used instead.
+    """Returns the frame size of a single-decree Paxos message. These messages have no type tag, because real nodes never send them, so the
+    size is computed with a tag of 0.
     """
     row = [getattr(message, name) for name in message.__dataclass_fields__]
     payload = msgpack.packb([0, *row])

@@ -29,7 +29,7 @@ from quorate.testkit.comparison.simulated import MANUAL_FAILOVER
 from quorate.testkit.engine_simulator.measuring.commits import IN_FLIGHT
 
 WRITERS = 4
-"""The number of operations in flight while the leader is killed."""
+"""The number of operations that are kept in flight during a failover trial, in which the leader is killed."""
 BEFORE_KILL_S = 0.5
 AFTER_KILL_S = 2.0
 """How long the load continues after the leader is killed (two election timeouts). If an engine has not recovered by then, this value is
@@ -101,7 +101,7 @@ class LiveMeasurement:
         """The samples, by row and engine."""
         self._done_s = 0.0
         self._rows = "live" if plan.workload is None else "workload"
-        """The key prefix of the result rows."""
+        """The prefix for the keys of the result rows."""
 
     def run(self) -> None:
         with ExitStack() as stack:
@@ -126,7 +126,9 @@ class LiveMeasurement:
 
     @contextmanager
     def _leave_out_on_error(self, engine: str) -> Iterator[None]:
-        """Excludes the engine from further measurements if the block fails, and records the reason in the results."""
+        """Returns a context manager that excludes the engine from further measurements if the `with` block raises an error. The reason is
+        recorded in the results.
+        """
         try:
             yield
         except (QuorateError, OSError) as error:

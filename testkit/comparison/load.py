@@ -20,7 +20,7 @@ WARM_S = 0.3
 """The warm-up time. During the warm-up, the client connects, finds the leader and opens a session, and batch sizes stabilize."""
 RETRY_S = 0.005
 UNLIMITED = 10**9
-"""A rate limit, in operations per second, that no workload reaches."""
+"""A rate limit, in operations per second, that is too high for any workload to reach."""
 
 
 async def write(addresses: Mapping[str, str], in_flight: int, seconds: float, meanwhile: Callable[[], None]) -> Driver:
@@ -41,7 +41,7 @@ async def _measure(driver: Driver, seconds: float, meanwhile: Callable[[], None]
 
 
 class _Clock:
-    """A workload clock that returns the time since its creation."""
+    """A clock for workloads. It returns the time that has elapsed since the clock was created."""
 
     def __init__(self) -> None:
         self.began = perf_counter()

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from statistics import median
 
 TAIL_ODDS = 40
-"""Sets the confidence level. The true median lies beyond each end of the confidence interval with a probability of at most 1 in 40, and so
-lies outside the interval with a probability of at most 1 in 20.
+"""The odds that determine the confidence level. For each end of the confidence interval, the chance that the true median lies beyond that
+end is at most 1 in 40. The chance that the median lies outside the interval is therefore at most 1 in 20.
 """
 SAMPLES_FOR_INTERVAL = 6
 """The minimum number of samples for a 95% confidence interval. With five samples, even the full range misses the median too often, because
@@ -24,7 +24,7 @@ SAMPLES_MIN = 3
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """A measured quantity, which consists of either one sample per seed, round or trial, or a single exact count."""
+    """A measured quantity. It is either a single exact count or a series of samples, with one sample per seed, round or trial."""
 
     samples: tuple[float, ...]
     exact: bool = False

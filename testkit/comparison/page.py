@@ -22,7 +22,7 @@ PACKAGE = "quorate.testkit.comparison"
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """One plot with its caption. `keys` is the legend of a plot whose lines differ only in colour."""
+    """One plot with its caption. If the plot's lines differ only in colour, the `keys` field holds its legend."""
 
     caption: str
     drawn: Markup

@@ -25,7 +25,7 @@ MARKS_MAX = 7
 Y_MARKS_MAX = 5
 
 BarGroup = tuple[str, Sequence[tuple[str, Measurement]]]
-"""The title of a group of bars, and the (engine, measurement) of each bar."""
+"""A group of bars in a chart, given as a title and an (engine, measurement) pair for each bar."""
 
 
 def colour(engines: Sequence[str], engine: str) -> str:
@@ -86,7 +86,7 @@ def distribution(title: str, engines: Sequence[str], samples: Mapping[str, Measu
 
 
 def lines(title: str, engines: Sequence[str], series: Mapping[str, Sequence[tuple[float, Measurement]]], unit: str, x_words: str) -> Markup:
-    """Draws medians against the load on logarithmic axes. Whiskers span the range of the samples."""
+    """Draws a line chart of median values as a function of load, on logarithmic axes. Whiskers span the range of the samples."""
     everything = [point for points in series.values() for point in points]
     low_x, high_x = (log10(end(at for at, _ in everything)) for end in (min, max))
     low = log10(min(figure.least for _, figure in everything)) - 0.05

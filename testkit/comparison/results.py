@@ -26,7 +26,7 @@ CRASHES = {
 }
 """The leader crash cases. A key consists of the kind of failure ("closed" or "silent") and the number of nodes."""
 LEADER_ISOLATED = SHAPES[0]
-"""The partition that isolates the leader. A write that the leader acknowledged during this partition would be stored only on the leader's
+"""The partition that isolates the leader. If the leader acknowledged a write during this partition, no other node would have that write on
 disk.
 """
 LAGS = (0, 1_000, 100_000)

@@ -51,8 +51,8 @@ COUNT_SEED = 1
 """The seed for measurements whose result does not depend on the seed, such as the number of messages per write."""
 
 GC_THRESHOLDS = (100_000, 50, 1_000)
-"""The garbage collector thresholds in worker processes. They are high because a simulated cluster stays alive for a whole measurement, so
-collections during the measurement would free nothing.
+"""The garbage collector thresholds in worker processes. They are high because a simulated cluster's objects stay in use throughout a
+measurement, so a collection during the measurement would free nothing.
 """
 ShowProgress = Callable[[float, str], None]
 """A progress callback that receives the amount of work done and a short description."""
@@ -63,12 +63,14 @@ Cells = dict[str, Cell]
 
 @dataclass(frozen=True, slots=True)
 class Effort:
-    """The number of seeds for each kind of measurement. More expensive measurements get fewer seeds."""
+    """The size of a simulated comparison, given as the number of seeds for each kind of measurement. More expensive measurements get fewer
+    seeds.
+    """
 
     seeds: int
     lags: tuple[int, ...]
     heavy_lag: int = 10_000
-    """A follower lag, in entries. Measurements with at least this much lag use at most `heavy_seeds_max` seeds."""
+    """The follower lag, in entries, from which a measurement counts as expensive. Such measurements use at most `heavy_seeds_max` seeds."""
     lag_seeds_max: int = 20
     shape_seeds_max: int = 5
     heavy_seeds_max: int = 3
@@ -129,7 +131,7 @@ def _textbook(effort: Effort) -> Iterator[Step]:
 
 
 def election_steps(names: tuple[str, ...], effort: Effort) -> list[Step]:
-    """Returns the steps of `quorate compare --elections`. `names` may include both engines and algorithms without a log."""
+    """Returns the steps of `quorate compare --elections`. `names` may include both consensus engines and textbook election algorithms."""
     made = [Step(name, "rivalry", effort, 0.1 * min(effort.seeds, effort.shape_seeds_max)) for name in names]
     for nodes in CLUSTER_SIZES:
         seeds = min(effort.seeds, effort.crowd_seeds_max) if nodes == CLUSTER_SIZES[-1] else effort.seeds
@@ -290,7 +292,7 @@ _MEASURES: dict[str, Callable[[SimulatedEngine, Step], Iterator[tuple[str, Cell]
 
 
 class StepWorker:
-    """The `Work` that runs steps in a worker process."""
+    """The `Work` implementation that runs measurement steps in a worker process."""
 
     def begin(self) -> Callable[[Step], tuple[Cells, list[str]]]:
         gc.freeze()

@@ -26,11 +26,13 @@ from quorate.errors import Unavailable
 
 KEEPER = Path(__file__).with_name("server_keeper.py")
 USER = "nobody" if os.getuid() == 0 else ""
-"""The user that runs the servers, because neither server can run as root. It is empty if the current user is not root."""
+"""The operating system user that runs the servers when the current user is root, because neither server can run as root. For any other
+current user, this is an empty string.
+"""
 START_S_MAX = 60.0
 KEEPER_S = 1.0
-"""How long to wait for server_keeper.py to start stopping the server. If it has not started by then, the server is still in use by other
-processes.
+"""How long to wait for server_keeper.py to begin shutting the server down. If the shutdown has not begun by then, other processes are still
+using the server.
 """
 POLL_S = 0.05
 
@@ -207,7 +209,8 @@ class MariaDB(Server):
     def _folders(self) -> list[str]:
         """Returns the command-line options for the data and temporary directories.
 
-        Each server needs its own temporary directory, because MariaDB deletes all temporary tables in that directory at startup.
+        Each server needs its own temporary directory, because a starting MariaDB server deletes every temporary table in that directory,
+        including those of other servers.
         """
         return [f"--datadir={self.folder}/data", f"--tmpdir={self.folder}"]
 

@@ -61,7 +61,7 @@ class Result:
     fingerprint: int = 0
     violation: Violation | None = None
     phase: str = SAFETY
-    """The last phase that started.
+    """The last phase that the run entered.
 
     A violation in the SAFETY phase can be reproduced with `run(events, liveness=False)`. To reproduce a violation in a later phase, all
     phases must run, but a shorter safety phase may be enough.
@@ -215,8 +215,8 @@ class Campaign:
         return True
 
     def _rearrange(self, quorum: list[NodeId], cut: list[Pair]) -> None:
-        """Replaces the current partition. Heals every link that has at least one end outside the quorum, and then cuts those of them that
-        are listed in the `cut` argument.
+        """Replaces the current partition. First heals every link that has at least one end outside the quorum, and then cuts any such link
+        that is listed in the `cut` argument.
         """
         names = list(self.world.nodes)
         others = [(one, other) for one in names for other in names if one != other and not (one in quorum and other in quorum)]
@@ -224,8 +224,8 @@ class Campaign:
         self.world.network.cut([pair for pair in cut if pair in others])
 
     def _stability(self, quorum: list[NodeId]) -> None:
-        """Checks that no new term starts in the quorum. A node that cannot hear from the quorum must not depose the leader by
-        campaigning.
+        """Checks that the quorum's nodes start no new term. A node that receives no messages from the quorum must not be able to depose the
+        leader by starting elections.
         """
         world = self.world
         self.workload.on = False

@@ -18,14 +18,14 @@ from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 
 FAULT_NUMBER_MAX = 1_000_000
-"""The highest sequence number of a fault that `--only` accepts. No practical run injects this many faults."""
+"""The highest fault sequence number that `--only` accepts. No practical run injects this many faults."""
 NONE = "none"
 """The text form of an empty set of fault numbers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """The parameters of one run. The seed determines every value that is None."""
+    """The parameters of one simulator run. Any parameter that is None is derived from the seed."""
 
     seed: int
     steps: int = EVENTS

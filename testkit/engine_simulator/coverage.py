@@ -17,7 +17,7 @@ PHASES = ("forming", "electing", "changing members", "snapshot under way", "catc
 """
 
 ROLES = ("leader", "candidate", "follower", "learner", "outsider", "down")
-"""The roles of a node. An "outsider" is a running node that is not a member of the configuration that it knows."""
+"""The roles that a node can have. An "outsider" is a running node that is not a member according to its own copy of the configuration."""
 
 
 class Coverage:
@@ -45,6 +45,8 @@ class Coverage:
             self.reach("recovered: entries" if recovered.entries else "recovered: nothing")
 
     def truncated(self, configuration: Configuration | None, index: int) -> None:
-        """Records a log truncation after `index` if it removes `configuration`, which is the node's latest configuration."""
+        """Records that a node truncated its log after `index`, but only if the truncation removed the node's latest configuration
+        (`configuration`).
+        """
         if configuration is not None and configuration.index > index:
             self.reach("configuration taken back")

@@ -33,7 +33,7 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class ReportedEvent:
-    """An event that a node reported to its application at `at_ms`."""
+    """An event that a gossip node reported to its application, with the time of the report (`at_ms`)."""
 
     at_ms: int
     by: NodeId

@@ -37,7 +37,9 @@ class ShrinkResult:
     result: Result
     runs: int
     minimal: bool
-    """True if no fault can be omitted and no case with fewer steps, clients or nodes was found. False if shrinking stopped early."""
+    """True if the case is minimal, meaning that every remaining fault is necessary and the search found no failing case with fewer steps,
+    clients or nodes. False if shrinking stopped early.
+    """
 
 
 class _BudgetExhausted(Exception):
@@ -66,7 +68,7 @@ class _Shrinker:
         self._runs_max = runs_max
         self._progress = progress
         self._tried: dict[Case, Result | None] = {}
-        """The result of each case that has been run, or None if it did not fail in the same way."""
+        """The result of each case that has been run. The result is None if the case did not violate the original invariant."""
         self.runs = 1
         self.result = run(case)
         if self.result.violation is None:
@@ -142,8 +144,8 @@ class _Shrinker:
     def _fewer_nodes(self) -> None:
         """Tries clusters with fewer nodes.
 
-        Faults hit different nodes in a smaller cluster, so the full set of faults may be needed again. The next pass minimizes the faults
-        again.
+        Faults hit different nodes in a smaller cluster, so faults that were already omitted may be needed to reproduce the failure. The
+        next pass minimizes the faults again.
         """
         for nodes in range(1, self.result.settings.nodes):
             if self._fails(replace(self.best, nodes=nodes)) or self._fails(replace(self._whole, nodes=nodes, clients=self.best.clients)):

@@ -39,7 +39,7 @@ class Settings:
     tick_ns: int = TICK_NS
     rule: Rule = QUIET
     turn_ns: int = 0
-    """The maximum delay between the arrival of input at a node and the moment when the node handles all of its pending input."""
+    """The maximum time that input waits at a node before the node handles all of its pending input as one batch."""
     fsync_ns: int = 300 * MICROSECOND
     slow_fsync_ns: int = 200 * MILLISECOND
     slow_fsync_ppm: int = 0
@@ -63,7 +63,9 @@ class Settings:
     two_nodes_ppm: int = 0
     """The probability that a write is sent to two nodes at once."""
     short_timeout_ppm: int = 0
-    """The probability that a client times out after `timeout_ns` / 10, and so retries while the first request is still in flight."""
+    """The probability that a client uses a tenth of the normal timeout (`timeout_ns`), and so retries while its first request is still in
+    flight.
+    """
     delayed_ppm: int = 0
     """The probability that a request reaches its node very late."""
     idle_ppm: int = 0
@@ -140,9 +142,9 @@ def swarm(seed: int, nodes: int | None = None) -> Settings:
 
 
 def _weights(favoured: frozenset[str], rng: Random) -> tuple[int, ...]:
-    """Chooses the fault weights.
+    """Chooses the relative frequency of each fault.
 
-    If `favoured` is empty, any fault may be absent, rare or frequent. Otherwise the favoured faults are frequent and most others are
+    If `favoured` is empty, any fault may be absent, rare or frequent. Otherwise the faults that it lists are frequent and most others are
     absent.
     """
     if not favoured:

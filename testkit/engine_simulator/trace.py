@@ -61,7 +61,7 @@ def describe_blob(blob: bytes) -> str:
 
 
 def describe_settings(settings: Settings) -> str:
-    """Describes a world's settings in a few lines."""
+    """Describes the settings of a simulated cluster in a few lines."""
     faults = [f"{name} {weight}" for name, weight in zip(ENGINE_FAULTS, settings.weights) if weight]
     snapshots = f"a snapshot every {settings.compact_every} entries" if settings.compact_every else "no snapshots"
     return "\n".join(
@@ -94,7 +94,8 @@ def percent(ppm: int) -> str:
 
 
 class Trace:
-    """Collects trace lines while `on` is True. Callers check `on` first, because formatting an event costs more than running it.
+    """Collects trace lines while the `on` attribute is True. Callers check that attribute first, because formatting an event costs more
+    than running the event.
 
     If `timed` is True, the trace also includes timestamps, message arrivals and syncs. Scenarios omit these details, because the scenario's
     commands already imply them.

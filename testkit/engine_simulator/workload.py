@@ -36,7 +36,7 @@ MARK_LAGS = (0, 0, 0, 5)
 
 
 class Outcome(Enum):
-    """The outcome of an attempt or a call, as its client sees it."""
+    """The outcome of a client's call, or of one attempt at that call, as the client sees it."""
 
     DONE = "done"
     REFUSED = "refused"
@@ -236,8 +236,8 @@ class Client:
             )
 
     def _on_response(self, payload: bytes) -> None:
-        """Handles the state machine's response. The response belongs to the current call unless another client has reused the
-        session ID.
+        """Handles the state machine's response. The response belongs to this client's current call, unless the session ID has been
+        reassigned to another client.
         """
         workload, call = self._workload, self._call
         assert call is not None, self
@@ -315,7 +315,7 @@ class Workload:
         return self.settings.timeout_ns // (SHORT_TIMEOUT_DIVISOR if self.rng.randrange(PPM) < self.settings.short_timeout_ppm else 1)
 
     def idle_ns(self) -> int:
-        """Returns the time until the first client becomes active, or 0 if one is already active."""
+        """Returns the time until one of the clients stops being idle, or 0 if any client is already active."""
         return max(0, min(client.idle_until_ns for client in self._clients) - self.schedule.now)
 
     def start(self) -> None:

@@ -21,11 +21,15 @@ from quorate.testkit.machine import facts
 from quorate.transactions.api.coordinator_client import Coordinator
 
 OBSERVED_TRANSFERS = 10
-"""The number of transfers per mode during which a separate connection polls for locks and inconsistent totals."""
+"""The number of transfers that are observed in each mode. During these transfers, a separate connection polls for locks and inconsistent
+totals.
+"""
 
 
 def measure(plan: Plan, show: ShowProgress) -> Results:
-    """Runs all measurements. This takes several minutes, and `show` is called with the fraction of the work that is complete."""
+    """Runs all measurements, which takes several minutes. Progress is reported by calling `show` with the fraction of the work that is
+    complete.
+    """
     show(0.0, "starting PostgreSQL and three nodes")
     with running(PostgreSQL, is_synced=True) as server, temporary_cluster() as cluster:
         return uvloop.run(Run(plan, show, cluster.endpoints, server).run())

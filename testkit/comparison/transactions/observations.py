@@ -22,7 +22,7 @@ LOCK_ALL = text("SELECT id FROM account FOR UPDATE NOWAIT")
 HELD = text("SELECT sum(held) FROM account")
 PREPARED = text("SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()")
 LOAD_S = 1.0
-"""The time from the first transfer until the process is killed."""
+"""How long a process runs transfers before it is killed, measured from its first transfer."""
 RECOVERY_TIMEOUT_S = 12.0
 """The recovery timeout. An inconsistency that lasts longer than this after a crash counts as permanent."""
 POLL_S = 0.02
@@ -64,7 +64,7 @@ class AccountObserver:
             return await _duration_ms(transfer, is_locked)
 
     async def seen_ms(self, transfer: Awaitable[object]) -> float:
-        """Returns how long readers see an incorrect total during the transfer."""
+        """Returns how long readers see an incorrect total balance during a transfer."""
 
         async def is_wrong() -> bool:
             """Returns True if the sum of the bank's and the shop's balances is wrong.
@@ -96,10 +96,11 @@ class AccountObserver:
         return True
 
     async def after_crash_ms(self, endpoints: str, kind: str) -> tuple[float | None, int]:
-        """Kills a process while it runs transfers, and measures the recovery by a second process that declares the same databases.
+        """Kills a process while it runs transfers, and measures how long a second process takes to recover them. The second process
+        declares the same databases.
 
         Returns a pair. The first item is the recovery time in milliseconds, or None if the databases do not recover. The second item is the
-        amount in cents by which the final total is wrong.
+        error in the final total balance, in cents.
         """
         at_shop = await _number(self._engines[1], ALL_MONEY)
         # The process that runs the transfers starts last, so that the load runs for LOAD_S regardless of the startup time.

@@ -25,12 +25,14 @@ SPEND = text("UPDATE account SET held = held - :cents WHERE id = :account")
 BALANCE = text("SELECT balance FROM account WHERE id = :account")
 
 CLAIM_S = 5.0
-"""The duration of a relay's lease on outbox messages. It equals the delay before the transactions of a crashed caller are recovered."""
+"""The duration of a relay's lease on outbox messages. It equals the time that the coordinator waits before it recovers a crashed caller's
+transactions.
+"""
 
 Session = AsyncSession | AsyncConnection
 Change = Callable[[Session, int, int], Awaitable[None]]
 Leg = Callable[[int, int], Awaitable[object]]
-"""One half of a transfer. It is called with the account and the amount in cents."""
+"""A function that performs one half of a transfer, given the account and the amount in cents."""
 
 
 async def deposit(session: Session, account: int, cents: int) -> None:
@@ -100,7 +102,7 @@ class Transfers:
         return self.coordinator.begin()
 
     async def move(self, account: int, cents: int) -> None:
-        """Moves money from the bank's account to the shop's account. Returns as soon as the mode lets the caller continue."""
+        """Moves money from the bank's account to the shop's account. Returns as early as the transaction mode allows."""
         async with self.begin():
             await self.debit(account, cents)
             await self.credit(account, cents)

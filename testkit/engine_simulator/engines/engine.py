@@ -36,8 +36,8 @@ class Engine(EngineTraits):
     effect immediately.
     """
     known: Callable[[LogContents], int] | None = None
-    """Returns the highest index that a log on disk records as committed with no gaps before it. This attribute is set only for engines that
-    set `alpha`.
+    """Returns the highest index up to which a log on disk records every entry as committed. This attribute is set only for engines that set
+    `alpha`.
 
     A new configuration stops depending on the previous one once a quorum has durably recorded that all slots of the previous configuration
     are decided.

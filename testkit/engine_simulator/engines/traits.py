@@ -55,18 +55,18 @@ class EngineTraits:
 
     view: View
     votes: bool = False
-    """True if a leader is elected by a majority of the votes that `view.granted` reports."""
+    """True if a node becomes leader by winning a majority of votes, as reported by `view.granted`."""
     keeps_votes: bool = True
     """True if the persistent election state records which node received the vote. If False, the term alone prevents a second vote."""
     own_term: bool = True
-    """True if a leader commits by counting replicas only for entries of its own term. Such a leader must also commit an entry of its term
-    before it changes the membership.
+    """True if a leader counts replicas only to commit entries of its own term, as in Raft. Such a leader must also commit an entry of its
+    term before it changes the membership.
     """
     slots: bool = False
-    """True if the log consists of slots that are decided in any order and rewritten in later ballots.
+    """True if the log consists of slots that can be decided in any order and rewritten in later ballots.
 
-    Such logs can have gaps and need not match, and a new leader can lack entries that were already decided. The engine's own invariants
-    replace the common invariants about logs.
+    Such logs can have gaps and can differ between nodes, and a new leader can lack entries that were already decided. The engine's own
+    invariants replace the common invariants about logs.
     """
     invariants: Callable[[Mapping[NodeId, ObservedNode], CommittedLog], EngineInvariants] | None = None
     """Creates the engine-specific invariants for a simulated cluster with the given nodes."""

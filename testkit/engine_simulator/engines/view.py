@@ -54,7 +54,7 @@ class Variant:
     """Chooses an engine's options for one run from the random bits in `Settings.variant`.
 
     The same bits always give the same options, and every combination of options is possible. Each choice consumes some of the bits, so
-    reordering the choices changes the run of every seed.
+    reordering the choices changes the options that every seed produces.
     """
 
     def __init__(self, settings: Settings) -> None:

@@ -42,7 +42,7 @@ class DiskFaults:
         return True
 
     def _stall(self, injection: Injection) -> bool:
-        """Makes an fsync hang forever. The operator kills the node later."""
+        """Makes an fsync hang forever. The simulated operator kills the node later."""
         node = self._choose_target(injection)
         if node is not None:
             node.disk.stall()
@@ -90,7 +90,7 @@ class DiskFaults:
         return True
 
     def _lose_disk(self, injection: Injection, node: Node) -> None:
-        """Kills the node and gives it a new, empty disk. The operator replaces the member later."""
+        """Kills the node and gives it a new, empty disk. The simulated operator replaces the member later."""
         if not self._repairs.on:
             return
         if node.core is not None:
@@ -108,7 +108,7 @@ class DiskFaults:
         return node
 
     def _choose_expendable(self, injection: Injection) -> Node | None:
-        """Chooses a random node whose disk is to be lost.
+        """Chooses a random node that can safely lose its disk.
 
         Returns None if the chosen node is not a member, or if the other nodes would not form a quorum without it.
         """

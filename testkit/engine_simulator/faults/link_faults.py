@@ -111,7 +111,7 @@ class LinkFaults:
         )
 
     def _schedule_steps(self, injection: Injection, steps: list[Step]) -> bool:
-        """Schedules a sequence of cuts and heals."""
+        """Schedules a sequence of steps, each of which cuts or heals links."""
         injection.detail = f"{len(steps)} steps"
         for step in steps:
             self._world.schedule.after(step.after_ns, self._repairs.cut if step.cut else self._repairs.heal, list(step.pairs))
@@ -144,7 +144,7 @@ class LinkFaults:
         return self._change(injection, rule)
 
     def _drop_first(self, injection: Injection) -> bool:
-        """Drops the first frames of some message types in each term, to test that lost messages are retransmitted."""
+        """Drops the first few frames of selected message types in each term, to test that lost messages are retransmitted."""
         types = [name for name in self._world.engine.messages if injection.rng.random() < 0.4]
         ordinary = self._world.settings.rule
         return self._change(injection, Rule(drop_ppm=PPM, only=frozenset(types), first=injection.rng.randint(1, 3), other=ordinary))

@@ -71,7 +71,7 @@ class MembershipFaults:
             self._repairs.heal_later(injection, pairs)
 
     def _add_learner(self, injection: Injection) -> bool:
-        """Adds a learner that has an empty disk and knows no other node. Names are never reused."""
+        """Adds a learner that has an empty disk and knows no other node. The learner always gets a name that has not been used before."""
         world = self._world
         if len(world.nodes) >= NODES_MAX or world.leader() is None:
             return False

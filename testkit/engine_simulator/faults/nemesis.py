@@ -21,8 +21,8 @@ from quorate.testkit.fault_names import ENGINE_FAULTS
 
 MANUAL_PROMOTION = "promote-by-hand"
 MANUAL_PROMOTION_FIRST_NUMBER = 500_000
-"""The sequence number of the simulated operator's first manual promotion. No practical run injects this many ordinary faults, so the
-numbers never collide.
+"""The fault sequence number of the simulated operator's first manual promotion. It is far higher than the number of ordinary faults in any
+practical run, so promotions and faults never share a number.
 """
 
 
@@ -99,7 +99,7 @@ class Nemesis:
     def _schedule_check(self) -> None:
         """Schedules the simulated operator's next health check.
 
-        Checks have their own random times and sequence numbers, so they do not affect the runs of engines with automatic failover.
+        Health checks are timed and numbered separately from faults, so they do not affect the runs of engines with automatic failover.
         """
         delay = self._check_times.randrange(4 * self._world.settings.repair_ns) + 1
         self._world.schedule.after(delay, self._check, MANUAL_PROMOTION_FIRST_NUMBER + self._check_count)

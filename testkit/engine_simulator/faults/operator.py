@@ -73,8 +73,8 @@ class Operator:
     def _eligible(self) -> list[Node]:
         """Returns the voters that can be promoted.
 
-        A replica cannot be promoted if it discarded its log to follow a new primary and has received no entries since, regardless of its
-        generation.
+        A replica is excluded, whatever its generation, if it has discarded its log to follow a new primary and has not yet received any
+        entries.
         """
         return [node for node in self._voters() if node.written.last > 0 or not node.term]
 

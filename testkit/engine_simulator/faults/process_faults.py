@@ -45,7 +45,7 @@ class ProcessFaults:
         return True
 
     def _kill_soon(self, injection: Injection) -> bool:
-        """Crashes a node after a few more steps, in the middle of executing an `Effects`."""
+        """Crashes a node after a few more steps, while the node is partway through a batch of effects."""
         node = injection.choose_node()
         if node is None:
             return False
@@ -163,8 +163,8 @@ class ProcessFaults:
         return True
 
     def _jump(self, injection: Injection) -> bool:
-        """Makes a clock jump, as if an operator had set it. Runs with this fault have no lease reads, because clock jumps make leases
-        unsafe.
+        """Makes a clock jump, as if an operator had changed the time. Runs with this fault have no lease reads, because clock jumps make
+        leases unsafe.
         """
         node = injection.choose_node()
         if node is None:

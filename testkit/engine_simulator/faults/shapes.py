@@ -35,7 +35,7 @@ def one_way(sources: Sequence[str], destinations: Sequence[str]) -> list[Pair]:
 
 
 def bridge(names: Sequence[str]) -> list[Pair]:
-    """Returns the links to cut so that two halves can communicate only through the node in the middle of `names`."""
+    """Returns the links to cut so that the two halves of the cluster can communicate only through the node in the middle of `names`."""
     middle = len(names) // 2
     return halves(names[:middle], names[middle + 1 :])
 

@@ -25,14 +25,17 @@ REFUSED_IS_DEFINITE = "a refused proposal is never committed"
 
 
 class CommittedLog:
-    """The terms, proposal IDs and digests of the committed entries, by index. Index 0 stands for the empty log."""
+    """The checker's record of the committed log. It holds the term, proposal ID and digest of each entry, by index. Index 0 stands for the
+    empty log.
+    """
 
     def __init__(self, bootstrap: Configuration) -> None:
         self.terms = [0]
         self.decided_in = [0]
         """The term in which each entry was committed, which may be later than the entry's own term.
 
-        Leaders of later terms must hold the entry. A leader of an earlier term may lack it, even if that leader is elected afterwards.
+        Every leader of a later term must hold the entry. A leader of an earlier term may lack the entry, even if it is elected after the
+        commit.
         """
         self.digests = [0]
         self._entries: list[tuple[int, int, bytes]] = [(0, 0, b"")]
@@ -69,7 +72,7 @@ class CommittedLog:
         return self._entries[index][0]
 
     def commit(self, entry: Entry, who: str, term: int) -> bool:
-        """Records that a node in `term` has committed `entry`. Returns True if it is the first node to do so."""
+        """Records that a node in `term` has committed `entry`. Returns True if no node had committed the entry before."""
         index = entry.index
         known = (entry.origin, entry.kind, entry.data)
         if index < len(self.terms):

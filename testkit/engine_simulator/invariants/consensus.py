@@ -79,7 +79,7 @@ class InvariantChecker:
         self._matches.pop(node.name, None)
 
     def took(self, node: ObservedNode, core: Core, effects: Effects) -> None:
-        """Called when the node has taken effects from its core, before it executes any of them."""
+        """Called after the node has collected a batch of effects from its core and before it executes any of them."""
         term, leads, commit, last = self._view.summary(core)
         state = (
             (((term << 20) ^ commit) << 24) ^ (len(effects.sends) << 16) ^ (len(effects.sends_after_sync) << 8) ^ (last << 4) ^ node.number
@@ -163,7 +163,8 @@ class InvariantChecker:
             lost = node.written.holds(index, last_term) and not node.disk.durable.holds(index, last_term)
             if lost or not self._has_promised(node, term, node.name):
                 raise Violation(
-                    ASKED_DURABLE, f"{node} requests votes in term {term} with a log up to index {index} before that state is durable"
+                    ASKED_DURABLE,
+                    f"{node} requests votes in term {term} too early: its own vote, or its log up to index {index}, is not yet durable",
                 )
 
     def _has_promised(self, node: ObservedNode, term: int, vote: NodeId) -> bool:
@@ -227,7 +228,7 @@ class InvariantChecker:
         return list(self.committed_log.configuration.members)
 
     def agreed(self, node: ObservedNode) -> int:
-        """Returns the index up to which the node has applied the history on which all members must converge."""
+        """Returns how far the node has converged, which is the last index of the common history that it has applied."""
         return node.machine.applied
 
     def acknowledges(self, node: ObservedNode, operation: Operation, index: int) -> None:
@@ -359,7 +360,9 @@ class InvariantChecker:
             raise Violation(ONE_VOTE, f"{voter} votes for both {self._votes[voter, term]} and {candidate} in term {term}")
 
     def _identify(self, node: ObservedNode, entries: list[Entry]) -> None:
-        """Checks log matching by induction: (index, term) must determine both the entry and the term of the previous entry."""
+        """Checks the Log Matching property by induction. In all logs, an (index, term) pair must identify the same entry and the same term
+        for the previous entry.
+        """
         identities, log = self._identities, node.written
         before = entries[0].index - 1
         previous = log.entries.get(before)
@@ -395,9 +398,10 @@ class InvariantChecker:
             raise Violation(LEADER_COMPLETE, f"{node} leads term {term} but lacks {self._holders(end)}")
 
     def _changes(self, node: ObservedNode, entry: Entry, commit: int) -> None:
-        """Checks that a leader starts a membership change only after committing the previous change and an entry of its own term.
+        """Checks that a leader starts a membership change only after it has committed both the previous change and an entry of its own
+        term.
 
-        See Ongaro's thesis, section 4.1, and its 2015 correction.
+        See Ongaro's Raft thesis, section 4.1, and its 2015 correction.
         """
         former = node.written_configuration(below=entry.index)
         if former.index > commit:

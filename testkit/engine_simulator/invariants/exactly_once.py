@@ -16,7 +16,9 @@ ENDS_BY_ENTRY = "only a log entry can end a session"
 
 
 class ExactlyOnce:
-    """Tracks the result of each entry and the session state that follows from the results."""
+    """The checker for exactly-once semantics. It records the result of each log entry and derives the state of each session from those
+    results.
+    """
 
     def __init__(self) -> None:
         self._results: dict[int, bytes] = {}

@@ -183,7 +183,7 @@ class FastPaxosInvariants:
         return promise if life == node.incarnation and node.core is not None else promised(node)
 
     def _chosen(self, node: ObservedNode, entry: Entry) -> None:
-        """Checks that a chosen entry is on the disks of a quorum that voted for it in one round.
+        """Checks that a quorum voted for a chosen entry in a single round and has those votes on disk.
 
         A disk holds only the last vote for a slot. If any disk holds a classic vote for the chosen value, a classic quorum is enough.
         """
@@ -214,7 +214,7 @@ class FastPaxosInvariants:
 
 
 def promised(node: ObservedNode) -> Round:
-    """Returns the round below which the node has durably promised not to vote."""
+    """Returns the node's durably promised round. The node will not vote in any lower round."""
     promise = node.disk.durable.promise
     return (promise.ballot, promise.stage) if isinstance(promise, FastPromised) else (0, 0)
 

@@ -67,7 +67,7 @@ class History:
     primary: str
     """The ID of the primary's disk."""
     terms: dict[int, int]
-    """The generation of each entry by index, starting at the end of the primary's initial snapshot."""
+    """The generation of each entry, by index. The first index is the one at which the primary's initial snapshot ends."""
     committed: int = 0
     """The highest index that any node has committed in this generation."""
     floor: int = 0
@@ -75,11 +75,11 @@ class History:
     succeeded: bool = False
     """True once the primary has completed a switchover. After that, no more entries are allowed to commit in this generation."""
     acked: dict[str, int] = field(default_factory=dict)
-    """The highest index that each disk has acknowledged."""
+    """The highest index that each node has acknowledged, by the node's disk ID."""
 
 
 class RewrittenLog(CommittedLog):
-    """The committed log according to the newest primary that has committed anything.
+    """The committed log, as defined by the newest primary that has committed an entry.
 
     When a newer history diverges from the recorded one, the recorded entries after the point of divergence are discarded.
     """
@@ -298,7 +298,9 @@ class LogshipChecker(InvariantChecker):
             raise Violation(ONE_PRIMARY, f"{node} is the primary of generation {term}, which already had the primary {history.primary}")
 
     def _check_switchover(self, node: ObservedNode, former: int) -> None:
-        """Checks that the new primary holds everything that the previous generation committed, and marks that generation as closed."""
+        """Checks that the new primary holds everything that the previous generation committed, and marks the previous
+        generation as closed.
+        """
         history = self._histories[former]
         history.succeeded = True
         at = history.terms.get(history.committed)
@@ -346,7 +348,9 @@ class LogshipChecker(InvariantChecker):
             self._rewrite((last.index, last.term), node)
 
     def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
-        """Checks the match indexes, except for nodes that restarted with an empty log or were removed and added again."""
+        """Checks the primary's match index for each replica. Skips replicas that restarted with an empty log or that were removed and added
+        again.
+        """
         _, known = self._matches.get(node.name, (0, {}))
         for name, match in self._view.matches(core).items():
             member = core.configuration.get(name)
@@ -386,7 +390,9 @@ class LogshipChecker(InvariantChecker):
             )
 
     def _rewrite(self, position: Position, node: ObservedNode) -> None:
-        """Replaces the committed log with the history that leads to this position. Any entries that this removes count as lost."""
+        """Replaces the committed log with the history that leads to the given position. Entries that are removed in the process count as
+        lost.
+        """
         committed_log, path = self.committed_log, list[WrittenEntry]()
         while position[0] and not (position[0] <= committed_log.end and committed_log.terms[position[0]] == position[1]):
             written = self._positions[position]

@@ -27,7 +27,7 @@ class ZabInvariants:
         """The last zxid of each epoch's initial history."""
         self._established: set[int] = set()
         self._currents: dict[tuple[NodeId, int], int] = {}
-        """For each incarnation of a node, the last value of the current epoch that it wrote to disk."""
+        """The current-epoch value that each incarnation of a node last wrote to disk."""
         self._delivered: dict[tuple[NodeId, int], tuple[int, int]] = {}
         """The zxid that each incarnation of a node delivered last."""
 

@@ -31,7 +31,9 @@ def name_of(id: int) -> NodeId:
 
 
 class AdvisoryWorld:
-    """A simulated cluster of election nodes, with `ids` in ring order. There is no leader until a node starts an election."""
+    """A simulated cluster that runs a textbook election algorithm. `ids` lists the node IDs in ring order. There is no leader until a node
+    starts an election.
+    """
 
     def __init__(self, make: MakeNode, ids: Sequence[int], seed: int) -> None:
         self.ids = tuple(ids)
@@ -140,8 +142,8 @@ class AdvisoryWorld:
             self._keep(sender, id, message)
 
     def _keep(self, sender: int, id: int, message: Message) -> None:
-        """Handles a message that could not be delivered. The sender is notified after its failure detector has reported the receiver as
-        lost.
+        """Handles a message that could not be delivered. The sender is notified of the failed delivery once the sender's failure detector
+        has reported the receiver as lost.
         """
         if (sender, id) not in self._lost:
             self._undelivered.setdefault((sender, id), []).append(message)

@@ -122,7 +122,7 @@ class SplitBrainResult:
     together_ns: int
     """The time during which more than one node considered itself the leader."""
     in_one_epoch: bool
-    """True if two nodes led in the same epoch, so that the epoch could not be used to reject the stale leader."""
+    """True if two nodes led in the same epoch. In that case, epoch numbers cannot be used to reject the stale leader."""
 
 
 def measure_split_brain(cluster: ElectionCluster, seed: int) -> SplitBrainResult:

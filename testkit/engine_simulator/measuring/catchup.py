@@ -9,8 +9,8 @@ from quorate.testkit.engine_simulator.measuring.harness import Harness, Latencie
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 LAG = 20_000
-"""The number of writes that the follower misses. It is twice the number of entries that engines keep for slow followers when they compact
-the log (the `margin_entries` option).
+"""The number of writes that the follower misses. When an engine compacts its log, it keeps some entries for slow followers (the
+`margin_entries` option). This lag is twice that margin.
 """
 COMPACT_EVERY = 2_000
 

@@ -10,8 +10,8 @@ from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 
 SAMPLE_COUNT = 41
-"""The number of requests that are measured. It is odd so that the median is an actual measurement. Fewer than half of the requests overlap
-with a heartbeat.
+"""The number of requests that are measured. The number is odd so that the median is an actual measurement. Fewer than half of the requests
+overlap with a heartbeat, so heartbeats do not affect the median.
 """
 INTERVAL_NS = 25 * MILLISECOND
 """The interval between single requests. It leaves enough time to send the previous request's commit notice, which is delayed until the next
@@ -24,7 +24,7 @@ BATCHES = 40
 IDLE_NS = 10 * SECOND
 RESPONSE_NS_MAX = 10 * SECOND
 REDIRECT_DELAYS = 2
-"""The message delays that a redirect adds: one for the refusal and one for the second request, to the leader."""
+"""The number of message delays that a redirect adds: one for the follower's refusal and one for resending the request to the leader."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Cost:
     messages: int
     bytes: int
     fsyncs: int
-    """The total number of fsyncs on all nodes until all of them know the result."""
+    """The total number of fsyncs on all nodes, counted until every node knows the result."""
     kinds: dict[str, int]
     """The number of messages of each type."""
 
@@ -68,7 +68,7 @@ def contended(engine: Engine, options: object, size: MessageSize, seed: int, nod
 
 
 def read_after_write(engine: Engine, options: object, size: MessageSize, seed: int, nodes: int = 3) -> int:
-    """Returns the number of sequential fsyncs that a linearizable read waits for when it reaches the leader directly after a write."""
+    """Returns the number of sequential fsyncs that delay a linearizable read if the read reaches the leader directly after a write."""
     harness = Harness(engine, options, size, seed, nodes=nodes, latencies=COUNTABLE)
     leader = harness.boot()
     harness.advance(SECOND)

@@ -1,4 +1,4 @@
-"""Measures the time from a leader's crash to the election of the next leader, and to the first write that it serves."""
+"""Measures the time from a leader's crash until a new leader is elected, and until the new leader serves its first write."""
 
 from dataclasses import dataclass
 from random import Random
@@ -12,13 +12,13 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 WARM_WRITES = 10
 CRASH_NS = SECOND
-"""The length of the interval in which the leader crashes at a random time. It is long enough for the crash to fall at any point between two
-heartbeats or two ticks.
+"""The length of the time window from which the moment of the leader's crash is chosen at random. The window is long enough that the crash
+can fall at any point between two heartbeats or two ticks.
 """
 ELECTED_NS_MAX = 60 * SECOND
 ALIGNED_NS_MAX = 120 * SECOND
 BULK = 1_000
-"""The number of writes that are submitted in one batch while a follower is made to lag."""
+"""The batch size for the writes that are used to make a follower fall behind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Election:
     leader_lagged: bool
     """True if the lagging follower was elected."""
     aligned_ns: int = 0
-    """The time until the lagging follower has applied all entries, including the first write."""
+    """The time until the lagging follower has applied all entries, including the first write after the crash."""
 
 
 def crash(engine: Engine, options: object, size: MessageSize, seed: int, *, nodes: int, closes: bool) -> Election:

@@ -21,7 +21,9 @@ VALUE = b"v" * 100
 KEYS = 1_000
 """The number of keys that writes cycle through, so that snapshots stay small however long the log is."""
 BOOT_NS_MAX = 60 * SECOND
-"""The time limit for the first election, which is dozens of election timeouts. An engine that has no leader by then has a bug."""
+"""The time limit for the first election. The limit equals dozens of election timeouts, so an engine that has no leader by then
+has a bug.
+"""
 
 MessageSize = Callable[[Message], int]
 """A function that returns the size of a message on the wire, in bytes."""
@@ -46,8 +48,8 @@ class Latencies:
 
 
 COUNTABLE = Latencies(fsync_ns=10 * MICROSECOND, bytes_per_s=0)
-"""Latencies in which a message takes 100 times as long as an fsync. The numbers of sequential messages and fsyncs can then both be derived
-from a request's total time.
+"""The latencies for counting message delays and fsyncs. A message takes 100 times as long as an fsync, so both counts can be derived from a
+request's total time.
 """
 
 
@@ -119,7 +121,7 @@ ZAB.
 
 @dataclass(slots=True)
 class ElectionHistory:
-    """The election attempts and the leaders so far."""
+    """A record of the election attempts and elected leaders in a simulated run."""
 
     attempts: set[object] = field(default_factory=set)
     """The election attempts. An attempt is identified by a (node, time) pair. In ZAB, where all nodes in the LOOKING state vote together,
@@ -199,13 +201,14 @@ class Harness(World):
     def hint(self, name: NodeId, peer: NodeId) -> None:
         """Notifies a node that its connection to `peer` has closed.
 
-        The notification waits for the frames in flight, so that no message from a dead leader arrives after it.
+        The notification is delayed until the frames in flight have arrived, so that the node receives no message from a dead leader after
+        the notification.
         """
         self.schedule.after(self.network.in_flight_ns(peer, name), super().hint, name, peer)
 
     def transfer(self, source: Node, transfer: Transfer, image: Image) -> None:
-        """Sends a whole snapshot over the link and counts it as one message. A real node splits snapshots into chunks, but does so in the
-        same way for all engines.
+        """Sends a whole snapshot over the link and counts it as one message. A real node splits snapshots into chunks, but the chunking is
+        the same for all engines and does not affect the comparison.
         """
         size = sum(map(len, image.encode()))
         self.counts.messages["snapshot"] += 1

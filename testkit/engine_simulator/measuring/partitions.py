@@ -34,7 +34,7 @@ class Shape:
 
 
 def star(names: Sequence[NodeId]) -> list[Pair]:
-    """Returns the links to cut so that every node is connected only to the last node."""
+    """Returns the links to cut to form a star, whose centre is the last node in the list."""
     return [pair for one in names[:-1] for pair in halves([one], [other for other in names[:-1] if other != one])]
 
 
@@ -71,7 +71,9 @@ class PartitionResult:
     changes: int
     """The number of times that a node became leader."""
     disks: int
-    """The smallest number of disks that held a write when it was acknowledged, or 0 if no write was acknowledged."""
+    """The smallest number of disks on which any write was stored at the moment of its acknowledgement, or 0 if no write was
+    acknowledged.
+    """
     leader: str
     """Identifies the node that acknowledged the last write: `OLD` for the original leader, `ANOTHER` for any other node, or `NOBODY` if no
     write was acknowledged after `SETTLING_NS`.

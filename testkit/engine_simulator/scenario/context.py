@@ -66,8 +66,8 @@ class ScenarioWorld(World):
 
 
 class ScenarioContext:
-    """The context of a running scenario. It holds the simulated cluster, once that has been created, and the helpers that all commands
-    share.
+    """The context of a running scenario. It holds the helpers that all commands share and, after the `cluster` command has run, the
+    simulated cluster.
     """
 
     def __init__(self, engine: Engine, node_class: type[Node]) -> None:

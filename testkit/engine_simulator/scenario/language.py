@@ -13,8 +13,8 @@ from quorate.testkit.engine_simulator.world.node import Node
 
 
 class ExpectationFailed(ValueError):
-    """An `expect` command failed. The failure is an exception rather than output, so that it cannot be accepted by regenerating the
-    scenario file.
+    """An `expect` command failed. The failure is raised as an exception instead of being printed, so that regenerating the scenario file
+    cannot turn it into expected output.
     """
 
 

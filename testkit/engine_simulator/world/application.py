@@ -111,7 +111,9 @@ class Registers:
         """The fraction of writes that are compare-and-swap operations."""
         self._count = 0
         self._latest: dict[str, int] = {}
-        """The last value written to each key. Compare-and-swap operations expect this value, so that they have a chance to succeed."""
+        """The last value written to each key. Compare-and-swap operations use it as their expected value, so that they have a chance to
+        succeed.
+        """
 
     def machine(self) -> StateMachine:
         return RegisterMachine()

@@ -27,7 +27,7 @@ class Delivery:
     corrupt: bool = False
     """True if the frame arrives corrupted, which closes the connection."""
     held: bool = False
-    """True if the link is a TCP-like stream and is cut, so that the frame is held back until the link is healed."""
+    """True if the frame is held back until the link is healed. This happens when a TCP-like link is cut."""
     streamed: bool = False
     """True if the frame arrives after all earlier frames of the stream."""
 
@@ -95,7 +95,9 @@ class DirectedLink:
         self._due_ns = due_ns
 
     def release(self, now_ns: int) -> int:
-        """Returns the delay of the next frame that was held back while the link was cut. After a heal, those frames arrive in a burst."""
+        """Returns the delay of the next frame among those that were held back while the link was cut. When the link is healed, those frames
+        arrive in a burst.
+        """
         self._due_ns = max(self._due_ns + 1, now_ns + self._rule.delay_ns)
         return self._due_ns - now_ns
 

@@ -22,7 +22,7 @@ from quorate.testkit.engine_simulator.world.schedule import Schedule
 
 @dataclass(slots=True)
 class Batch:
-    """A copy of the part of an `Effects` that is written to the log. Later changes to the `Effects` do not affect it."""
+    """One log write, copied from an `Effects` object. Later changes to that object do not affect the copy."""
 
     serial: int
     promise: Message | None
@@ -106,7 +106,7 @@ class SimulatedDisk:
         self._latency = latency
         self._queue: deque[Batch] = deque()
         self._covered = 0
-        """The number of queued batches that the running fsync covers, or 0 if no fsync is running."""
+        """The number of queued batches that the current fsync will make durable, or 0 if no fsync is in progress."""
         self._crash_count = 0
         """The number of crashes so far. Completions that were scheduled before the last crash are ignored."""
         self.durable = LogContents()
@@ -119,7 +119,7 @@ class SimulatedDisk:
         self.damaged = False
         """True if the log is corrupted and cannot be read."""
         self.torn = 0
-        """The number of crashes that left a partial batch at the end of the log for recovery to truncate."""
+        """The number of crashes that left a partial batch at the end of the log. Recovery truncates such a batch."""
         self._batches = 0
         """The number of batches in the log."""
         self.held = False
@@ -194,7 +194,9 @@ class SimulatedDisk:
         self.stalled = True
 
     def release(self, count: int | None = None) -> None:
-        """Syncs all queued batches and clears `held`. If `count` is given, syncs only that many batches and leaves the disk held."""
+        """Syncs all queued batches and clears the `held` flag. If `count` is given, syncs only that many batches and leaves the
+        flag set.
+        """
         self.held = count is not None
         if not self._covered and self._queue:
             self._begin()

@@ -48,7 +48,7 @@ class Stateless:
 
 
 class EffectTracker:
-    """Wraps the state machine below the session layer, and records the index of the last entry that the session layer passed through."""
+    """A wrapper between the session layer and the state machine. It records the index of the last entry that reached the state machine."""
 
     __slots__ = ("_apply", "_inner", "index")
 

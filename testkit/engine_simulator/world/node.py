@@ -60,7 +60,7 @@ class Host(Protocol):
 
 
 class Node(ObservedNode):
-    """Drives one node's core across all of its incarnations."""
+    """A simulated node. It drives the node's core and is reused across the node's restarts (incarnations)."""
 
     requests_class = Requests
     """The class that tracks client requests. Ablations replace it with a broken subclass."""
@@ -370,11 +370,11 @@ class Node(ObservedNode):
     # --- snapshots and membership ---
 
     def accepts_disk(self, peer: NodeId, storage: str, claim: tuple[int, ...] = ()) -> bool:
-        """Returns True if a connection from `peer`, whose disk has the ID `storage`, should be accepted.
+        """Returns True if this node should accept a connection from `peer`. `storage` is the ID of the peer's disk.
 
-        The peer is rejected if this node's configuration lists it with a different disk. The exception is a peer whose own configuration is
-        newer and lists the new disk. `claim` is the position of that configuration. This mirrors `PeerIdentity.check_storage` in
-        cluster/peers/handshake.py.
+        The peer is rejected if this node's configuration lists the peer with a different disk. The exception is a peer whose own
+        configuration is newer and lists the new disk. `claim` is the log position of the peer's configuration. This mirrors
+        `PeerIdentity.check_storage` in cluster/peers/handshake.py.
         """
         assert self.core is not None, self
         configuration = self.core.configuration
@@ -392,7 +392,7 @@ class Node(ObservedNode):
 class Snapshots:
     """Takes, streams and deletes the snapshots of one incarnation of a node.
 
-    A snapshot is taken only at an index that is durable on this node. An image is kept until the log records a newer one.
+    A snapshot is taken only at an index that is durable on this node. A snapshot's image is kept until the log records a newer snapshot.
     """
 
     def __init__(self, node: Node, rollbacks: int = 0) -> None:

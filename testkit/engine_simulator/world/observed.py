@@ -9,7 +9,7 @@ from quorate.testkit.engine_simulator.world.schedule import Schedule
 
 
 class ObservedNode:
-    """The observable state of a node. `core` is None while the node is down, but the disk, clock and name remain."""
+    """The observable state of a simulated node. While the node is down, `core` is None, but the node keeps its disk, clock and name."""
 
     def __init__(
         self,

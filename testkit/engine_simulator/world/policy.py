@@ -29,12 +29,15 @@ class Jitter(Enum):
     NORMAL = "normal"
     """A normal distribution around 0, whose standard deviation is the scale.
 
-    It is approximated by a sum of eight values, so the tails end at 4.9 standard deviations. A negative total delay is clamped to 0.
+    The distribution is approximated by a sum of eight random values, so its tails end at 4.9 standard deviations. A negative total delay is
+    clamped to 0.
     """
     EXPONENTIAL = "exponential"
     """An exponential distribution whose mean is the scale."""
     PARETO = "pareto"
-    """A heavy-tailed Lomax distribution with exponent 2, whose mean is the scale. Only JITTER_SCALES_MAX bounds its variance."""
+    """A heavy-tailed Lomax distribution with exponent 2, whose mean is the scale. Its variance is finite only because samples are capped by
+    `JITTER_SCALES_MAX`.
+    """
 
 
 # The maximum Pareto delay, as a multiple of the scale. A longer delay would have the same effect as a lost frame.
@@ -63,7 +66,9 @@ class Rule:
     """
     jitter: Jitter = Jitter.UNIFORM
     corrupt_ppm: int = 0
-    """The fraction of frames that arrive corrupted. The receiver then closes the connection, and the frames behind it are lost too."""
+    """The fraction of frames that arrive corrupted. The receiver then closes the connection, so later frames that are in flight are lost
+    too.
+    """
     corrupt_header: bool = False
     """True if corruption affects the frame header, so that the reader loses the frame boundaries.
 
@@ -74,11 +79,13 @@ class Rule:
     only: frozenset[str] = frozenset()
     """The frame types to which these faults apply. If the set is empty, the faults apply to all types."""
     first: int = 0
-    """If this is not 0, the faults apply only to this many frames of each type at the start of each term."""
+    """If this is not 0, the faults apply only to the first frames of each type in each term, and this value is the number of
+    those frames.
+    """
     other: "Rule | None" = None
     """The faults for the frames that the `only` and `first` fields exclude. If this is None, those frames pass without delay."""
     plain: bool = field(init=False, compare=False, repr=False)
-    """True if `decide` alone determines the delivery, so that no state from earlier frames is needed."""
+    """True if the `decide` function alone determines how a frame is delivered, so that no state from earlier frames is needed."""
 
     def __post_init__(self) -> None:
         plain = not (self.stream or self.corrupt_ppm or self.bytes_per_s or self.only or self.first)
@@ -99,7 +106,9 @@ def mix(key: int, number: int) -> int:
 
 
 def decide(key: int, frame: int, rule: Rule) -> tuple[int, ...]:
-    """Returns the delay in nanoseconds of each copy of the frame that arrives. A lost frame has no copies, and a duplicated one has two."""
+    """Decides how a frame is delivered, and returns one delay, in nanoseconds, for each copy that arrives. A lost frame has no copies, and
+    a duplicated frame has two.
+    """
     if rule.cut:
         return _LOST
     bits = mix(key, frame)

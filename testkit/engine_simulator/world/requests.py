@@ -35,7 +35,9 @@ class Requests:
         return [*self.open.values(), *self.queued]
 
     def abandon(self) -> None:
-        """Completes all open requests with an unknown outcome, because the log that they were waiting for has been abandoned."""
+        """Completes all open requests with an unknown outcome. This is called when the node abandons the log on which those requests
+        depend.
+        """
         waiting, self.reads = list(self.open.values()), []
         self.open.clear()
         for operation in waiting:
@@ -76,7 +78,7 @@ class Requests:
         return origin(self._node.number, self._node.counted, self._counter)
 
     def propose_due(self, core: Core, ticks: int) -> None:
-        """Proposes the state machine's timer-driven commands that are due, provided that the leader has applied an entry of its
+        """Proposes any commands whose timers in the state machine have expired. Does nothing until the leader has applied an entry of its
         own term.
         """
         node = self._node
@@ -90,7 +92,7 @@ class Requests:
     # --- responses ---
 
     def applied(self, entry: Entry, result: bytes) -> None:
-        """Completes the request, if any, that is waiting for an applied command."""
+        """Completes the request, if any, that was waiting for this command to be applied."""
         operation = self.take_request(entry)
         if operation is not None:
             operation.index, operation.result = entry.index, result

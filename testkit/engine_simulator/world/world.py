@@ -120,8 +120,8 @@ class World:
         return node
 
     def next_number(self) -> int:
-        """Returns a numeric node ID that has never been used. A node gets a new ID with each new disk, which keeps its proposal
-        IDs unique.
+        """Returns a numeric node ID that has never been used. A node gets a new ID with each new disk, so that the node's proposal IDs stay
+        unique.
         """
         self._numbers += 1
         return self._numbers
@@ -261,7 +261,7 @@ class World:
         return [*self._replaced(), committed, *(configuration for configuration in written if configuration.index > committed.index)]
 
     def _replaced(self) -> list[Configuration]:
-        """Returns the superseded configurations that are still needed by their successors, oldest first."""
+        """Returns the superseded configurations on which later configurations still depend, oldest first."""
         known, found = self.engine.known, list[Configuration]()
         if known is None:
             return found
