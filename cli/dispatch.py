@@ -261,8 +261,8 @@ def _add_module_of(app: typer.Typer, name: str) -> bool:
 
 
 def _without_root_options(words: Sequence[str]) -> Sequence[str]:
-    """Skips the leading global options, and returns the remaining arguments. These begin with the subcommand or with one of
-    `ROOT_SWITCHES`.
+    """Skips the leading global options, and returns the remaining arguments. The first remaining argument is either the subcommand or one
+    of `ROOT_SWITCHES`.
     """
     while words and words[0].startswith("-") and words[0] not in ROOT_SWITCHES:
         # `--data=DIR` and `-dDIR` include their value in the same argument, and `--` takes no value.

@@ -56,7 +56,9 @@ class UsageError(QuorateError):
 
 
 class Misused(QuorateError):
-    """A usage error that results in exit code 64. It is raised by commands that use the usual exit code, 2, to report a verdict."""
+    """A usage error that results in exit code 64. Commands that report a verdict with exit code 2 raise this error, because 2 normally
+    means a usage error.
+    """
 
 
 class Unfinished(QuorateError):

@@ -174,7 +174,7 @@ class Invocation:
         Directory(self.directory()).record_removed(name, removed=removed)
 
     def hint(self, error: QuorateError) -> str:
-        """Returns advice for an error that means the cluster is unavailable. Returns an empty string for any other error."""
+        """If the error means that the cluster is unavailable, returns advice for the user. Otherwise, returns an empty string."""
         if not isinstance(error, (Unavailable, NotLeader)):
             return ""
         if self.named_endpoints():
@@ -199,8 +199,8 @@ class Invocation:
     def with_client(self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
         """Connects a client, calls `work` with the client, closes the client, and returns the result of `work`.
 
-        If `heavy` is true, the call runs on uvloop, which is faster but takes time to import. If `only_named` is true and the user
-        specified endpoints, the client connects only to those endpoints.
+        If `heavy` is true, the call runs on uvloop, which is faster than asyncio's event loop but slow to import. If `only_named` is true
+        and the user specified endpoints, the client connects only to those endpoints.
         """
         import asyncio
 

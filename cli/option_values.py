@@ -34,7 +34,7 @@ SIZE_UNITS = {"BYTES": "B", "MIB": "MiB"}
 
 
 class RootGroup(TyperGroup):
-    """The root command group of `quorate`. It installs the value parsers in all of its subcommands."""
+    """The root command group of `quorate`. The group installs the parsers for option and argument values in all of its subcommands."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

@@ -1,6 +1,6 @@
 """Support for `with` blocks on a context manager that many callers share.
 
-This module finds a block's state when the block exits, and cancels a block from outside.
+This module looks up the state of a `with` block when that block exits. It can also cancel an `async with` block from outside.
 
 A block belongs to the frame that contains its `with` statement, not to a task, a thread or a context. The reason is that a generator can be
 resumed by any task or thread, interleaved with other generators, or closed by the garbage collector, and only its frame stays the same
@@ -43,8 +43,9 @@ class Blocks(Generic[T]):
     Call `begin` from `__enter__` or `__aenter__`, and `end` from `__exit__` or `__aexit__`. For `with` statements, exit stacks and
     delegating context managers, `end` finds the matching `begin` exactly and in constant time.
 
-    If a program enters and exits the context manager manually from different functions, `end` has to guess. It prefers the latest block of
-    the calling task or thread, and then the latest block whose function has returned.
+    If a program enters and exits the context manager manually from different functions, `end` has to guess. It prefers the block that the
+    calling task or thread entered most recently. Its second choice is the most recent block that was entered by a function that has since
+    returned.
     """
 
     __slots__ = ("_open",)
@@ -60,12 +61,12 @@ class Blocks(Generic[T]):
         return bool(self._open)
 
     def begin(self, state: T) -> None:
-        """Remembers `state` for the block that is being entered."""
+        """Remembers `state` for the `with` block that is being entered."""
         owner = _owner(sys._getframe(2))
         self._open[owner] = state, _task_or_thread(), self._open.get(owner)
 
     def end(self) -> T:
-        """Returns and forgets the state of the block that is being left. Raises BadRequest if no block is open."""
+        """Removes and returns the state of the `with` block that is being exited. Raises BadRequest if no such block is open."""
         owner = _owner(sys._getframe(2))
         while (block := self._open.pop(owner, None)) is None:
             owner = self._likeliest_owner()
@@ -83,8 +84,8 @@ class Blocks(Generic[T]):
 
 
 def _owner(frame: FrameType) -> Hashable:
-    """Returns the owner of the block that is being entered or exited. The owner is the frame of the `with` statement or the ID of the exit
-    stack.
+    """Returns the owner of the `with` block that is being entered or exited. The owner is either the frame of the `with` statement or the
+    ID of the exit stack.
     """
     while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
         if frame.f_globals is _CONTEXTLIB:
@@ -122,7 +123,7 @@ _deferred: dict[FrameType, list["BlockCancellation"]] = {}
 
 
 class BlockCancellation:
-    """Cancels a block from outside, as `asyncio.timeout` does, but also works inside an async generator.
+    """Cancels an `async with` block from outside, as `asyncio.timeout` does, but also works inside an async generator.
 
     Create this object while the block is being entered, and call `end` after the block's last await. If the block is inside a generator,
     the task that is advancing the generator is cancelled as soon as the generator is waiting at an `await`. A generator under
@@ -135,7 +136,7 @@ class BlockCancellation:
     _poll: asyncio.TimerHandle | None = None
 
     def __init__(self, task: "asyncio.Task[object] | None" = None, *, may_yield: bool = True) -> None:
-        """Prepares to cancel the current block.
+        """Prepares to cancel the `async with` block that is being entered.
 
         Pass the current task as `task` to save a lookup. Pass `may_yield=False` to skip the search for an enclosing generator.
         """
@@ -147,16 +148,17 @@ class BlockCancellation:
         self._is_armed = True
 
     def interrupt(self, message: str | None = None) -> None:
-        """Cancels the block, at most once. Call it from a callback of the event loop, never from the block itself.
+        """Cancels the `async with` block, at most once. Call this method from an event loop callback, never from inside the block.
 
-        `message` becomes the argument of the CancelledError."""
+        `message` becomes the argument of the CancelledError.
+        """
         if self._is_armed:
             self._is_armed = False
             self._message = message
             self._cancel_or_defer(POLL_BACKOFF_S.first)
 
     def end(self, error: BaseException | None) -> bool:
-        """Returns True if the block ended because of `interrupt`.
+        """Returns True if the `async with` block ended because `interrupt` was called.
 
         If the result is False, the caller must propagate `error`, which is the block's own exception or a cancellation from elsewhere.
         """
@@ -183,7 +185,8 @@ class BlockCancellation:
     def _other_task(self, generator: FrameType) -> "asyncio.Task[object]":
         """Returns the task that is advancing the generator.
 
-        An awaitable written in C can hide the generator from every task. The task that entered the block is then the best guess.
+        An awaitable written in C can make it impossible to tell which task that is. The method then returns the task that entered the
+        `async with` block, as the best guess.
         """
         return next((task for task in asyncio.all_tasks() if _awaits(task, generator)), self._task)
 
@@ -205,8 +208,8 @@ class BlockCancellation:
 
 @contextlib.asynccontextmanager
 async def time_limit(timing: Timing, timeout: float | None, late: Callable[[], Exception]) -> AsyncIterator[None]:
-    """Cancels the block if it exceeds the timeout in seconds, and then raises the exception returned by `late()`. The block must not
-    contain a `yield`.
+    """Cancels the `async with` block if it runs longer than the timeout in seconds, and then raises the exception returned by `late()`. The
+    block must not contain a `yield`.
     """
     if timeout is None:
         yield

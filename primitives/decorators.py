@@ -62,7 +62,7 @@ class Policy(ABC):
     """
 
     _charges_on_entry = False
-    """True if entering the policy consumes a resource, such as a rate limit token, so that a call must not enter the policy twice."""
+    """True if entering the policy consumes a resource, such as a rate limit token. A call must not enter such a policy twice."""
     _needs_result = False
     """True if the policy acts on the result of a call, and so cannot cover an iteration or a `with` block."""
 
@@ -147,7 +147,7 @@ class BlockPolicy(Policy):
 
 
 class AsyncBlockFactory(BlockPolicy, Generic[R]):
-    """An async context manager and decorator that calls `make` for each block."""
+    """An async context manager and decorator that calls `make` each time an `async with` block is entered."""
 
     def __init__(self, name: str, make: Callable[[], AbstractAsyncContextManager[R]]) -> None:
         self._name = name
@@ -266,8 +266,8 @@ def _named_like(original: Function, wrapper: Function) -> Function:
 
 
 class _Lazy(BaseException):
-    """Passes a lazy result, such as a coroutine, outward through the policies. It is a BaseException so that the policies record no
-    outcome.
+    """An exception that carries a lazy result, such as a coroutine, out through the enclosing policies. It is a BaseException so that the
+    policies record no outcome.
     """
 
     def __init__(self, result: object) -> None:
@@ -326,7 +326,9 @@ def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
 
 
 def _is_started_generator(result: object) -> bool:
-    """Returns whether the result is a started generator. A wrapper would break it, because its caller may `send` to it immediately."""
+    """Returns True if the result is a generator that has already started. Such a generator cannot be wrapped, because its caller may `send`
+    a value to it immediately.
+    """
     return isinstance(result, GeneratorType) and inspect.getgeneratorstate(result) != inspect.GEN_CREATED
 
 

@@ -31,7 +31,7 @@ class LockLost(QuorateError):
     """The lock may have been acquired by another holder. The block was cancelled, and its fencing token is no longer valid."""
 
     definite = False
-    """Always False, because part of the block may have taken effect."""
+    """Always False, because part of the code that ran under the lock may have taken effect."""
 
 
 class LeadershipLost(LockLost):
@@ -46,4 +46,4 @@ class BarrierBroken(QuorateError):
     """A party of the barrier has died or given up. The other parties stop waiting, and can enter the barrier again."""
 
     definite = False
-    """Always False, because the blocks of some parties may have run."""
+    """Always False, because some parties may already have run their `async with` blocks."""

@@ -47,7 +47,9 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class _StopRequested(BaseException):
-    """Raised when a signal asks the process to exit. It is not an Exception, so `except Exception` does not catch it."""
+    """Raised when a signal asks the process to exit. This class does not derive from `Exception`, so `except Exception` does
+    not catch it.
+    """
 
 
 @common_options(endpoints=False, timeout=None)

@@ -1,7 +1,7 @@
 """Starts the node for `quorate node` without importing Typer or any other subcommand.
 
-`main` calls this module directly for the simple command lines that systemd, Docker and `LocalCluster` use. Typer and nodes.py handle all
-other command lines, including invalid ones, and then call this module to start the node.
+`main` calls this module directly for the simple command lines that systemd, Docker and `LocalCluster` use. All other command lines,
+including invalid ones, are parsed by Typer and nodes.py, which then call this module to start the node.
 """
 
 from collections.abc import Mapping, Sequence
@@ -28,7 +28,7 @@ class NodeOptions(NamedTuple):
 
 
 def parse_plain(words: Sequence[str]) -> NodeOptions | None:
-    """Parses the arguments after `quorate node`. Returns None if any argument is malformed or has no corresponding field in
+    """Parses the arguments that follow `quorate node`. Returns None if any argument is malformed or has no corresponding field in
     `NodeOptions`.
     """
     options = NodeOptions()

@@ -37,7 +37,7 @@ upgrade_app = typer.Typer(no_args_is_help=True, help=HELP, rich_markup_mode="mar
 
 
 class Advice(NamedTuple):
-    """The operator's next step in an upgrade. It consists of a machine-readable keyword, the affected members and a human-readable
+    """The operator's next step in an upgrade. The advice consists of a machine-readable keyword, the affected members and a human-readable
     explanation.
     """
 

@@ -52,7 +52,7 @@ Span = tuple[str, Operation]
 
 @dataclass(slots=True)
 class ParsedTransaction:
-    """The conditions and the two branches of a parsed transaction."""
+    """A parsed key-value transaction, which consists of its conditions and its `then` and `else` branches."""
 
     conditions: list[Comparison] = field(default_factory=list)
     then: list[Span] = field(default_factory=list)

@@ -1,8 +1,8 @@
 """Terminates a process group at a deadline, even if the process that started the group is killed or paused.
 
 This is a separate program that imports nothing from Quorate, so it starts quickly. Each line of its standard input has the form `GROUP
-TERM_AT KILL_AT` and supersedes the previous line. The times are in milliseconds since boot. The program writes the name of each signal that
-it sends to standard output.
+TERM_AT KILL_AT` and supersedes the previous line. The times are in milliseconds since boot. Whenever the program sends a signal, it writes
+the signal's name to standard output.
 
 If standard input closes, the parent process has died. The process group is then killed, unless `GROUP` was 0 in the last line.
 """

@@ -22,7 +22,9 @@ from quorate.primitives.backends.keys.recipe import KeyHandle
 
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 GRACE_SHARE = 1 / 4
-"""The command gets SIGTERM when only this fraction of the lease's TTL remains. By then, two renewals have failed."""
+"""The command gets SIGTERM when only this fraction of the lease's TTL remains. By that time, two attempts to renew the lease
+have failed.
+"""
 CHECK_SHARE = 1 / 20
 """The interval between two checks of the lease's remaining time, as a fraction of the TTL."""
 NEVER_MS = 1 << 38
@@ -35,7 +37,7 @@ class CommandResult(NamedTuple):
     code: int
     """The exit code as a shell reports it. A code of 128 or more indicates a signal."""
     is_lost: bool
-    """True if the guard signalled the command, or if the lock may have been lost before the command exited."""
+    """True if the guard process sent a signal to the command, or if the lock may have been lost before the command exited."""
 
 
 class SignalForwarder:
@@ -149,8 +151,10 @@ def _signal(group: int, number: int) -> None:
 
 
 def _resume_if_stopped(command: int) -> None:
-    """Resumes a command that was suspended with Ctrl-Z. The shell is not notified of the suspension and would not take back the terminal,
-    so the terminal would hang.
+    """Resumes a command that was suspended with Ctrl-Z.
+
+    The shell is not notified of the suspension, so it does not regain control of the terminal. If the command stayed suspended, the
+    terminal would hang.
     """
     with suppress(ChildProcessError):  # The command has exited.
         if os.waitid(os.P_PID, command, os.WSTOPPED | os.WNOHANG) is not None:

@@ -100,7 +100,9 @@ def limit(
 
 
 def _exec(command: list[str]) -> None:
-    """Replaces this process with the command. The command then receives signals, uses the terminal and returns its exit code directly."""
+    """Replaces this process with the command. Signals, terminal I/O and the exit code then pass directly between the command and its
+    caller.
+    """
     sys.stdout.flush()
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would otherwise inherit that setting.
     try:

@@ -35,8 +35,8 @@ def rows(engine: str) -> tuple[Row, ...]:
 
 
 def detect(row: Row, seeds_max: int) -> RowResult:
-    """Removes the safeguard that `row` names, and searches for a seed whose run violates an invariant. Tries `row.seed` first, if it is
-    set.
+    """Removes the safeguard that `row` names, and searches for a seed whose run violates an invariant. If `row.seed` is set, that seed is
+    tried first.
     """
     own = [] if row.seed is None else [row.seed]
     seeds = [*own, *(seed for seed in range(seeds_max) if seed != row.seed)][:seeds_max]

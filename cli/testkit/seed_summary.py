@@ -55,8 +55,8 @@ class SeedTotals:
 
 
 def phase_letters() -> dict[str, str]:
-    """Returns a unique one-letter abbreviation for each cluster phase. Each phase gets the first letter in its name that no other phase has
-    taken.
+    """Returns a unique one-letter abbreviation for each cluster phase. The abbreviation is the first letter of the phase's name that is not
+    already used for another phase.
     """
     taken: dict[str, str] = {}
     for phase in PHASES:

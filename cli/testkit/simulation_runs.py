@@ -43,8 +43,8 @@ class ReportOptions:
 
 
 def fresh_seed() -> int:
-    """Returns the Unix time in milliseconds, for use as the first seed. Fewer than 1,000 seeds are run per second, so successive runs use
-    different seeds.
+    """Returns the Unix time in milliseconds, for use as the first seed. The simulator runs fewer than one seed per millisecond, so a later
+    invocation never repeats the seeds of an earlier one.
     """
     return unix_ms()
 

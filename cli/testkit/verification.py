@@ -41,7 +41,9 @@ WORST_FIRST = (1, Exit.UNREADABLE, 2, 0)
 
 
 class VerifyCommand(TyperCommand):
-    """A command that exits with code 64 on a usage error, because it uses the usual code, 2, for the verdict UNKNOWN."""
+    """A command that exits with code 64 on a usage error. It cannot use the usual code, 2, because that code reports the
+    verdict UNKNOWN.
+    """
 
     def make_context(self, *words: object, **options: object) -> typer.Context:
         try:

@@ -67,8 +67,8 @@ def _branches(each: UnfinishedTransaction, now_ms: int) -> Iterator[list[str]]:
 
 
 class Lock(NamedTuple):
-    """A transaction branch that holds database locks. It is either an XA branch that is prepared or about to be prepared, or an
-    AT branch.
+    """A transaction branch that holds database locks. It is either an AT branch, or an XA branch that is prepared or about to
+    be prepared.
     """
 
     database: str

@@ -18,8 +18,8 @@ mistaken for an outage.
 
 
 class Watchdog(BlockCancellation):
-    """Cancels a block of code if `response_count()` stays unchanged for CHECK_COUNT consecutive checks. The interval between checks is
-    `step_ms`.
+    """Cancels the monitored code if `response_count()` stays unchanged for CHECK_COUNT consecutive checks. The interval between
+    checks is `step_ms`.
     """
 
     def __init__(self, timing: Timing, step_ms: int, response_count: Callable[[], int]) -> None:
@@ -43,7 +43,7 @@ class Watchdog(BlockCancellation):
         return BlockCancellation.end(self, error)
 
     def _on_response(self) -> bool:
-        """Called when a check finds new responses. Returns True if the block should be cancelled anyway."""
+        """Called when a check finds new responses. Returns True if the monitored code should be cancelled anyway."""
         return False
 
     def _check(self) -> None:

@@ -53,7 +53,9 @@ class LockRequest:
     delay: float = 0
     """The lock delay: the time in seconds for which the lock stays unavailable after a holder has died without releasing it."""
     is_idle: bool = False
-    """True if the contender is an idle worker waiting for work. Such a contender does not log long waits or watch for a force-release."""
+    """True if the contender is an idle worker waiting for work. Such a contender neither logs long waits nor watches for a
+    force-release.
+    """
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
@@ -74,7 +76,9 @@ class Contender:
     asked_ms: int = 0
     """The Unix time in milliseconds at which the contender requested the lock, according to the contender's clock."""
     entered_ms: int = 0
-    """The Unix time in milliseconds at which the contender acquired the lock, or 0 if it did not wait or has not recorded the time yet."""
+    """The Unix time in milliseconds at which the contender acquired the lock. It is 0 if the contender did not wait or has not recorded the
+    time yet.
+    """
     permits: int = 1
     """The limit on concurrent holders, as specified by this contender."""
     note: str = ""

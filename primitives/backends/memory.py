@@ -256,8 +256,6 @@ class InMemoryBackend(KeyBackend, RenamedMembers):
         """
 
     def expire_leases(self) -> None:
-        """Simulates a network partition that outlasts every TTL. All holders lose their locks, and other contenders can acquire those
-        locks.
-        """
+        """Simulates a network partition that outlasts every TTL. All holders lose their locks, which other contenders can then acquire."""
         for lease in list(self._memory.leases):
             lease.end()

@@ -53,7 +53,7 @@ S = TypeVar("S", bound=PooledSession)
 
 @dataclass(slots=True)
 class _Slot(Generic[S]):
-    """The session for one TTL, or the attempt to open it."""
+    """A pool entry, which holds either the session for one TTL or the pending attempt to open that session."""
 
     opening: "asyncio.Task[None] | None" = None
     session: S | None = None

@@ -22,7 +22,7 @@ LONG_WAIT_MS = 30_000
 SETTLED_MS = 1_000
 """How long a lock must be held before the holder records its acquisition time and starts to watch for a force-release.
 
-A lock that is held for less time incurs neither cost.
+A lock that is released sooner avoids the cost of both the write and the watch.
 """
 FORCE_RELEASED = "was force-released by an operator"
 
@@ -105,7 +105,7 @@ class Waiter(ABC):
         self._interruption.interrupt()
 
     def record_queue(self, first: Contender | None, ahead_count: int) -> None:
-        """Records the oldest holder and the number of contenders ahead, for the error message."""
+        """Records the oldest holder and the number of contenders ahead of this waiter, so that a timeout error can report them."""
         self._first, self._ahead_count = first, ahead_count
 
     def failure_error(self) -> QuorateError:

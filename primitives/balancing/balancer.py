@@ -4,8 +4,8 @@ Invariants:
 
 - A call is in flight until its `with` block exits, for any reason.
 - An instance that fails repeatedly is ejected temporarily, but the fraction of ejected instances never exceeds `ejected_share`.
-- If too few instances are available, all instances receive calls (panic mode). The available instances would otherwise be overloaded, and
-  the fault is probably elsewhere.
+- If too few instances are available, all instances receive calls (panic mode). This protects the few available instances from overload.
+  Also, when so many instances fail, the cause is probably not in the instances themselves.
 - Making a call, ejecting an instance and changing an instance all update the pools in place, so the cost of these operations does not grow
   with the number of instances.
 """
@@ -100,7 +100,7 @@ BalancerEvent = Ejected | Readmitted | Panicking | PanicEnded
 
 
 class BalancerObserver(Protocol):
-    """Receives the events of load balancers. metrics.py implements it."""
+    """Receives the events of load balancers. metrics.py implements this interface."""
 
     def record_event(self, name: str, event: BalancerEvent) -> None: ...
 
@@ -155,8 +155,8 @@ class Balancer:
         subset: The number of randomly chosen instances to use, so that not every client connects to every server. None means all instances.
         slow_start: The time in seconds over which the traffic to an added or readmitted instance ramps up.
         eject_after: The number of consecutive failures after which an instance is ejected. 0 disables ejection.
-        eject_for: The duration of the first ejection in seconds. Later ejections last this duration multiplied by the number of ejections
-            since the last success, up to five minutes.
+        eject_for: The duration of the first ejection in seconds. For later ejections, this duration is multiplied by the number of
+            ejections since the last success, up to a maximum of five minutes.
         ejected_share: The maximum fraction of the instances that can be ejected at once.
         panic_below: The panic threshold. If the fraction of available instances falls below this value, all instances receive calls.
         failures: The exceptions that count as failures. Other exceptions count as successes. A timeout of a `Guard` or a `ServiceClient` is
@@ -215,7 +215,7 @@ class Balancer:
         self._members = self._all.pool.by_address
         self._is_load_indexed = self._policy.pool_type.on_load_changed is not Pool.on_load_changed
         self._leaving: dict[str, Member] = {}
-        """Removed members that still have calls in flight. These calls still count if the member is added again."""
+        """Removed members that still have calls in flight. If such a member is added again, those calls count towards its load."""
         self._unhealthy = set[str]()
         self._ejected = set[Member]()
         self._readmissions: list[tuple[int, str]] = []
@@ -256,8 +256,8 @@ class Balancer:
             avoid: Addresses to choose only if there is no alternative, for example the addresses that earlier attempts used.
 
         Raises:
-            Unavailable: No instance is available when the block is entered.
-            BadRequest: The policy requires a key, but none was given. This is raised when the block is entered.
+            Unavailable: No instance is available when the `with` block is entered.
+            BadRequest: The policy requires a key, but none was given. The error is raised when the `with` block is entered.
         """
         return BalancerPick(self, key, avoid)
 
@@ -531,7 +531,7 @@ class BalancerPick:
         self._has_failed = False
 
     def fail(self) -> None:
-        """Records the call as a failure even though the block raises no exception, for example after an HTTP 503 response."""
+        """Records the call as a failure even though the `with` block raises no exception, for example after an HTTP 503 response."""
         self._has_failed = True
 
     def __enter__(self) -> Instance:

@@ -149,7 +149,7 @@ class RingHash(BalancingPolicy[SummingPool]):
 
 
 class BoundedRingHash(RingHash):
-    """A hash ring with bounded loads. It skips a member whose number of calls in flight exceeds the average by 25%."""
+    """A hash ring with bounded loads. It skips a member if the member's number of calls in flight exceeds the average by 25%."""
 
     def choose(self, pool: SummingPool, key: str, excluded: Collection[Member]) -> Member:
         total = 1 + pool.in_flight - sum(member.in_flight for member in excluded)

@@ -161,7 +161,7 @@ class SummingPool(Pool):
 
 @dataclass(slots=True)
 class Rotation:
-    """The members that have the same weight, in the order in which they will be chosen."""
+    """A group of members that have the same weight, kept in the order in which they will be chosen."""
 
     weight: float
     credit: float

@@ -1,4 +1,4 @@
-"""A double barrier, in which a fixed number of parties enter a block together and leave it together.
+"""A double barrier, in which a fixed number of parties enter an `async with` block together and leave it together.
 
 Each use of the barrier is called a round. A round consists of one key whose version serves as a counter, and one key per party, attached to
 that party's lease. Every arrival and every exit from the block increments the counter. When the counter reaches `parties`, all parties have
@@ -39,8 +39,8 @@ from quorate.primitives.coordination.turns import run_in_turn
 from quorate.primitives.errors import BarrierBroken, Busy
 
 SMALL_PARTIES_MAX = 16
-"""The maximum number of parties for which every party watches the counter directly. Larger barriers use a chain of waiters, which needs one
-more write to wake the parties.
+"""The maximum number of parties for which every party watches the barrier's counter directly. In a larger barrier, each waiter watches only
+the previous waiter, and waking the parties takes one more write.
 """
 BEGIN, END = 1, 2
 """The two phases of a barrier, entry and exit. A phase is complete when the counter reaches `phase * parties`."""
@@ -51,8 +51,9 @@ T = TypeVar("T")
 class Barrier(RenamedMembers):
     """A distributed double barrier, which makes a fixed number of tasks enter and leave an `async with` block together.
 
-    Entering the block returns the party's index, starting from 0. The barrier can be reused immediately. A running block is never
-    interrupted. If the barrier breaks while the block is running, `BarrierBroken` is raised when the block exits.
+    Each task is called a party. Entering the `async with` block returns the party's index, starting from 0. The barrier can be reused
+    immediately. The code in the block is never interrupted. If the barrier breaks while the block is running, `BarrierBroken` is raised
+    when the block exits.
 
     Args:
         name: The name of the barrier.
@@ -64,7 +65,7 @@ class Barrier(RenamedMembers):
     Raises:
         BadRequest: An argument is invalid.
         Busy: On entry or exit, the wait for the other parties timed out.
-        BarrierBroken: On entry or exit, another party has timed out, raised an exception in its block, or died.
+        BarrierBroken: On entry or exit, another party has timed out, raised an exception in its `async with` block, or died.
 
     Example:
         ```python
@@ -129,8 +130,8 @@ class Party:
         self._links = prefix_of("barrier", f"{barrier.name}\1links")
         self._is_chained = barrier.parties > SMALL_PARTIES_MAX
         self._read_count = 1 if self._is_chained else 1 + SMALL_PARTIES_MAX
-        """The number of keys to read. A large barrier reads only the counter. A small one also reads the parties' names, for error
-        messages.
+        """The number of keys to read. In a large barrier, a party reads only the counter. In a small barrier, it also reads the other
+        parties' names for use in error messages.
         """
         self._session: LeaseSession | None = None
         self.round = 0
@@ -232,7 +233,7 @@ class Party:
         return sum(revision < revisions[self._key] for revision in revisions.values())
 
     async def _end(self) -> bool:
-        """Waits until all parties have left the block. Returns True if this party must delete the round's keys."""
+        """Waits until all parties have left their `async with` blocks. Returns True if this party must delete the round's keys."""
         try:
             result = await self._count_in([version(self._key).equals(1)], END)  # The key is deleted together with its round.
         except LeaseNotFound:
@@ -258,7 +259,9 @@ class Party:
                 continue
 
     async def _wait(self, counted: TxnResult, phase: int) -> bool:
-        """Waits until the phase is complete. Returns True if this party must delete the phase's link keys."""
+        """Waits until the phase (entry or exit) is complete. Returns True if this party must delete the keys that form the phase's chain of
+        waiters.
+        """
         round = Round(self._barrier, final_range(counted))
         if self._is_complete(round, phase):
             return True

@@ -21,17 +21,18 @@ from quorate.primitives.errors import Busy
 AMOUNT_BITS_MAX = 63
 """The maximum size of an amount in bits, excluding the sign. Amounts fit into a signed 64-bit integer, but their sum is unbounded."""
 WATCHED_COUNTS_MAX = 16
-"""The threshold for watching a latch. Once the remaining count is this low, waiters watch every `count_down` call.
+"""The remaining count at or below which waiters watch a latch, and are therefore notified of every `count_down` call.
 
-Watching a larger count would cost one message per waiter for each call.
+With a larger count, watching would be too expensive, because each call costs one message per waiter.
 """
 RECHECK_S = 5.0
 """The interval at which a waiter polls a latch whose remaining count is too large to watch.
 
-Polling is needed because clients of the previous version, and clients with a different `count`, do not signal that the latch has opened.
+Polling is needed because some clients do not signal that the latch has opened: those of the previous Quorate version, and those that use a
+different `count`.
 """
 LAST_READ_S_MAX = 1.0
-"""The timeout for the final read of the count, which a polling waiter makes after the wait itself has timed out."""
+"""The timeout for one last read of the count. A polling waiter makes this read after its wait has timed out."""
 
 
 class Latch:

@@ -107,11 +107,11 @@ class Election:
         Args:
             function: The coroutine function to run as the leader. It is called with a `LeaderTerm` each time this process is elected, and
                 is cancelled when leadership is lost. If the function returns, the process remains the leader. If the function raises an
-                exception, the block is cancelled and the exception propagates.
+                exception, the `async with` block is cancelled and the exception propagates.
 
         Raises:
-            LeadershipLost: When the block exits, the current term turns out to have expired, for example because code blocked the event
-                loop.
+            LeadershipLost: The current term is found to have expired when the `async with` block exits, for example because code blocked
+                the event loop.
         """
         return Candidacy(self, function)
 
@@ -185,14 +185,14 @@ class Election:
 
 
 class Candidacy:
-    """The context manager that `Election.leading` returns. While its block runs, this process is a candidate or the leader."""
+    """The context manager that `Election.leading` returns. While its `async with` block runs, this process is a candidate or the leader."""
 
     def __init__(self, election: Election, function: LeaderFunction) -> None:
         self._election = election
         self._function = function
         self._task: asyncio.Task[None] | None = None
         self._term: LeaderTerm | None = None
-        """The current term, until its end has been reported."""
+        """The current term of leadership. It is kept until the end of the term has been reported."""
         self._failure: BaseException | None = None
 
     async def __aenter__(self) -> "Candidacy":

@@ -18,7 +18,7 @@ LISTED_MAX = 20_000
 
 @dataclass(frozen=True, slots=True)
 class WaitQueue:
-    """The contenders for one lock, oldest first."""
+    """The wait queue of one lock, which lists the lock's contenders, oldest first."""
 
     kind: str
     name: str

@@ -1,8 +1,9 @@
 """Distributed locks, semaphores and read-write locks on any backend.
 
-Invariant: a block whose lock may have been lost never completes successfully. The block is cancelled, as `asyncio.timeout` would cancel it,
-and raises LockLost. A block that does not await cannot be cancelled, so the lock's expiry is also checked when the block exits. Only the
-fencing token protects a resource from the writes of such a block, and only if the resource rejects smaller tokens.
+Invariant: an `async with` block whose lock may have been lost never completes successfully. The block is cancelled, as `asyncio.timeout`
+would cancel it, and raises LockLost. A block that does not await cannot be cancelled, so the lock's expiry is also checked when the block
+exits. Such a block can still write to a resource after the lock is lost. The only protection is the fencing token, which the resource must
+check by rejecting smaller tokens.
 """
 
 import asyncio
@@ -93,7 +94,7 @@ class Grant:
 
 
 class GrantBlock:
-    """A block of code that runs while a grant is held. The block is cancelled if the grant is lost before being released."""
+    """Monitors a grant while an `async with` block runs, and cancels the block if the grant is lost before it is released."""
 
     def __init__(self, grant: Grant) -> None:
         self._grant = grant
@@ -105,7 +106,7 @@ class GrantBlock:
             self._cancellation.interrupt()
 
     def end(self, error: BaseException | None) -> bool:
-        """Stops monitoring the grant. Returns True if the block was cancelled because the grant was lost."""
+        """Stops monitoring the grant. Returns True if the `async with` block was cancelled because the grant was lost."""
         self._grant.hold.on_lost.remove(self._on_lost)
         return self._cancellation.end(error)
 
@@ -185,12 +186,13 @@ class Lock(BaseLock):
         timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
         delay: The time in seconds for which the lock stays unavailable after a holder has died. Redis and ZooKeeper do not support a delay.
         owner: A grant of this lock that the caller already holds. Pass it to re-enter the lock.
-        on_loss: What to do if the lock is lost. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+        on_loss: What to do if the lock is lost. "cancel" cancels the `async with` block and raises `LockLost`. "event" only sets
+            `grant.lost`.
 
     Raises:
         BadRequest: An argument is invalid.
         Busy: The timeout expired before the lock was acquired.
-        LockLost: The lock may have been lost while the block ran, or this process lost its position in the wait queue.
+        LockLost: The lock may have been lost while the `async with` block ran, or this process lost its position in the wait queue.
 
     Example:
         ```python
@@ -251,12 +253,13 @@ class Semaphore(BaseLock):
         ttl: The time in seconds after which the permit of a dead or disconnected holder expires.
         timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
         owner: A grant of this semaphore that the caller already holds. Pass it to re-enter the semaphore without taking another permit.
-        on_loss: What to do if the permit is lost. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+        on_loss: What to do if the permit is lost. "cancel" cancels the `async with` block and raises `LockLost`. "event" only sets
+            `grant.lost`.
 
     Raises:
         BadRequest: An argument is invalid.
         Busy: The timeout expired before a permit was acquired.
-        LockLost: The permit may have been lost while the block ran, or this process lost its position in the wait queue.
+        LockLost: The permit may have been lost while the `async with` block ran, or this process lost its position in the wait queue.
 
     Example:
         ```python
@@ -290,7 +293,7 @@ class ReadWriteLock:
         on: A `Client` or an `InMemoryBackend`. Redis and ZooKeeper do not support read locks.
         ttl: The time in seconds after which the lock of a dead or disconnected holder expires.
         timeout: The maximum time to wait in seconds. 0 does not wait, and None waits forever.
-        on_loss: The reaction to a lost lock. "cancel" cancels the block and raises `LockLost`. "event" only sets `grant.lost`.
+        on_loss: The reaction to a lost lock. "cancel" cancels the `async with` block and raises `LockLost`. "event" only sets `grant.lost`.
 
     Example:
         ```python

@@ -146,7 +146,7 @@ class KeyDirectory(Directory):
         self._services: Services | None = None
         """The cached result of `services`, which each change resets to None."""
         self._changed = asyncio.Event()
-        """The event that signals the next change. Each change sets this event and then replaces it with a new one."""
+        """The event that signals the next change. Each change sets the event and then replaces it with a new event."""
         self._is_known = asyncio.Event()
         self._revision = self._read_revision = 0
         """The revision of the last known change, and the revision of the last full read."""

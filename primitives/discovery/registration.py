@@ -58,7 +58,7 @@ class Registration(RenamedMembers):
 
     Raises:
         BadRequest: An argument is invalid.
-        Unavailable: On entering the block, the cluster is unreachable.
+        Unavailable: The cluster is unreachable when the `async with` block is entered.
 
     Example:
         ```python
@@ -109,7 +109,9 @@ class Registration(RenamedMembers):
         return f"<Registration {self.name} at {self.instance}{'' if self.is_healthy else ', unhealthy'} on {self._backend!r}>"
 
     async def __aenter__(self) -> "Registration":
-        """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if the block is already running."""
+        """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if this object's `async with` block
+        is already running.
+        """
         if self._key:
             raise BadRequest("this Registration is already in use; exit its block first, or create another Registration")
         self._key = SERVICES + f"{self.name}\0{self._store.rng.getrandbits(64):016x}".encode()

@@ -43,7 +43,9 @@ NOTHING_SENT = {
     "httpx.ConnectTimeout",
     "httpx.PoolTimeout",
 }
-"""The exceptions that mean that no connection was established. They are listed by name, because these libraries are optional."""
+"""The HTTP client exceptions that mean that no connection was established. They are listed by name, because the libraries that define them
+are optional.
+"""
 
 
 class ServiceClient:

@@ -45,7 +45,9 @@ TAGS = {kind: tag for tag, kind in MESSAGES.items()}
 Value = str | bytes | int | float | bool
 """The types of the values that applications can store."""
 NUMBER_MAX = 1 << 62
-"""The upper bound of incarnations and timestamps. Nodes increment the numbers that they receive, and the result must be encodable."""
+"""The upper bound of incarnation numbers and timestamps. A node can increment a number that it receives, and the bound ensures that the
+result can still be encoded.
+"""
 
 _pack = Packer(use_bin_type=True).pack
 
@@ -102,8 +104,12 @@ def _message(row: object) -> Message | None:
 
 
 def _check_claim(claim: Claim) -> None:
-    if not (0 < len(claim.name.encode()) <= NAME_BYTES_MAX and is_reachable(claim.address) and tags_bytes(claim.tags) <= TAGS_BYTES_MAX):
-        raise ValueError("a membership record (Claim) must have a name, a reachable address and tags within the size limits")
+    if not 0 < len(claim.name.encode()) <= NAME_BYTES_MAX:
+        raise ValueError(f"a member's name must be 1 to {NAME_BYTES_MAX} bytes long, got {len(claim.name.encode())} bytes")
+    if not is_reachable(claim.address):
+        raise ValueError(f"a member must have a reachable address (an IP address and a port), got {claim.address!r:.80}")
+    if tags_bytes(claim.tags) > TAGS_BYTES_MAX:
+        raise ValueError(f"a member's tags must be within the size limit of {TAGS_BYTES_MAX} bytes, got {tags_bytes(claim.tags)} bytes")
     if not (0 <= claim.incarnation < NUMBER_MAX and 0 <= claim.boot < NUMBER_MAX * 2):
         raise ValueError("the incarnation or boot number of a membership record (Claim) is out of range")
 

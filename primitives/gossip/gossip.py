@@ -24,7 +24,9 @@ from quorate.protocols.gossip import TICK_MS, Event, GossipNode, GossipOptions, 
 from quorate.protocols.gossip.messages import NAME_BYTES_MAX, TAGS_BYTES_MAX
 
 LEAVE_S_MAX = 2.0
-"""How long, in real time, a node spends announcing its departure. A member that misses the announcement declares the node dead later."""
+"""How long, in real time, a node spends announcing its departure. A member that misses the announcement eventually declares the departed
+node dead.
+"""
 RELOAD_MS = 1_000
 """The interval at which the key file is reloaded."""
 WARNING_MS = 60_000
@@ -185,7 +187,9 @@ class Gossip:
     # --- Life cycle ---
 
     async def __aenter__(self) -> "Gossip":
-        """Joins the cluster. Entering the block a second time restarts the member with an empty member list and no shared data."""
+        """Joins the cluster. Entering the `async with` block a second time restarts the member with an empty member list and no shared
+        data.
+        """
         if self._timer is not None:
             raise BadRequest("this Gossip is already running; exit its block first, or create another Gossip")
         self._node, self._has_left = None, asyncio.Event()

@@ -15,13 +15,13 @@ from quorate.protocols.gossip.messages import Look, Sync
 TIMEOUT_S = 3.0
 """The timeout of a query. A healthy member responds immediately."""
 OTHERS_MAX = 5
-"""The number of other members to try if a query to the most recent responder fails. Trying more members would only delay the error."""
+"""The number of other members to try if the member that responded last time does not respond. Trying more members would only delay the
+error.
+"""
 
 
 class GossipInspector:
-    """Reads the membership of a gossip cluster from any of the given addresses (`join`) that is reachable. The caller must close the
-    inspector.
-    """
+    """Reads the membership of a gossip cluster from any reachable address in `join`. The caller must close the inspector."""
 
     def __init__(self, join: Sequence[str], *, key_file: Path | None = None) -> None:
         self._keyring = None if key_file is None else Keyring(key_file)

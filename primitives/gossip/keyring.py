@@ -5,7 +5,7 @@ the data.
 
 Each packet has its own key, derived from the file's key and the salt, because a large cluster sends more packets than one GCM key with
 random nonces allows. To prevent replay, a member accepts a packet only once, and only within AGE_MS_MAX of the packet's timestamp. Within
-that time, a copy can still be replayed to another member. The protocol handles such a copy like any late duplicate.
+that time, a copy of the packet can still be replayed to a different member. The protocol handles such a copy like any late duplicate.
 """
 
 import hmac
@@ -46,7 +46,7 @@ class Keyring:
         self._keys = _read_keys(path)
         self._problem = ""
         self._seen: dict[int, set[bytes]] = {}
-        """The salts of the accepted packets, grouped by their timestamps in periods of AGE_MS_MAX."""
+        """The salts of the accepted packets, grouped by packet timestamp into periods of AGE_MS_MAX."""
 
     def reload(self) -> None:
         """Reloads the key file. If the file cannot be used, the current keys are kept and the problem is logged once."""

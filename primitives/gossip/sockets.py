@@ -16,7 +16,7 @@ FRAME_BYTES_MAX = 16 << 20
 """The maximum size of a frame. Even a full member list or a `Delta` message with shared data is far smaller."""
 LENGTH_BYTES = 4
 IDLE_S = 5.0
-"""The idle timeout of a connection. It is longer than a normal exchange of request and response takes."""
+"""The idle timeout of a connection. It is longer than a normal request-response exchange."""
 CONNECT_S = 3.0
 FLUSH_S = 1.0
 """The time allowed on shutdown for sending buffered data."""

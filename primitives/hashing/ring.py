@@ -1,6 +1,6 @@
 """The hash ring. Each node has many points on a circle, and a key belongs to the node of the first point at or after the key's hash.
 
-When a node is removed, only its keys move. When a node is added, keys move only to that node.
+When a node is removed, only that node's keys move. When a node is added, all keys that move go to the new node.
 
 Sources: Karger et al., "Consistent Hashing and Random Trees", 1997; Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded
 Loads", 2016.
@@ -41,8 +41,8 @@ A ring replaces its table atomically, so another thread sees the nodes either be
 class HashRing:
     """A consistent hash ring with virtual nodes.
 
-    When a node is removed, only its keys move. When a node is added, keys move only to that node. The ring supports `len`, `in` and
-    iteration over its nodes.
+    When a node is removed, only that node's keys move. When a node is added, all keys that move go to the new node. The ring supports
+    `len`, `in` and iteration over its nodes.
 
     Args:
         nodes: The names of the nodes, or a mapping from names to weights.

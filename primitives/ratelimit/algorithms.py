@@ -22,8 +22,8 @@ COLD_FACTOR = 3
 
 
 class Algorithm(ABC, Generic[S]):
-    """The base class of algorithms that admit a number of units (`count`) per period (`period`, in ticks). The state of an unused or
-    long-idle key is None.
+    """The base class of algorithms that admit a number of units (`count`) per period (`period`, in ticks). The state is None for a key that
+    is new or has been idle for a long time.
     """
 
     def __init__(self, count: int, period: int, burst: int) -> None:
@@ -188,8 +188,8 @@ class SlidingCounter(Algorithm[tuple[int, int, int]]):
         return self.period - now % self.period + (self.period if used else 0) if used or before else 0
 
     def _covered(self, before: int, room: int) -> int:
-        """Returns how many ticks of the previous window can still lie within the last period before that window's weighted usage exceeds
-        the available capacity (`room`).
+        """Returns the largest overlap, in ticks, between the previous window and the last period at which that window's weighted usage
+        still fits into the available capacity (`room`).
         """
         return min(self.period, room * self.period // before) if before else self.period
 

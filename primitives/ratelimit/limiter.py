@@ -59,8 +59,10 @@ WAITERS_MAX = 100_000
 KEYS_MAX = 1_000_000
 """The default for `max_keys`. That many short keys take about 130 MB."""
 UNKNOWN_REFUSED_MAX = 100
-"""Bounds the memory used to track rejections for events. A key that was never admitted is tracked only while fewer than this many keys are
-being rejected, because `max_keys` does not cover such a key.
+"""A bound on the memory that tracks rejected keys for limiter events.
+
+`max_keys` does not count a key that was never admitted. Such a key is therefore tracked only while the number of rejected keys is below
+this bound.
 """
 KEY_LENGTH_MAX = 200
 """The maximum length of a key in a distributed limiter. A longer key is replaced by its hash."""
@@ -122,7 +124,9 @@ Turn = asyncio.Future[None]
 
 
 class WaitingLimiter(Policy):
-    """A limiter whose `async with` blocks and decorated coroutine functions wait until they are admitted. Leaving a block does nothing."""
+    """A limiter whose `async with` blocks and decorated coroutine functions wait until they are admitted. Nothing is released when they
+    finish.
+    """
 
     @abstractmethod
     async def wait(self) -> None: ...
@@ -155,12 +159,12 @@ class RateLimiter(WaitingLimiter):
     Args:
         name: The name of the limiter, for errors, logs and metrics.
         rate: The rate, as a `Rate` or a string such as "100/min".
-        burst: The number of units that can be admitted at once after an idle time. The default is the count of one period. It applies only
-            to "gcra", "leaky-bucket" and "token-bucket".
+        burst: The number of units that can be admitted at once after an idle time. The default is the rate's count per period. It applies
+            only to "gcra", "leaky-bucket" and "token-bucket".
         exact: Whether to guarantee that no interval of one period exceeds the rate. This selects "sliding-log", which stores a timestamp
             for each request.
         algorithm: "gcra" (the default), "leaky-bucket", "token-bucket", "fixed-window", "sliding-counter", "sliding-log" or "warm-up".
-        warm_up: The idle time in seconds after which the limiter starts slowly. This selects "warm-up".
+        warm_up: The idle time in seconds after which the limiter drops to a reduced rate and has to ramp up again. This selects "warm-up".
         max_keys: The maximum number of keys to track, which bounds memory. While that many are in use, new keys are rejected.
         clock: The clock to use, for tests.
 
@@ -385,7 +389,7 @@ class RateLimiter(WaitingLimiter):
             self._drop_unused(self._now())
 
     def _on_forked(self) -> None:
-        """Resets the lock and the waiters, because the child has none of the parent's threads and event loops."""
+        """Resets the lock and the waiters after a fork, because the child process has none of the parent's threads and event loops."""
         self._lock = RLock()
         self._wait_queues = {}
 
@@ -402,7 +406,8 @@ class RateLimiter(WaitingLimiter):
     async def _wait_in_queue(self, key: str, cost: int, timeout: float | None) -> None:
         """Waits in the key's queue until the request is admitted.
 
-        Only the waiter at the head of the queue checks the limit. Whenever a waiter leaves, it wakes the waiter at the head.
+        Only the waiter at the head of the queue checks the limit. A waiter that leaves the queue wakes whichever waiter is then at the
+        head.
         """
         turn: Turn = asyncio.get_running_loop().create_future()
         began, give_up_at, timer = self._now(), None, None

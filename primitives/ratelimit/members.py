@@ -27,8 +27,8 @@ TTL_S = 10.0
 RETRY_MS = 500
 """The backoff after an error from the cluster."""
 WATCHING_MAX = 16
-"""The largest number of processes that use watches rather than polling. With more processes, a delayed update matters little, because one
-additional process changes each share by less than 6%.
+"""The largest number of processes that use watches rather than polling. With more processes, the delay that polling causes matters little,
+because one additional process changes each share by less than 6%.
 """
 POLL_MS = 3_000
 """The interval for polling the process count. It roughly equals the lease renewal interval, so polling at most doubles idle traffic."""

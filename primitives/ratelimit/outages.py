@@ -26,7 +26,7 @@ REFUSALS = Refused, LimitReached
 IN_FLIGHT_MAX = 512
 """The maximum number of rate limit requests in flight to the cluster.
 
-Further requests wait in this process, where they do not delay keep-alives or run into their deadlines.
+Further requests wait in this process, where they neither delay keep-alives nor time out.
 """
 PENDING_MAX = 100_000
 """The maximum number of rate limit requests that are in flight or queued. Each request holds a task of a few kilobytes."""
@@ -59,7 +59,7 @@ class OutageMonitor:
         self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
         self._pending_count = 0
         self._verdict: QuorateError | None = None
-        """The error of the last attempt that got no response, unless the cluster has responded since."""
+        """The error of the last attempt that got no response. It is cleared when the cluster responds."""
 
     async def track(self, request: Awaitable[T]) -> T:
         """Awaits a request to the cluster, and records the response as evidence that the cluster is reachable."""
@@ -117,7 +117,8 @@ class OutageMonitor:
     def _overloads(self) -> list[Overloaded | None]:
         """Returns each client's last Overloaded error.
 
-        A client retries overloaded requests internally, so without this check overload would look like an unresponsive cluster.
+        A client internally retries the requests that fail with Overloaded. Without these errors, an overloaded cluster would look like an
+        unresponsive one.
         """
         return [internals.last_overload() for internals in self._internals]
 

@@ -108,7 +108,9 @@ class OwnedLimits:
             self._key_count += limiter._key_count
 
     def _refuse(self, limit: Definition, reason: str) -> RateLimitDecision:
-        """Logs that the node is full and returns a rejection. No error is raised, because older clients would mistake it for an outage."""
+        """Logs that the node cannot track more limits or keys, and returns a rejection. No error is raised, because older clients would
+        mistake an error for an outage.
+        """
         if (now_ms := self._timing.now_ms()) >= self._warning_due_ms:
             self._warning_due_ms = now_ms + WARNING_MS
             logger().warning("rate limiter is rejecting new keys", name=limit.name, reason=reason)

@@ -164,10 +164,12 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         self._turns = KeyedLocks()
         """The locks that order the waiters for each key."""
         self._taking = KeyedLocks()
-        """The per-key locks that ensure that only one request at a time reserves quota for a key. The other requests share that quota."""
+        """The per-key locks that allow only one request at a time to reserve quota for a key. The other requests then use the quota that it
+        has reserved.
+        """
         self._warning_due_ms = 0
         self._outages: dict[OutageMonitor, int] = {}
-        """The monitors that have detected an outage, each with the time of the next attempt."""
+        """The monitors that have detected an outage, each with the time at which to query the cluster again."""
         self._events: Events[LimiterDisconnected | LimiterReconnected] = Events()
         call_in_forked_child(self)
 

@@ -1,7 +1,7 @@
 """Records how much of a rate limit all processes have used in the last period, by storing one cluster key per use.
 
-A use is one admitted unit in "strict" mode, or one reserved chunk in "quota" mode. Its key exists from before the use until one period
-after it, even if the process crashes. Limiting the number of keys therefore limits the number of uses in any period.
+A use is one admitted unit in "strict" mode, or one reserved chunk in "quota" mode. The key is written before the use and remains until one
+period after the use, even if the process crashes. Limiting the number of keys therefore limits the number of uses in any period.
 
 Keys that are written close together in time form a batch and share a lease. The process revokes the lease one period after the batch's last
 use. If the process dies, the lease expires instead.
@@ -25,9 +25,13 @@ from quorate.primitives.ratelimit.outages import KeyedLocks, OutageMonitor
 BATCHES = 20
 """The number of batches per period. Batching keeps a key alive longer than necessary, on average by 1/40 of the period."""
 BATCH_KEYS_MAX = 5_000
-"""The maximum number of keys in a batch, which is half of a lease's key limit. Every node deletes a full batch in about 15 ms."""
+"""The maximum number of keys in a batch, which is half of the keys that a lease allows. Deleting a full batch takes about 15 ms on each
+node.
+"""
 USES_MAX = 1_000_000
-"""The maximum number of stored keys per rate limit. The count is checked once per batch, so each process can exceed it by one batch."""
+"""The maximum number of stored keys per rate limit. The number of keys is checked once per batch, so each process can exceed this maximum
+by one batch.
+"""
 SPARE_MS = 2_000
 """The margin by which a lease outlasts the rate's period, so that a slow write or a failover does not make the keys expire early."""
 WRITES_MAX = 3

@@ -233,7 +233,7 @@ class CircuitBreaker(BlockPolicy):
         The context manager's `fail` method records a failure without raising an exception.
 
         Raises:
-            BreakerOpen: The breaker rejects the call when the block is entered.
+            BreakerOpen: The breaker rejects the call when the `with` block is entered.
         """
         return CircuitBreakerCall(self)
 
@@ -425,7 +425,7 @@ class CircuitBreaker(BlockPolicy):
 
 
 class CircuitBreakerCall:
-    """The context manager that `CircuitBreaker.call` returns. It records the outcome of one call when the block exits."""
+    """The context manager that `CircuitBreaker.call` returns. It records the outcome of one call when the `with` block exits."""
 
     __slots__ = ("_breaker", "_failure", "_start")
 
@@ -434,7 +434,7 @@ class CircuitBreakerCall:
         self._failure: Exception | None = None
 
     def fail(self, error: Exception) -> None:
-        """Records the call as a failure even though the block raises no exception, for example after an HTTP 503 response.
+        """Records the call as a failure even though the `with` block raises no exception, for example after an HTTP 503 response.
 
         Args:
             error: An exception that describes the failure. It is classified as if the block had raised it.

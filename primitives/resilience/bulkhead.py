@@ -24,7 +24,7 @@ COLLECTION_SHARE_MAX = 0.02
 CLOSING_TURN_COUNT = 3
 """The number of event loop iterations that asyncio needs to close a garbage-collected async generator.
 
-One iteration schedules the closing task, one starts the task, and one runs it.
+The first iteration schedules the task that closes the generator, the second starts that task, and the third runs it.
 """
 
 _collect_at_ns = 0

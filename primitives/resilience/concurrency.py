@@ -31,8 +31,8 @@ class LimitAlgorithm(ABC):
 
     @abstractmethod
     def next(self, limit: float, latency_s: float) -> float:
-        """Returns the new limit after a request has completed in `latency_s` seconds. It is called only if at least half the limit was in
-        use.
+        """Returns the new limit after a request has completed in `latency_s` seconds. This method is called only if the requests in flight
+        amounted to at least half of the limit.
         """
 
 
@@ -203,10 +203,10 @@ class ConcurrencyLimiter(BlockPolicy):
         return int(self._limit)
 
     def request(self) -> RequestBlock:
-        """Returns a context manager that counts its block as one request in flight.
+        """Returns a context manager that counts its `with` block as one request in flight.
 
         Raises:
-            BulkheadFull: On entering the block, the limit is reached.
+            BulkheadFull: The limit has already been reached when the `with` block is entered.
         """
         return RequestBlock(self)
 

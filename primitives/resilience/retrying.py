@@ -1,7 +1,7 @@
 """Retries with exponential backoff and a retry budget.
 
 - A cancellation is never retried.
-- An error after which the call may have taken effect (`definite` is False) is retried only if the call is idempotent.
+- If a failed call may have taken effect (the error's `definite` is False), the call is retried only if it is idempotent.
 - The last exception is raised unchanged, with an added note that gives the attempt number.
 - By default, retries are limited to 20% of the number of calls, so that retries do not prevent an overloaded service from recovering.
 """
@@ -92,7 +92,7 @@ class Retry(Policy):
         backoff: The maximum delay in seconds before the second attempt. The maximum doubles for each further attempt. The actual delay is a
             random value up to the maximum.
         backoff_max: The upper bound of the backoff in seconds. An error whose `retry_after` exceeds this bound is not retried.
-        idempotent: Whether to also retry errors after which the call may have taken effect.
+        idempotent: Whether to retry even if the failed call may have taken effect.
         budget: The retry budget. By default the policy has its own `RetryBudget`.
         is_definite: A function that takes an exception and returns True if the exception means that the call had no effect.
         clock: The clock to use, for tests.

@@ -25,7 +25,8 @@ class Throttle(BlockPolicy):
         name: The name of the throttle, for errors. The default is the name of the first decorated function.
         surplus: The number of calls to send for each call that the server accepts. It must be at least 1.
         period: The length in seconds of the sliding window in which calls are counted.
-        refusals: The exceptions that mean that the server did not accept a call. A timeout of a `Guard` or a `ServiceClient` always counts.
+        refusals: The exceptions that mean that the server did not accept a call. A timeout of a `Guard` or a `ServiceClient` always counts
+            as a refusal.
         clock: The clock to use, for tests.
         rng: The random number generator to use, for tests.
 

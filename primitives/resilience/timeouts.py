@@ -19,7 +19,8 @@ from quorate.primitives.errors import LOCAL_REJECTIONS
 _innermost: ContextVar["TimedBlock | None"] = ContextVar("quorate_innermost_timeout", default=None)
 """The innermost active timeout.
 
-Child tasks need this variable to recognize a timeout, because `TaskGroup` and `wait_for` cancel them without the cancellation message.
+Child tasks need this variable to recognize a timeout, because `TaskGroup` and `wait_for` cancel them without passing on the
+`TimeoutMessage`.
 """
 
 
@@ -92,7 +93,7 @@ class TimedBlock:
         self._timeout_ms = timeout_ms
         self._message = message
         self.cancellation: BlockCancellation | None = None
-        """The object that cancels the block on timeout, or None while the block is not running."""
+        """The object that cancels the `async with` block on timeout, or None while the block is not running."""
         self.enclosing: TimedBlock | None = None
 
     async def __aenter__(self) -> None:

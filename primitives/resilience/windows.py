@@ -97,7 +97,7 @@ class TimeWindow:
                 self._forget()
 
     def _forget(self) -> None:
-        """Drops the time slices that have left the window. The current slice and the nine slices before it are kept."""
+        """Drops the time slices that have left the window. The current slice and the nine previous slices are kept."""
         oldest_ns = self._now() - (SLICES - 1) * self._slice_ns
         while self._slices and self._slices[0][0] <= oldest_ns:
             self._slices.popleft()

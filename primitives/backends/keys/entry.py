@@ -16,7 +16,7 @@ from quorate.primitives.errors import LockLost
 
 
 class QueueEntry:
-    """One contender's key, and the session whose lease the key is attached to."""
+    """The key of one lock contender, together with the session that owns the key's lease."""
 
     session: LeaseSession
     """The current session. The attribute exists once `has_session` is true."""
@@ -32,8 +32,8 @@ class QueueEntry:
         self.writing: WriteBatch | None = None
         """The most recent batch in which this key was written."""
         self.is_repeated = False
-        """True if an earlier attempt may have written the key. In that case, the key's queue position can differ from the revision of the
-        last write.
+        """True if an earlier attempt may have written the key. In that case, the key's queue position can come from that attempt rather
+        than from the last write.
         """
         self._sessions = sessions
 

@@ -1,4 +1,4 @@
-"""Detects that an operator has force-released a lock by deleting its key, and keeps the holder's description up to date."""
+"""Detects that an operator has force-released a lock by deleting its key. This module also keeps the holder's description up to date."""
 
 import asyncio
 from functools import cached_property
@@ -51,7 +51,9 @@ class WatchedHandle(KeyHandle):
         return asyncio.Lock()
 
     async def _write_description(self, *, is_unchanged: bool = False) -> TxnResult:
-        """Writes the holder's description, or only checks the key if `is_unchanged` is true. The transaction fails if the key is gone."""
+        """Writes the holder's description. If `is_unchanged` is true, only checks that the holder's key exists. The transaction fails if
+        the key is gone.
+        """
         async with self._writing:
             key = self.entry.key
             writes = [] if is_unchanged else [commands.put(key, self._waiter.description(), keep_lease=True)]

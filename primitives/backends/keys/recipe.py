@@ -2,9 +2,9 @@
 
 A contender writes a key that is attached to a lease, waits for the keys ahead of it, holds the lock, and finally deletes its key.
 
-The revision that created a key is both the key's position in the queue and its fencing token. The oldest key holds the lock; for a
-semaphore, the oldest `permits` keys do. One deletion therefore both releases the lock and admits the next waiter. The keys of a dead
-process are deleted when its lease expires.
+The revision that created a key is both the key's position in the queue and its fencing token. The contender with the oldest key holds the
+lock. For a semaphore, the oldest `permits` contenders are the holders. One deletion therefore both releases the lock and admits the next
+waiter. The keys of a dead process are deleted when its lease expires.
 
 Subclasses add faster handover (handover/shortcuts.py), lock delay (lock_delay.py) and force-release (force_release.py).
 """
@@ -23,7 +23,7 @@ class KeyWaiter(Waiter):
         super().__init__(entry.wanted, entry.store.timing, process)
         self.entry = entry
         self._older: list[KeyValue] = []
-        """The contenders ahead of this waiter at the last complete read of the queue. The list is empty before such a read."""
+        """The contenders that were ahead of this waiter when it last read the whole queue. The list is empty until the first such read."""
 
     async def _join_and_wait(self) -> LockHandle:
         return self._hold(await self._acquire())

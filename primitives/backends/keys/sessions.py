@@ -23,9 +23,10 @@ RETRY_MS = 200
 BATCH_COUNT_MAX = 64
 """The maximum number of transactions in one batch. A node applies the batch without yielding, in less than a millisecond."""
 CROWDED_COUNT = LEASE_KEYS_MAX // 4
-"""The number of dependents at which a session stops accepting jobs from work queues.
+"""The number of dependents (holders, waiters and jobs) at which a session stops accepting jobs from work queues.
 
-Each job attaches two keys to the lease, so half of the lease's key limit remains available for locks.
+Each job attaches two keys to the lease. With this threshold, jobs use at most half of the keys that a lease allows, which leaves the other
+half for locks.
 """
 
 
@@ -44,7 +45,7 @@ def _fail(parts: list[BatchEntry], error: QuorateError) -> None:
 
 
 class WriteBatch:
-    """The small transactions of one event loop iteration, which are written as one log entry."""
+    """A batch of small transactions that were submitted in one event loop iteration. The batch is written as one log entry."""
 
     def __init__(self) -> None:
         self.names: set[bytes] = set()

@@ -36,7 +36,7 @@ class StoreLease(Protocol):
 
 
 class Notifications(Protocol):
-    """An open subscription."""
+    """An open subscription to the leader's lock notifications."""
 
     reply: object
 

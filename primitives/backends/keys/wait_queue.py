@@ -77,7 +77,9 @@ def first_of(state: QueueState) -> Contender | None:
 
 
 def in_order(found: RangeResult) -> list[KeyValue]:
-    """Returns the keys of the contenders that have not left, oldest first. The marker of a lock delay has no lease, and is skipped."""
+    """Returns the keys of the contenders that are still in the queue, oldest first. The marker key of a lock delay, which has no lease, is
+    skipped.
+    """
     return sorted([item for item in found.items if item.lease and item.value], key=attrgetter("create_revision"))
 
 

@@ -35,7 +35,9 @@ RENEWALS_PER_TTL = 3
 RETRY_MS = 100
 """The backoff before a failed request is retried. Retries continue until the entry expires."""
 LEAVE_S = 0.2
-"""How long a waiter that gives up waits for its queue entry to be removed. After this time, the removal continues in the background."""
+"""The maximum time to wait for a queue entry to be removed after its waiter has given up. After this time, the removal continues in the
+background.
+"""
 POLL_MS = 25
 """The base polling interval when the server does not allow notifications. The interval is multiplied by the waiter's distance from the head
 of the queue.

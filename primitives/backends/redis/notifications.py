@@ -139,7 +139,7 @@ class Notifications:
             woken.set()
 
     def _wake_oldest(self) -> None:
-        """Wakes the first `permits` waiters of each queue. Later waiters cannot have acquired the lock yet."""
+        """Wakes the first `permits` waiters of each queue. The waiters behind them cannot have acquired the lock yet."""
         counts = Counter[tuple[str, str]]()
         for id, wanted in self._wanted.items():
             counts[wanted.kind, wanted.name] += 1

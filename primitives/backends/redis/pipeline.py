@@ -35,8 +35,8 @@ IDLE_MS_MIN = 50
 IDLE_MS_MAX = 10_000
 """The bounds on how long an idle connection stays open.
 
-Within these bounds, the idle timeout equals the age of the pipeline, so a briefly used pipeline closes its connection quickly. A program
-that creates a client for each request therefore does not accumulate connections.
+Within these bounds, the idle timeout equals the time since the pipeline was created, so a pipeline that is used only briefly closes its
+connection quickly. A program that creates a client for each request therefore does not accumulate connections.
 """
 
 
@@ -214,9 +214,9 @@ async def _closing(connection: "AbstractConnection") -> AsyncGenerator[None, Non
 
 
 async def _has_input(connection: "AbstractConnection") -> bool:
-    """Checks an idle connection. If the server has closed it, returns True or raises ConnectionError.
+    """Checks whether the server has closed an idle connection. If so, returns True or raises ConnectionError.
 
-    Both names of the underlying method are supported, because redis-py 8 renamed it.
+    redis-py 8 renamed the method that performs this check, so both method names are supported.
     """
     return bool(await getattr(connection, "can_read" if hasattr(connection, "can_read") else "can_read_destructive")())
 

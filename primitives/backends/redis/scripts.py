@@ -111,7 +111,8 @@ return {{was_there, cannot_publish}}
 """The script that removes an entry from the queue.
 
 It returns two flags, each 1 or 0: whether the entry existed, and whether PUBLISH was refused. The argument "unsure" means that a request to
-join may still be in flight. The script then leaves a deadline behind, which makes JOIN_OR_RENEW reject that request.
+join may still be in flight. The script then keeps a deadline for the entry's ID as a tombstone, so that JOIN_OR_RENEW rejects the late
+request.
 """
 
 LIST = COMMON + "return {redis.call('ZRANGE', queue, 0, -1, 'WITHSCORES'), redis.call('HGETALL', descriptions)}"

@@ -135,7 +135,7 @@ class ZooKeeperBackend(Backend):
 
     @contextmanager
     def _translating_errors(self) -> Iterator[None]:
-        """Translates kazoo errors that are raised inside the block into Quorate errors."""
+        """Translates kazoo errors that are raised inside the `with` block into Quorate errors."""
         try:
             yield
         except exceptions.SessionExpiredError as error:
@@ -151,7 +151,7 @@ class Creation(NamedTuple):
     call: Call
     prefix: str
     folder: Node
-    """The lock's parent node. Its stat was read before the request, and its data is the value that the request writes."""
+    """The lock's parent node, with the metadata (stat) that was read before this request and the data that this request writes."""
     lowest_number: int
 
 

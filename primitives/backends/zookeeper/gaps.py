@@ -48,7 +48,7 @@ class Gaps:
         return self.ranges[0].end if self.ranges and self.ranges[0].start == 0 else 0
 
     def encode(self, count_max: int) -> bytes:
-        """Serializes the first gap and the longest of the other gaps. At most `count_max` other gaps are included."""
+        """Serializes the first gap and up to `count_max` of the other gaps, preferring the longest ones."""
         longest = sorted(self.ranges[1:], key=lambda gap: gap.start - gap.end)[:count_max]
         stored = {"folder": self.folder_id, "foreign": self.foreign_count, "gone": self.ranges[:1] + sorted(longest)}
         return json.dumps(stored, separators=(",", ":")).encode()

@@ -1,7 +1,7 @@
 """Reads a ZooKeeper wait queue at a cost that does not depend on the queue's length.
 
 A queue consists of the children of one parent node, called the folder. ZooKeeper's lock recipe lists all children to find a waiter's
-predecessor. This module does so only while the queue is short. In a long queue, a waiter computes the names of its predecessors from its
+predecessor. This module lists them only while the queue is short. In a long queue, a waiter computes the names of its predecessors from its
 own sequence number, and probes whether those nodes exist:
 
 - A *regular* node is named FOLDER_ID-NUMBER, where FOLDER_ID is the czxid of the folder. The transaction that creates a regular node also
@@ -36,8 +36,8 @@ IS_CONTENDER = re.compile(rf"[0-9a-f]{{{PREFIX_CHARS}}}--?[0-9]+")
 NUMBERS = 2**32
 """Sequence numbers are signed 32-bit integers."""
 REGULAR_NUMBER_MAX = 2**31 - 2**20
-"""The sequence number from which node names are no longer computed, shortly before the counter overflows. Later nodes are found by listing
-the queue.
+"""The upper limit on the sequence numbers for which node names are computed. It is slightly below the point where the counter overflows.
+Nodes with higher numbers are found by listing the queue.
 """
 SHORT_COUNT = 16
 """The maximum number of waiters in a short queue. A short queue is read by listing its nodes, which takes one small request."""
@@ -49,7 +49,7 @@ NAMES_PER_PROBE = 16
 A search switches to listing the queue once its probes have cost as much as a listing would.
 """
 SPARE_GAP_COUNT = 8
-"""The number of extra cache entries for the gaps that waiters leave in the sequence numbers when they give up.
+"""The number of extra cache entries that are reserved for gaps in the sequence numbers. A waiter leaves such a gap when it gives up.
 
 The cache also holds one gap per permit, because holders can release in any order.
 """
@@ -62,7 +62,7 @@ class NodeRemoved(Exception):
 
 
 class QueueView:
-    """A view of one wait queue, covering the nodes that had been created when the parent node was read or written."""
+    """A view of one wait queue. It covers the nodes that were created before this process read or wrote the queue's parent node."""
 
     def __init__(self, session: ZooKeeperSession, path: str, folder: Node, permits: int = 1) -> None:
         stat = folder.stat

@@ -26,7 +26,7 @@ with suppress(ModuleNotFoundError):  # ZooKeeperBackend reports a missing kazoo 
     from kazoo.exceptions import ConnectionLoss, KazooException, NoNodeError, OperationTimeoutError, SessionExpiredError, SessionMovedError
 
     INTERRUPTED = ConnectionLoss, OperationTimeoutError, SessionMovedError
-    """After these errors the request may or may not have been executed, and the session may still be valid."""
+    """The errors after which a request may or may not have been executed. The session may still be valid after such an error."""
 
 RENEWALS_PER_TTL = 3
 READER_TTL_S = 10.0
@@ -150,7 +150,7 @@ class ZooKeeperSession:
 
     @contextmanager
     def reading(self) -> Iterator["ZooKeeperSession"]:
-        """Marks the session as in use for the duration of the block, so that the pool does not close it as idle."""
+        """Marks the session as in use for the duration of the `with` block, so that the pool does not close it as idle."""
         reader = _Reader()
         self.dependents[reader] = None
         try:
@@ -317,7 +317,7 @@ class _Reader:
 
 
 class ZooKeeperSessionPool(SessionPool[ZooKeeperSession]):
-    """The sessions of one backend in one event loop."""
+    """The pool of ZooKeeper sessions that one backend uses in one event loop."""
 
     def __init__(self, hosts: str, options: dict[str, Any], timing: Timing) -> None:
         super().__init__(timing, BackgroundTasks())

@@ -29,7 +29,7 @@ class Claim:
         self.returned_count = 0
         """The number of earlier attempts that were requeued."""
         self.last_error = ""
-        """The error of the previous attempt, if that attempt raised one."""
+        """The error of the previous attempt, if that attempt raised an exception."""
         self.on_lost: Callable[[], None] | None = None
         self._store = store
         self._layout = layout
@@ -49,7 +49,7 @@ class Claim:
 
     @property
     def uncounting(self) -> Operation:
-        """The write that keeps this attempt from counting as a failure."""
+        """The write operation that prevents this attempt from being counted as a failure."""
         return commands.put(self._layout.returned + self.job, b"")
 
     def on_session_lost(self) -> None:
@@ -75,7 +75,7 @@ class Claim:
         return self.is_valid and not final_range(result).items
 
     def release(self, *, is_failure: bool) -> "asyncio.Task[None]":
-        """Returns the job to its original position in the queue, in the background."""
+        """Puts the job back at its original position in the queue. The write runs in the background."""
 
         async def release() -> None:
             await self.end([*self._layout.freeing(self.job), *([] if is_failure else [self.uncounting])])

@@ -43,7 +43,7 @@ class DeadLetter:
 
 
 class DeadLetters:
-    """The dead letters of one queue."""
+    """Provides access to the dead letters of one queue."""
 
     def __init__(self, store: KeyStore, layout: Layout) -> None:
         self._store = store

@@ -29,12 +29,14 @@ After this time, the write continues in the background. Without the wait, a prog
 crashed.
 """
 DEAD_RECHECK_S = 60.0
-"""How long an exhausted job is delayed when the dead letter limit has been reached. A worker then tries to dead-letter it again."""
+"""How long a job that has exhausted its attempts is delayed if the dead letter limit has been reached. After this delay, a worker tries
+again to dead-letter the job.
+"""
 CRASHED = "the worker crashed, lost its lease, or did not record an error"
 
 
 class JobSource(Protocol):
-    """The settings and the storage of the Queue that a job comes from."""
+    """The interface through which a job accesses the settings and the storage of its `Queue`."""
 
     name: str
     ttl: float
@@ -49,11 +51,12 @@ class JobSource(Protocol):
 class Job(RenamedMembers):
     """A job that this process has taken from a `Queue`. Process it inside `async with job:`.
 
-    If the block exits normally, the job is done. If the block raises an exception, the job is retried after a backoff or becomes a dead
-    letter. If the block is cancelled, the job is requeued immediately. The exception or cancellation then propagates.
+    If the `async with` block exits normally, the job is done. If the block raises an exception, the job is retried after a backoff or
+    becomes a dead letter. If the block is cancelled, the job is requeued immediately. The exception or cancellation then propagates.
 
     Raises:
-        JobLost: On entering or leaving the block, this process's lease has expired, so another worker may have taken the job.
+        JobLost: This process's lease is found to have expired when the `async with` block is entered or exited, so another worker may have
+            taken the job.
     """
 
     def __init__(self, queue: JobSource, claim: Claim, items: tuple[KeyValue, ...]) -> None:

@@ -39,7 +39,9 @@ from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.store import KeyStore
 
 JOB_BYTES_MAX = VALUE_BYTES_MAX - 16_384
-"""The maximum size of a job's payload. It leaves room for the job's other keys in a reply, and for the error text in a dead letter."""
+"""The maximum size of a job's payload. The limit leaves room for the job's other keys when the job is read, and for the error text when the
+job becomes a dead letter.
+"""
 SEGMENT = 32
 """The maximum number of jobs whose names share their first SEGMENT_BYTES bytes.
 
@@ -48,7 +50,9 @@ Workers of the previous version must be able to read all such jobs in one page.
 SEGMENT_BYTES = 16
 NAME_BYTES = 33
 POSITIONED = b"n"
-"""The prefix of job names that sort by queue position. It sorts after the hexadecimal names that the previous version writes."""
+"""The prefix of the job names that encode a queue position. These names sort after the hexadecimal names that the previous Quorate version
+writes.
+"""
 IDS_KEPT = 8_192
 """A job's idempotency key is remembered for at least this many subsequent puts, and for at most twice as many."""
 OVERVIEW_ITEMS = 4
@@ -59,7 +63,7 @@ TRIES = b"\0tries"
 
 
 class Overview(NamedTuple):
-    """A queue's counters and its first index entry, as of one revision."""
+    """A summary of a queue at one revision, consisting of the queue's counters and its first index entry."""
 
     revision: int
     put_count: int

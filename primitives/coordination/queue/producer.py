@@ -70,7 +70,7 @@ class Producer:
         self._covered_count = 0
         """The number of `put` calls that were made before the latest request was sent.
 
-        Only these calls are allowed to derive their queue position from the put counter in that request's reply.
+        The reply to that request contains the queue's put counter. Only these calls can derive their queue positions from that value.
         """
         self._latest: Overview | None = None
         self._uncontended_count = 0
@@ -147,7 +147,7 @@ class Producer:
     def _fail(self, error: QuorateError) -> None:
         """Fails every put that was already pending when the failed request was sent.
 
-        Otherwise, during an outage, the pending batches would time out one after another.
+        If these puts stayed pending during an outage, their batches would time out one after another.
         """
         self._uncontended_count = 0
         for put in [put for put in self._waiting if put.is_sent or put.number < self._covered_count]:
@@ -169,7 +169,7 @@ class Producer:
             self._room_wait = None
 
     async def _write_at_head(self, turn: KeyHandle) -> None:
-        """Writes up to one batch of jobs as space becomes free, and then lets the next waiting producer proceed."""
+        """Writes up to one batch of jobs as space becomes free in the queue, and then lets the next waiting producer proceed."""
         left_count = BATCH_JOBS_MAX
         while left_count and self._waiting:
             written_count = await self._write_batch(left_count, turn)
@@ -231,8 +231,8 @@ class Producer:
         return None
 
     def _next_batch(self, count_max: int) -> list[Put]:
-        """Returns the next batch of puts. The batch ends before a repeated idempotency key, so that the next batch detects the
-        duplicate.
+        """Returns the next batch of puts. If two puts have the same idempotency key, the batch ends before the second one, which is then
+        detected as a duplicate in the next batch.
         """
         batch: list[Put] = []
         ids: set[str] = set()

@@ -17,7 +17,9 @@ from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.coordination.queue.layout import CLAIM, NAME_BYTES, POSITIONED, SEGMENT, SEGMENT_BYTES, TRIES, Layout
 
 PAGE_MIN = 3 * SEGMENT + 4
-"""The number of keys in the first page of a scan. It covers SEGMENT jobs with three keys each, plus the first keys of the next job."""
+"""The number of keys in the first page of a scan. The page is large enough for SEGMENT jobs with three keys each, plus the first keys of
+the next job.
+"""
 PAGE_MAX = 3_200
 """The maximum number of keys in a page of a scan. The page size doubles up to this limit, so that a long scan needs few round trips."""
 REPAIRED_MAX = 160

@@ -27,12 +27,15 @@ from quorate.primitives.coordination.turns import run_in_turn, run_in_turn_unles
 from quorate.primitives.errors import Busy
 
 CLOCK_CHECK_MS = 60_000
-"""The maximum interval between clock checks while waiting for a delayed job. The clock can be adjusted, or the machine suspended."""
+"""The maximum interval between clock checks while a worker waits for a delayed job. The checks are needed because the clock can be adjusted
+and the machine can be suspended.
+"""
 WAITING_SUFFIX, POLLING_SUFFIX = "\1waiting", "\1polling"
-"""The suffixes that are appended to a work queue's name to name its wait queues for blocking and non-blocking workers.
+"""The suffixes that form the names of a work queue's two wait queues, one for blocking workers and one for non-blocking workers.
 
-A non-blocking worker must not queue behind a blocking worker. Neither kind is allowed to queue behind a worker of the previous version,
-which never takes a delayed job. Because these names start with the work queue's name, the permissions for that name also cover them.
+A non-blocking worker must not wait behind a blocking worker. No worker is allowed to wait behind a worker of the previous Quorate version,
+because that version never takes delayed jobs. The names of the wait queues start with the work queue's name, so the work queue's
+permissions also cover them.
 """
 
 

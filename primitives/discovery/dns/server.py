@@ -1,7 +1,7 @@
 """A DNS server for the registered instances, for programs that only support DNS. See RFC 1035, 2782, 6891 and 7766.
 
-- The server responds from memory. If the cluster has not confirmed the data recently, the response states its age (RFC 8914). If the data
-  is too old, the response is SERVFAIL.
+- The server responds from memory. If the cluster has not confirmed the data recently, the response states the age of the data (RFC 8914).
+  If the data is too old, the response is SERVFAIL.
 - A response that is too large for the client is truncated, and has the TC bit set.
 """
 
@@ -45,7 +45,7 @@ UDP_BYTES_MAX = 1_232
 """The maximum datagram size with EDNS. Larger datagrams are fragmented in transit, and fragments are often lost."""
 TCP_BYTES_MAX = 65_535
 TARGETS_MAX = 32
-"""The maximum number of SRV targets whose addresses are added to a response. More would rarely fit into a datagram."""
+"""The maximum number of SRV targets whose addresses are added to a response. More addresses would rarely fit into a datagram."""
 RECORD_BYTES_MIN = 16
 """The minimum size of an answer record, which bounds the number of records that can fit into a response."""
 LENGTH_BYTES = 2

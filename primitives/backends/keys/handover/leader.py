@@ -1,10 +1,11 @@
 """Tracks the wait queues of locks, semaphores and elections in a key-value state machine, and reports when a contender is admitted.
 
-A contender is admitted (acquires the lock) when its key is committed and enough older keys have been deleted or announced as released.
-These events are never undone, so a notification is correct even if this node is no longer the leader.
+A contender is admitted (acquires the lock) when its key is committed and enough older contenders have either deleted their keys or
+announced their release to the leader. These events are never undone, so a notification is correct even if this node is no longer the
+leader.
 
-The tracker's state is not replicated. The next leader rebuilds the queues from the keys, and a lost announcement only delays the next
-holder until the release is committed. The work per change does not depend on the queue's length.
+The tracker's state is not replicated. The next leader rebuilds the queues from the keys, and if an announcement is lost, the next holder
+merely waits until the release is committed. The work per change does not depend on the queue's length.
 """
 
 from collections import OrderedDict
@@ -39,7 +40,7 @@ class _Member:
 
 
 class LockQueue:
-    """The holders and waiters of one lock, oldest first."""
+    """The wait queue of one lock. It contains the holders and waiters, oldest first."""
 
     def __init__(self) -> None:
         self.admitted: OrderedDict[bytes, _Member] = OrderedDict()
@@ -98,7 +99,7 @@ class LockQueue:
 
 
 def state_of(items: Iterable[KeyValue], revision: int, key: bytes) -> QueueState:
-    """Returns the state of a queue, given all of its contenders with the oldest first."""
+    """Computes the state of a queue from the list of all its contenders, which must be sorted oldest first."""
     queue, descriptions = LockQueue(), {}
     for item in items:
         queue.append(item.key, item.value, item.create_revision)

@@ -72,7 +72,9 @@ class NotifiedWaiter(KeyWaiter):
         return WatchedHandle(self, token, self._settled_ms)
 
     async def _notification(self, revision: int) -> int | None:
-        """Waits for the leader's notification. Halfway to the timeout, looks up the current holder for use in the error message."""
+        """Waits for the leader's notification. When half of the timeout has elapsed, looks up the current holder so that a timeout error
+        can name it.
+        """
         store = self.entry.store
 
         async def find_holder() -> None:

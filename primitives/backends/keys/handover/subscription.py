@@ -24,7 +24,7 @@ class TurnSubscription:
         self._loop = asyncio.get_running_loop()
         self._expected: dict[bytes, asyncio.Future[int | None]] = {}
         self._waiting: dict[bytes, int] = {}
-        """The revision at which each waiting key was written. Only keys whose write is committed are included."""
+        """The revision at which each waiter's key was written. Only keys whose write is committed are included."""
         self._revision = 0
         """The revision at which the latest subscription began."""
         self._present: set[bytes] = set()
