@@ -42,7 +42,7 @@ class Durations:
 
 @dataclass
 class System:
-    """A cluster together with one client. Results are reported per system."""
+    """A system under test, which is a cluster together with one client. Results are reported per system."""
 
     name: str
     cluster: "Cluster"

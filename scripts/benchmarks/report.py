@@ -140,8 +140,8 @@ class Report:
         self._console.print(table)
 
     def _engines(self, results: Results, op: str, title: str) -> None:
-        """Prints each engine's results divided by Raft's results. Note that the table printed by `_ratios` has Raft in the numerator
-        instead.
+        """Prints each engine's results divided by Raft's results. The table printed by `_ratios` divides the other way round, with Raft in
+        the numerator.
         """
         engines = [system for system in results.systems(op) if system.startswith("quorate-")]
         if not engines:

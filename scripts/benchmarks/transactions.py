@@ -84,7 +84,7 @@ class MemoryLog(CoordinatorLog):
 
 
 class OnePutLog(MemoryLog):
-    """A coordinator log that does not register transactions, and performs one replicated `put` for each decision."""
+    """A coordinator log that performs one replicated `put` for each decision and writes nothing when a transaction begins."""
 
     async def decide(self, gid: str, *, commit: bool, timeout: float, **more: object) -> tuple[Outcome, str]:
         await self._client.group(DEFAULT_GROUP).put("bench/decision", gid)

@@ -52,7 +52,9 @@ class Laboratory:
     seed: int
     recorder: Recorder = field(init=False)
     keys: str = field(init=False)
-    """The prefix of all keys in the recorded history. It is unique, so every value that is read was written during this recording."""
+    """The prefix of all keys in the recorded history. Each recording has its own prefix, so clients never read a value from an earlier
+    recording.
+    """
     driver: Driver = field(init=False)
     """The load driver, which records the start and end time of each call."""
 
@@ -117,7 +119,7 @@ class Laboratory:
     async def phase(self, fault: str, seconds: float) -> tuple[tuple[str, ...], Mapping[str, int]]:
         """Injects a fault and measures the load for the given number of seconds. If `fault` is empty, no fault is injected.
 
-        Returns a pair: a table row that matches `PHASE_HEADING`, and counts of what the fault affected.
+        Returns a pair: a table row that matches `PHASE_HEADING`, and counts of the fault's effects, such as delayed frames.
         """
         errors_before = self.driver.errors.total()
         self.driver.begin_measuring()

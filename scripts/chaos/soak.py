@@ -101,8 +101,8 @@ def unexpected_exits(lab: Laboratory) -> str:
 
 
 async def compact(lab: Laboratory) -> None:
-    """Deletes the keys that the current recording wrote, and compacts the store's revision history. Any memory growth that remains then
-    indicates a leak.
+    """Deletes the keys that the current recording wrote, and compacts the store's revision history. Memory that keeps growing despite this
+    cleanup indicates a leak.
     """
     async with connect(lab.cluster.endpoints) as client:
         await client.delete_prefix(lab.keys)

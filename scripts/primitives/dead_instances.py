@@ -41,7 +41,7 @@ asyncio.run(main())
 
 
 class CallerStats:
-    """The statistics of one caller, including the last time that the caller was given the address of the killed instance."""
+    """The statistics of one caller, including the time at which the caller last received the address of the killed instance."""
 
     def __init__(self) -> None:
         self.last = 0.0

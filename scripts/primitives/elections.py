@@ -36,8 +36,8 @@ class Resource:
 def show(name: str) -> None:
     """Runs one election algorithm through a partition and prints a table row.
 
-    The row shows the leader before the partition, the leaders three seconds after it starts, and the result of a late write by the old
-    leader.
+    The row shows the leader before the partition, the leaders three seconds after the partition starts, and the result of a late write by
+    the old leader.
     """
     nodes = election_cluster(name, SEED, nodes=NODES)
     old = settled_leader(nodes, SEED)

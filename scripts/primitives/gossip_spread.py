@@ -35,7 +35,7 @@ STYLE = """
 
 
 class Moment(NamedTuple):
-    """The status of the killed node as seen by each surviving node at one moment. `ms` is the time since the kill, in milliseconds."""
+    """A snapshot of how each surviving node sees the killed node. `ms` is the time since the kill, in milliseconds."""
 
     ms: int
     statuses: Sequence[Status]

@@ -29,7 +29,9 @@ class Measured(NamedTuple):
     """The guaranteed maximum number of allowed requests in any second, as long as the cluster is reachable."""
     most: int
     per_s: float
-    """The average number of allowed requests per second, measured before the processes pause."""
+    """The average number of allowed requests per second. It is measured up to the point near the end of the run at which all processes
+    briefly stop sending requests.
+    """
     entries_per_use: float
     cut_off_count: int
     """The number of times that a process was disconnected from the cluster."""

@@ -12,7 +12,9 @@ PAGE = Path(__file__).parents[2] / "docs/images/limits.svg"
 COUNT = 10
 PERIOD_MS = 1_000
 REQUESTS_MS = [*range(700, 2_400, 20), *range(3_200, 4_300, 20)]
-"""The request times of a client that far exceeds the limit. The client starts shortly before a second boundary, and pauses once."""
+"""The request times of a client that far exceeds the limit. The client starts just before the end of a one-second window, and later stops
+sending for a while.
+"""
 END_MS = 4_500
 LIMITERS: dict[str, dict[str, object]] = {
     "burst=10 (default)": {},

@@ -17,7 +17,7 @@ from quorate.testkit.databases.servers import PostgreSQL, Server, running
 
 BALANCE = 1_000
 VOTE_S = 0.5
-"""How long the `shop` database takes to prepare a transaction. Its vote is delayed by this time."""
+"""How long the `shop` database takes to prepare a transaction, and therefore to cast its two-phase commit vote."""
 TABLE = f"""
     CREATE TABLE account(id INT PRIMARY KEY, balance INT NOT NULL CHECK (balance >= 0), held INT NOT NULL DEFAULT 0 CHECK (held >= 0));
     INSERT INTO account VALUES (1, {BALANCE})
@@ -42,8 +42,8 @@ async def naive_payment(bank: str, shop: str, cents: int, *, service_s: float = 
 
 
 class BankAndShop:
-    """The two databases and the cluster. The `bank` and `shop` attributes are URLs for asyncpg, and the `url` method returns a URL for
-    SQLAlchemy.
+    """The environment of a demo, which consists of two databases and a cluster. The `bank` and `shop` attributes are URLs for asyncpg, and
+    the `url` method returns a URL for SQLAlchemy.
     """
 
     def __init__(self, server: Server, cluster: LocalCluster) -> None:

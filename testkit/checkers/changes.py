@@ -117,19 +117,19 @@ def as_tuple(value: object, count: int | None = None) -> tuple[object, ...]:
     length.
     """
     if not isinstance(value, tuple) or count not in (None, len(value)):
-        raise TypeError("expected a tuple")
+        raise TypeError(f"expected a tuple{'' if count is None else f' of {count} items'}, got {value!r:.100}")
     return value
 
 
 def as_key(value: object) -> Key:
     if not isinstance(value, str | bytes):
-        raise TypeError("expected a key")
+        raise TypeError(f"a key must be a string or bytes, got {value!r:.100}")
     return value
 
 
 def as_integer(value: object) -> int:
     if type(value) is not int:
-        raise TypeError("expected an integer")
+        raise TypeError(f"expected an integer, got {value!r:.100}")
     return value
 
 
@@ -194,7 +194,7 @@ def _transaction(access: Access) -> None:
     succeeded, results, revision = as_tuple(access.operation.result, 3)
     chosen, answer = as_tuple(then if succeeded else otherwise), as_tuple(results)
     if len(chosen) != len(answer):
-        raise ValueError("expected one result for each step")
+        raise ValueError(f"a transaction must have one result per step, got {len(answer)} results for {len(chosen)} steps")
     for step, result in zip(chosen, answer):
         _step(access, as_tuple(step), result)
     access.revision = as_revision(revision)
@@ -220,7 +220,9 @@ def _step(access: Access, step: tuple[object, ...], result: object) -> None:
         case ("prefix", beginning, _):
             _range(access, prefix(encoded(as_key(beginning))), result)
         case _:
-            raise ValueError("expected a transaction step")
+            raise ValueError(
+                f"a transaction step must be a put, get, delete, range, prefix or delete_range with its arguments, got {step!r:.100}"
+            )
 
 
 def _range(access: Access, bounds: Bounds, result: object) -> None:

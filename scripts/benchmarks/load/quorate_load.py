@@ -129,8 +129,8 @@ class Load:
     async def failover(self, count: int, kill_at_s: float, seconds: float) -> str:
         """Runs several write loops during a leader failure. `count` is the number of loops.
 
-        It also starts a probe write every 10 ms, without waiting for the previous probe. Returns the wall-clock times of the successful
-        writes in microseconds, one per line.
+        This method also starts a probe write every 10 ms, without waiting for the previous probe. Returns the wall-clock times of the
+        successful writes in microseconds, one per line.
         """
         cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(count)]

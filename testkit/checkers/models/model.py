@@ -25,8 +25,7 @@ This is only an optimization. Returning any other state is also correct.
 
 
 class Undecided(Exception):
-    """Raised when the model cannot determine what an operation with an unknown outcome would do, because the history lacks the necessary
-    information.
+    """The effect of an operation with an unknown outcome depends on information that is not in the history.
 
     `args[0]` describes the missing information. The search skips the operation. If the search then finds no valid order, it reports
     UNKNOWN.
