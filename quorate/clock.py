@@ -122,10 +122,10 @@ class LoopTiming:
 
     @cached_property
     def _first_loop(self) -> "AbstractEventLoop":
-        """The event loop that was running at the first `call_at`.
+        """The event loop that was running when `call_at` was first called.
 
-        The loop is cached because looking it up costs a system call. The fault injection proxy has only one loop, and calls `call_at` for
-        each delayed frame.
+        The loop is cached because looking it up costs a system call. This is safe for the fault injection proxy, which has only one loop
+        and calls `call_at` for each delayed frame.
         """
         return self._running_loop()
 
@@ -145,7 +145,9 @@ class SkewedClock:
         return now_ms + self._ahead_ms(now_ms)
 
     def skew(self, *, offset_ms: int = 0, drift_ppm: int = 0) -> None:
-        """Sets the offset from the true time and the drift, replacing any earlier skew. Without arguments, it corrects the clock."""
+        """Sets the clock's offset from the true time and its drift rate, replacing any earlier values. A call without arguments resets the
+        clock to the true time.
+        """
         self._since_ms, self._offset_ms, self._drift_ppm = self._clock.now_ms(), offset_ms, drift_ppm
 
     @property

@@ -161,8 +161,8 @@ class ProtocolError(QuorateError):
 
 
 BASE_CODE_DETAIL = "nearest"
-"""The key in an error's `details` under which the code of its nearest base class is stored. Only the classes of this module count as base
-classes.
+"""The key in an error's `details` that holds the code of the error's nearest base class. Only the classes defined in this module count as
+base classes.
 """
 
 

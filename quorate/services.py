@@ -65,8 +65,8 @@ def with_client(context: "Context", work: "Callable[[Client], Awaitable[T]]", *,
 if not TYPE_CHECKING:  # A type checker accepts any name, even a mistyped one, from a module that has __getattr__.
 
     def __getattr__(name: str) -> object:
-        """Imports `Replica` lazily, so that CLI commands of services do not load it. It is slow to import and is needed only for
-        annotations.
+        """Imports `Replica` on first use, so that the CLI commands of a service do not load it. The class is slow to import and is needed
+        only for type annotations.
         """
         if name != "Replica":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -111,9 +111,7 @@ def parse_whole_number(value: object) -> int:
 
 
 def parse_duration(value: object, unit: str = "s", *, signed: bool = False, years_max: int = YEARS_MAX) -> float:
-    """Parses a duration such as `30s`, `1.5h` or `1m30s`, and converts it to the given unit. A number without a unit is taken to be in that
-    unit already.
-    """
+    """Parses a duration such as `30s`, `1.5h` or `1m30s`, and converts it to the given unit. A plain number is interpreted in that unit."""
     expected = f"a duration such as 500ms, 30s or 1m30s, or a number of {'seconds' if unit == 's' else unit}"
     seconds = parse_quantity(value, {**SECONDS, "": SECONDS[unit]}, expected=expected, signed=signed, summed=True)
     if re.fullmatch(r"[^a-zA-Z]*M\s*", str(value)):
@@ -129,8 +127,8 @@ def parse_whole_duration(value: object, unit: str) -> int:
 
 
 def parse_size(value: object, unit: str = "B") -> int:
-    """Parses a size such as `1GiB`, `512 MB` or `2Gi`, converts it to the given unit, and rounds it. A number without a unit is taken to be
-    in that unit already.
+    """Parses a size such as `1GiB`, `512 MB` or `2Gi`, converts it to the given unit, and rounds the result. A plain number is interpreted
+    in that unit.
     """
     expected = f"a size such as 512MiB or 1GB, or an integer number of {'bytes' if unit == 'B' else unit}"
     found = parse_quantity(value, {**BYTES, "": BYTES[unit.lower()]}, expected=expected)

@@ -162,7 +162,7 @@ class Progress:
     recently_active: bool = True
     """True if the leader has heard from the peer recently."""
     caught_up: bool = True
-    """True if the peer has the leader's whole log, or follows closely enough that it would not delay commits."""
+    """True if the peer has the leader's whole log, or lags so little that it would not delay commits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,13 +340,13 @@ class PrimaryReport:
     commit: int = 0
     """The highest commit index that the primary has announced with its entries."""
     acknowledged: int = 0
-    """The commit index in the latest heartbeat. The primary caps this index at the last entry that this replica has acknowledged."""
+    """The commit index in the latest heartbeat. The primary never sends a value above the last index that this replica has acknowledged."""
 
 
 @runtime_checkable
 class HearsPrimary(Core, Protocol):
-    """A core whose followers do not serve read barriers. The runtime cannot use a barrier to check that such a follower has caught up, so
-    it uses `primary_report` instead.
+    """A core whose followers do not serve read barriers. To check whether such a follower has caught up, the runtime reads `primary_report`
+    instead of requesting a barrier.
     """
 
     @property

@@ -111,7 +111,7 @@ class RenumberedMachine(StateMachine, Protocol):
 
 @runtime_checkable
 class ShrinkingMachine(StateMachine, Protocol):
-    """A state machine that has commands which add no data, such as deletes. These commands are accepted even while the cluster is low on
+    """A state machine in which some commands, such as deletes, add no data. These commands are accepted even while the cluster is low on
     disk space or over its storage quota.
     """
 
@@ -139,9 +139,11 @@ class MemoryUse(NamedTuple):
 
 @runtime_checkable
 class MeasuredMachine(StateMachine, Protocol):
-    """A state machine that reports its own size for the storage quota. For any other machine, the quota uses the size of the newest
-    snapshot.
+    """A state machine that reports its own size for the storage quota. If a machine does not implement this interface, the size of its
+    newest snapshot is used instead.
     """
 
     def memory_use(self) -> MemoryUse:
-        """Returns the current size of the state. The quota calls this method often, so it must not iterate over all items."""
+        """Returns the current size of the state. This method is called often to enforce the storage quota, so it must not iterate over all
+        items.
+        """

@@ -9,7 +9,9 @@ NodeId = str
 """The name of a node, as shown to users and sent on the wire. Each member also has a numeric ID, `Member.number`."""
 
 Token = int
-"""The identifier of a request to a core. For a proposal, it is the ID that `origin` returns. Other tokens only need to be unique."""
+"""The identifier of a request to a core. For a proposal, the token is the ID that the function `origin` returns. For other requests, it can
+be any unique number.
+"""
 
 COUNTER_BITS = 36
 """The width of the counter in a proposal ID (see `origin`), in bits.

@@ -73,7 +73,9 @@ class ClosingRound:
 
 
 class Coordinator:
-    """The leader's duties in addition to those of Multi-Paxos. Its state belongs to one ballot, and `begin` resets it."""
+    """Performs the leader's duties that Fast Paxos adds to Multi-Paxos. The coordinator's state belongs to one ballot, and the method
+    `begin` resets it.
+    """
 
     def __init__(
         self,
@@ -104,7 +106,7 @@ class Coordinator:
         self.tails: dict[NodeId, int] = {}
         """The highest slot in which each acceptor has reported a vote in the current fast round."""
         self.since: int | None = None
-        """The timer tick since which the next slot has had votes but no chosen value, or None."""
+        """The timer tick at which the next undecided slot was first seen to have votes, or None if it has none."""
         self.fast_at = 0
         """The earliest timer tick at which the next fast round may start."""
         self.losses = self.collisions = self.steady = 0
@@ -222,7 +224,7 @@ class Coordinator:
             self._request_reports(self.closing)
 
     def _queue_own(self, me: Leader) -> None:
-        """Queues the values that this node proposed but that won no slot in a fast round. They get a slot in a classic round."""
+        """Queues this node's own values that won no slot in a fast round, so that they get a slot in a classic round."""
         stage = self.voting.stage
         if stage is None or stage.is_fast or not self.proposer.pending:
             return
@@ -246,7 +248,9 @@ class Coordinator:
     # During a fast round
 
     def _watch(self, me: Leader) -> None:
-        """Adopts the chosen values in slot order, and starts recovery for a slot that has collided or has stayed undecided for too long."""
+        """Adopts the chosen values in slot order. If the votes in a slot have collided, or the slot has stayed undecided for too long, it
+        starts recovery.
+        """
         state, voting = self.state, self.voting
         before = me.opened
         while self.proposals.is_within_reach(me, slot := me.opened + 1):
@@ -391,7 +395,9 @@ class Coordinator:
             closing.complete.add(sender)
 
     def _finish(self, me: Leader, closing: ClosingRound) -> None:
-        """Decides all slots that have a reported vote, and then resumes proposing. This happens once a quorum has reported its votes."""
+        """Decides all slots that have a reported vote, and then resumes proposing. This method is called once a quorum has reported its
+        votes.
+        """
         state = self.state
         node, voters = state.node, state.governing(closing.first).voters
         if state.promise_durable and node not in closing.complete:

@@ -36,7 +36,7 @@ class FastAcceptor(Acceptor):
 
 
 class FastLeaderHandler(PaxosLeaderHandler):
-    """Tracks a leader's peers, and sends them its announcements and values."""
+    """Tracks a leader's peers, and sends them proposed values and the announcements of fast rounds."""
 
     coordinator: Coordinator
 

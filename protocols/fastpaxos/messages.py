@@ -37,8 +37,8 @@ class Any(Message):
 
 @message(202)
 class Values(Message):
-    """The packed values that a proposer submits in a fast round. The values have no slots yet. The other fields are copied from the `Any`
-    message that started the round.
+    """Carries the encoded values that a proposer submits in a fast round. The values have no slots yet. The other fields are copied from
+    the `Any` message that started the round.
     """
 
     ballot: int
@@ -74,9 +74,9 @@ class Close(Message):
 
 @message(205)
 class Closed(Message):
-    """Phase 1b: the sender has stopped voting in the round, and reports its packed votes for the slots `first` to `through`.
+    """Phase 1b: the sender has stopped voting in the round, and reports its encoded votes for the slots `first` to `through`.
 
-    The acceptor's highest vote is in slot `last`. The coordinator must request the votes above `through` separately.
+    The sender's highest vote is in slot `last`. The coordinator must request the votes above `through` separately.
     """
 
     ballot: int
@@ -89,9 +89,10 @@ class Closed(Message):
 
 @message(206)
 class FastHeartbeatReply(Message):
-    """The `HeartbeatReply` of Multi-Paxos, plus the highest slot (`tail`) in which the sender has voted in the fast round `stage`.
+    """A heartbeat reply that has the fields of `HeartbeatReply` in Multi-Paxos and two more. `stage` is the number of a fast round, and
+    `tail` is the highest slot in which the sender has voted in that round.
 
-    Any slot up to `tail` may have been chosen without the leader's knowledge.
+    Any slot up to `tail` may have been decided without the leader's knowledge.
     """
 
     ballot: int

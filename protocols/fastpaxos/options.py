@@ -33,7 +33,9 @@ class FastPaxosOptions(MultiPaxosOptions):
     pause_ticks: int = 20
     """How long classic rounds are used after a fast round has lost votes. The time doubles with each consecutive failure."""
     collisions_max: int = 16
-    """The number of collisions after which the coordinator starts a new fast round, so that all acceptors assign the same slots again."""
+    """The number of collisions after which the coordinator starts a new fast round. A new round gives all acceptors the same first slot, so
+    their slot assignments agree again.
+    """
 
     def __post_init__(self) -> None:
         MultiPaxosOptions.__post_init__(self)

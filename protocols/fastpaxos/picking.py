@@ -67,7 +67,9 @@ def pick(slots: range, reports: Reports, count: int, taken: Container[int], rule
 
 
 def _origins(slots: range, reports: Reports) -> tuple[dict[int, Round], dict[int, set[NodeId]]]:
-    """Returns two mappings by value ID: the highest round in which the value has a vote, and its voters in that round within `slots`."""
+    """Returns two mappings that are keyed by value ID. The first gives the highest round in which the value has a vote. The second gives
+    the acceptors that voted for the value in that round, in any of the given slots.
+    """
     latest: dict[int, Round] = {}
     voters: dict[int, set[NodeId]] = {}
     for acceptor, report in reports.items():

@@ -20,7 +20,7 @@ GIVE_UP_TIMEOUTS = 10
 
 @dataclass(slots=True)
 class PendingValue:
-    """A value of this node that is not known to be chosen yet."""
+    """A value that this node has proposed and that is not yet known to be chosen."""
 
     data: bytes
     since: int
@@ -30,8 +30,8 @@ class PendingValue:
 
 
 class Proposer:
-    """Tracks the client proposals that this node submits in fast rounds. The proposals of a leader in classic rounds are handled by
-    Multi-Paxos.
+    """Tracks the client proposals that this node submits in fast rounds. In classic rounds, the Multi-Paxos code handles the leader's
+    proposals instead.
     """
 
     def __init__(self, state: FastState, voting: FastVoting) -> None:
@@ -60,8 +60,8 @@ class Proposer:
             self.voting.chosen.clear()
 
     def on_snapshot_installed(self) -> None:
-        """Abandons all pending values after a snapshot was installed. The snapshot may contain any of these values, so their outcome is
-        uncertain.
+        """Abandons all pending values after a snapshot was installed. The node cannot tell whether the snapshot includes them, so their
+        outcome is uncertain.
         """
         self.pending.clear()
         self._fresh.clear()
@@ -117,7 +117,9 @@ class Proposer:
         self.voting.vote(values)
 
     def _flush_classic(self, stage: Stage, tokens: list[Token]) -> None:
-        """Forwards previously sent values to the leader while there is no fast round. Values that were never sent are refused."""
+        """Forwards this node's pending values to the leader while there is no fast round. This applies only to values that have been sent
+        before. New proposals are refused.
+        """
         state = self.state
         for token in [token for token in tokens if self.pending[token].sent_for is None]:
             self._drop(token)

@@ -48,7 +48,7 @@ class FastProposals(Proposals):
         self.sent_before: set[Token] = set()
         """The IDs of resent values that have been queued for a slot since the last fast round. They are kept to detect duplicates."""
         self.never_sent_fast: set[Token] = set()
-        """This node's own proposals that were never sent for a fast round. Each gets at most one slot."""
+        """This node's own proposals that were never submitted in a fast round. Each of these proposals is assigned at most one slot."""
 
         self.fast_chosen: set[int] = set()
         """The slots above the commit index that a fast round has already decided."""

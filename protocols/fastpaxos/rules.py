@@ -32,15 +32,15 @@ class FastRules(Rules):
     def stage_to_persist(self, stage: int) -> int:
         """Returns the fast round number to store in the hard state.
 
-        Other nodes may rely on an acceptor having left a round only after this number is durable (2.2).
+        An acceptor must not report that it has stopped voting in a round until this number is durable (2.2).
         """
         return stage
 
     def may_enter(self, stage: int, promised: int) -> bool:
         """Returns True if the acceptor may start voting in the fast round numbered `stage`.
 
-        An acceptor does not re-enter a round after a restart, because it might have cast votes that never reached its disk. It does not
-        enter a round that it has closed either (2.2: at most one vote per round, and none below a promise).
+        After a restart, an acceptor does not vote in the same round again, because it might have cast votes that never reached its disk. It
+        also does not vote in a round that has been closed (2.2: at most one vote per round, and none below a promise).
         """
         return stage > promised
 
@@ -71,8 +71,8 @@ class FastRules(Rules):
         return opened >= end
 
     def closes_at(self, reported: int, opened: int) -> int:
-        """Returns the last slot that must be decided before the next round starts. This is the highest slot with a proposal or a reported
-        vote.
+        """Returns the last slot that must be decided before the next round starts. This is the highest slot that has either a proposal or a
+        vote in an acceptor's report.
         """
         return max(reported, opened)
 
@@ -121,6 +121,7 @@ class FastRules(Rules):
     def may_drop(self, index: int, commit: int, fast_window: int) -> bool:
         """Returns True if the slots up to `index` may be compacted.
 
-        Their values might also have votes in the next `fast_window` slots, so those slots must be chosen first ("One slot per value").
+        A value that won one of these slots might also have votes in the next `fast_window` slots. Compaction must wait until those later
+        slots are decided too (see "One slot per value" in the package docstring).
         """
         return index + fast_window <= commit + 1

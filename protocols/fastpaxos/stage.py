@@ -23,7 +23,7 @@ class Stage:
     first: int
     through: int
     following: int
-    """The slot for the next value that arrives."""
+    """The slot that the local acceptor will assign to the next value that arrives."""
     votes_here: bool = False
     """True if the local acceptor votes in this round."""
     slots: dict[int, int] = field(default_factory=dict)
@@ -34,10 +34,10 @@ class Stage:
     tail: int = 0
     """The highest slot in which the local acceptor has voted, in the fast round or in its recovery round."""
     waiting: deque[Entry] = field(default_factory=deque)
-    """The values that have no slot yet, in order of arrival."""
+    """The values that are waiting for a slot, in order of arrival."""
     waiting_bytes: int = 0
     data: dict[int, bytes] = field(default_factory=dict)
-    """The data of the values that have arrived and are not chosen yet, by value ID."""
+    """The payload of each value that has arrived but has not been chosen yet, by value ID."""
     chosen: set[int] = field(default_factory=set)
     """The IDs of the values that were chosen in a slot from `first` on."""
     proposed: set[int] = field(default_factory=set)
@@ -48,7 +48,7 @@ class Stage:
     voted: dict[NodeId, set[int]] = field(default_factory=dict)
     """The IDs of the values that each acceptor has voted for in the fast round. An acceptor votes for a value in only one slot."""
     highest: int = 0
-    """The last slot in `votes`."""
+    """The highest slot for which `votes` has recorded a vote."""
 
     @property
     def is_fast(self) -> bool:

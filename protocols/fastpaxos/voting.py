@@ -35,7 +35,7 @@ class FastVoting:
         self.fresh: list[tuple[int, int, int]] = []
         """The votes cast during the current batch of inputs, as (round number, slot, value ID)."""
         self.noted = state.commit
-        """The slot up to which chosen values have been recorded."""
+        """The highest slot whose chosen value has been recorded by `note_chosen`."""
         self.chosen: list[int] = []
         """The IDs of the values that were chosen since the proposer last checked."""
         self._pruned = state.commit
@@ -102,7 +102,9 @@ class FastVoting:
         self.vote_for_waiting()
 
     def vote_for_waiting(self) -> None:
-        """Assigns slots to waiting values up to the `fast_window` limit. This method is called again whenever more slots are chosen."""
+        """Assigns slots to the waiting values, up to `fast_window` slots above the commit index. This method is called again whenever more
+        slots are decided.
+        """
         state, stage = self.state, self.stage
         if stage is None or not stage.waiting or not stage.votes_here:
             return
@@ -227,7 +229,7 @@ class FastVoting:
                 self._announce_votes(Voted(stage.ballot, number, slots[0], origins), after_sync=False)
 
     def own_votes(self, durable: list[Entry]) -> None:
-        """Records that these local fast votes are durable."""
+        """Records that the given fast votes of this node have become durable."""
         stage, state = self.stage, self.state
         if stage is None:
             return

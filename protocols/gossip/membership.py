@@ -12,9 +12,9 @@ from quorate.protocols.gossip.suspicion import Awareness, Suspicion, suspicion_m
 BOOT_BITS = 62
 """The size of a random boot ID, which is large enough to make collisions between processes negligible."""
 MEMBERS_MAX = 10_000
-"""The maximum number of members. A limit is needed because every node tracks all members, and each `Sync` lists them all.
+"""The maximum number of members. A limit is needed because every node tracks all members, and each `Sync` message lists them all.
 
-At the limit, a new member replaces one that is down. If none is down, the new member is ignored.
+When the list is full, a new member replaces a member that is down. If no member is down, the new member is ignored.
 """
 NAME_CONFLICTS_MAX = 100
 """The maximum number of name conflicts that are reported to the application. A conflict is another process with this node's name."""
@@ -139,7 +139,7 @@ class Membership:
         """The number of suspicions that this node has raised or learned about."""
         self.now_ms = 0
         self.view = _fingerprint(self.claim)
-        """A hash of the live members, which is equal on two nodes that see the same members."""
+        """A hash of the list of live members. Two nodes that see the same members have the same hash."""
         self._claims = BroadcastQueue()
         self._claims.put(name, self.claim)
         self._events: list[Event] = []
@@ -227,7 +227,7 @@ class Membership:
         return Suspicion(self.now_ms, by, wanted=wanted, min_ms=min_ms, max_ms=min_ms * options.suspicion_factor_max)
 
     def _suspect(self, name: str) -> None:
-        """Suspects a member that has not responded to this node."""
+        """Marks a member as suspect because it has not responded to this node."""
         self.on_claim(replace(self.members[name], status=Status.SUSPECT, by=self.name))
 
     def _end_suspicions(self) -> None:

@@ -49,7 +49,7 @@ class Claim(Message):
     by: str
     """The node that made this statement. It is recorded so that each node's suspicion is counted only once."""
     replaces: int = 0
-    """The boot ID of an earlier process that had the same name and that this process replaces, or 0 if there is none."""
+    """The boot ID of an earlier process with the same member name that this process replaces, or 0 if there is none."""
 
     @property
     def order(self) -> tuple[int, int, int]:
@@ -112,7 +112,7 @@ class Heartbeat(Message):
 
 @dataclass(frozen=True, slots=True)
 class Sync(Message):
-    """The sender's complete member list and a summary of its store."""
+    """Carries the sender's complete member list and a summary of its store."""
 
     is_answer: bool
     claims: tuple[Claim, ...]
@@ -127,7 +127,9 @@ class Look(Message):
 
 @dataclass(frozen=True, slots=True)
 class Delta(Message):
-    """The store items that the receiver is missing. After merging them, the receiver has every write up to the timestamps in `reached`."""
+    """Carries the store items that the receiver is missing. After merging them, the receiver has every write up to the timestamps in
+    `reached`.
+    """
 
     reached: Digest
     cells: tuple[Cell, ...]
@@ -135,13 +137,13 @@ class Delta(Message):
 
 @dataclass(frozen=True, slots=True)
 class Packet(Message):
-    """The messages that are sent together in one datagram or one stream frame."""
+    """A group of messages that are sent together in one datagram or one stream frame."""
 
     messages: tuple[Message, ...]
 
 
 Broadcast = Claim | Cell | Heartbeat
-"""The messages that spread by gossip."""
+"""The message types that are spread by gossip."""
 
 
 def size_of(message: Broadcast) -> int:

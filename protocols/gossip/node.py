@@ -41,9 +41,10 @@ The value is low enough for the `Nack` to arrive before the requester gives up.
 """
 REPAIR_MS = 1_000
 REPAIR_MS_PER_MEMBER = 10
-"""The minimum interval, in milliseconds per member, between full state exchanges that are triggered by a hash mismatch.
+"""The minimum interval between full state exchanges that are triggered by a hash mismatch. The value is in milliseconds and is multiplied
+by the number of members.
 
-Hashes always differ while an update is spreading, and an exchange is expensive because it lists all members.
+Exchanges are rate-limited because hashes always differ while an update is spreading, and each exchange lists all members.
 """
 SYNC_MEMBERS = 100
 """The group size above which the interval between full state exchanges grows in proportion to the group size.
@@ -152,8 +153,8 @@ class GossipNode(Membership):
 
     @property
     def has_left(self) -> bool:
-        """True once this node has finished leaving, which means that another member has received its final state or that no other member is
-        alive.
+        """True once this node has finished leaving the group. Either another member has received this node's final state, or no other
+        member is alive.
         """
         return self.is_leaving and (self._is_leave_synced or not self.live())
 

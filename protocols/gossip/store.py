@@ -35,12 +35,14 @@ TOMBSTONE_TTL_S = 86_400
 DELTA_BYTES_MAX = 1 << 20
 """The maximum size of the store items (`Cell`) in one exchange. The rest are sent in the next exchange, a second later."""
 COUNT_MAX = 1 << 62
-"""The maximum absolute total that one writer may add to one counter. The total has to fit in 64 bits."""
+"""The maximum absolute value of the sum that one writer may add to one counter. The sum has to fit in 64 bits."""
 UPDATES_MAX = 10_000
 """The maximum number of changes that are queued for broadcast. Any further changes are replicated later, when two stores are compared."""
 
 Digest = tuple[tuple[int, int], ...]
-"""A summary of a store, as sorted (writer, Lamport timestamp) pairs. The store has all writes that the writer made up to that timestamp."""
+"""A summary of a store, as sorted (writer, Lamport timestamp) pairs. Each pair means that the store has all writes that the writer made up
+to the timestamp.
+"""
 
 
 class Kind(IntEnum):
@@ -84,7 +86,7 @@ class GossipStore:
     def __init__(self, writer: int) -> None:
         self.writer = writer
         self.updates: list[Cell] = []
-        """The versions that are new to this replica. The caller broadcasts them and clears the list."""
+        """The item versions that this replica has recently written or merged. The caller broadcasts them and clears the list."""
         self.size_bytes = 0
         """The total size of all keys and values, including tombstones."""
         self._now_s = 0
@@ -137,7 +139,9 @@ class GossipStore:
         self._write(Cell(Kind.SET, name, element, self.writer, stamp, stamp, self.writer, b""))
 
     def exclude(self, name: str, element: bytes) -> None:
-        """Removes the additions of an element that this replica has seen. Concurrent additions are not affected."""
+        """Removes an element from a set. Only the additions that this replica has seen are undone, so a concurrent addition keeps the
+        element in the set.
+        """
         for cell in list(self._table(Kind.SET, name).get(element, {}).values()):
             if cell.value is not None:
                 self._write(replace(cell, stamp=self._next_stamp(), writer=self.writer, value=None))
@@ -155,11 +159,11 @@ class GossipStore:
 
     @property
     def root(self) -> int:
-        """The root hash, which is equal in two stores with the same contents."""
+        """The root hash of the store's Merkle tree. Two stores with the same contents have the same root hash."""
         return hash_of(self.hashes()) if any(self._hashes) else 0
 
     def hashes(self) -> bytes:
-        """Returns the concatenated hashes of all leaves, or no bytes if the store is empty."""
+        """Returns the concatenated hashes of all leaves of the Merkle tree, or an empty byte string if the store is empty."""
         return b"".join(leaf.to_bytes(HASH_BYTES, "big") for leaf in self._hashes) if any(self._hashes) else b""
 
     def digest(self) -> Digest:

@@ -16,7 +16,9 @@ def suspicion_ms(multiplier: int, members: int, probe_ms: int) -> int:
 
 
 def remaining_ms(confirmations: int, wanted: int, elapsed_ms: int, min_ms: int, max_ms: int) -> int:
-    """Returns the remaining suspicion time. Each confirmation moves the timeout from the maximum towards the minimum."""
+    """Returns the time that remains until a suspected member is declared dead. Each confirmation of the suspicion moves the timeout from
+    its maximum towards its minimum.
+    """
     part = log(confirmations + 1) / log(wanted + 1) if wanted else 1.0
     return max(min_ms, int(max_ms - part * (max_ms - min_ms))) - elapsed_ms
 
@@ -65,7 +67,9 @@ class Awareness:
 
 
 INTERVALS_MAX = 200
-"""The number of heartbeat intervals to keep. It is large enough to model the network, and small enough to adapt to changes."""
+"""The number of measured heartbeat intervals to keep. The sample is large enough to represent the network's delays, and small enough to
+adapt to changes.
+"""
 
 
 class PhiAccrual:
@@ -74,7 +78,9 @@ class PhiAccrual:
     def __init__(self, now_ms: int, expected_ms: int) -> None:
         self._last_ms, self._number = now_ms, 0
         self._deviation_ms_min = expected_ms / 4
-        """A lower bound on the deviation, so that one late heartbeat after a very regular period is not treated as a failure."""
+        """A lower bound on the standard deviation of the heartbeat intervals. Without it, one late heartbeat after many regular ones would
+        be treated as a failure.
+        """
         self._intervals_ms = deque([expected_ms], INTERVALS_MAX)
 
     def record_heartbeat(self, now_ms: int, number: int) -> bool:

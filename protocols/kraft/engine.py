@@ -123,11 +123,13 @@ class KRaft(TermCore[Fetcher]):
             self._lose_leader()
 
     def _lose_leader(self) -> None:
-        """Schedules an election after a short delay. The epoch has lost its leader, so there is nothing to fetch until the next epoch."""
+        """Schedules an election after a short delay, because the leader of the current epoch is gone. The node fetches nothing until the
+        next epoch.
+        """
         self.succession.become_follower(self.state.term, None)
         self.elections.leader_lost()
 
 
 def new_fetcher(last: int, timer: int, catch_up: CatchUp) -> Fetcher:
-    """Returns the initial progress of a follower."""
+    """Returns the leader's initial record of a follower's replication progress."""
     return Fetcher(heard=timer, catch_up=catch_up)

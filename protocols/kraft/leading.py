@@ -53,7 +53,9 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
         """
         state = self.state
         shared: dict[tuple[int, int], bytes] = {}
-        """The records packed so far, by first offset and size limit. Most followers need the same records."""
+        """A cache of the records that have been encoded so far, keyed by first offset and size limit. Most followers need the
+        same records.
+        """
         full = state.options.fetch_bytes_max
         if batch and len(packed) <= full:
             shared[batch[0].index, full] = packed
@@ -155,14 +157,14 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
     def _notify_removed(self, me: KRaftLeader, name: NodeId, fetch: Fetch) -> None:
         """Sends the high watermark to a removed member, so that the member can learn of its removal.
 
-        The value is capped at the end of that member's log. The member receives no further records.
+        The high watermark in the message is capped at the end of that member's log. The member receives no further records.
         """
         state = self.state
         if state.rules.meets(state.log, fetch.offset, fetch.last_epoch) and min(state.commit, fetch.offset) > fetch.high_watermark:
             state.send(name, Fetched(state.term, fetch.id, fetch.offset, fetch.last_epoch, state.commit, me.round, b""))
 
     def dismiss(self, me: KRaftLeader, name: NodeId, peer: Fetcher) -> None:
-        """Responds to the parked fetch of a member whose removal has been committed."""
+        """Responds to the pending fetch of a member whose removal has been committed."""
         if peer.parked is not None:
             self._notify_removed(me, name, peer.parked)
 
@@ -172,7 +174,8 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
         self.end_epoch(me)
 
     def end_epoch(self, me: KRaftLeader) -> None:
-        """Lets the voters elect a new leader without waiting for a timeout, preferring the most up-to-date ones (KIP-595, EndQuorumEpoch).
+        """Tells the voters to elect a new leader without waiting for a timeout. The most up-to-date voters are the preferred successors
+        (KIP-595, EndQuorumEpoch).
 
         That election does not wait for the lease to expire, so the leader drops its lease.
         """

@@ -31,7 +31,7 @@ class Fetch(Message):
 
 @message(101)
 class Fetched(Message):
-    """The packed records that follow (`offset`, `last_epoch`). A response without records acts as a heartbeat."""
+    """A fetch response that carries the encoded records after (`offset`, `last_epoch`). A response without records acts as a heartbeat."""
 
     epoch: int
     id: int
@@ -60,7 +60,7 @@ class Diverging(Message):
 
 @message(103)
 class SnapshotId(Message):
-    """Reports that the requested records have been compacted into this snapshot, which ends at `index`."""
+    """Reports that the requested records have been compacted, and names the snapshot that replaces them. That snapshot ends at `index`."""
 
     epoch: int
     id: int

@@ -14,11 +14,13 @@ class KRaftOptions(TermOptions):
     """
 
     fetch_bytes_max: int = 1 << 20
-    """The maximum size of one response. A single entry that is larger is still sent."""
+    """The maximum size of one fetch response. An entry that exceeds this size is sent on its own."""
     fetch_retry_ticks: int = 20
     """The time after which a follower assumes that its fetch or the response was lost, and fetches again."""
     window_bytes: int = 16 << 20
-    """The maximum size of the unsynced records on a follower. At the limit, it fetches no further records."""
+    """The maximum total size of the records that a follower has received but not yet synced to disk. A follower that reaches this limit
+    pauses fetching.
+    """
 
     def __post_init__(self) -> None:
         TermOptions.__post_init__(self)

@@ -35,7 +35,7 @@ class Fetcher:
     parked: Fetch | None = None
     """The newest fetch, while it is waiting for a response."""
     knows_leader: bool = False
-    """True if the follower must know who the leader is, because it has fetched in this epoch and no message has been lost since."""
+    """True if the follower is assumed to know the leader, because it has fetched in this epoch and no message has been lost since then."""
     begin_at: int = 0
     """The timer tick from which BeginQuorumEpoch may be sent again."""
     announced_snapshot: int = 0

@@ -38,7 +38,9 @@ class Rules(TermRules):
         return offset == log.last
 
     def concerns(self, log: Log, offset: int, epoch: int) -> bool:
-        """Returns True if the log still ends where it did at the time of the fetch. Otherwise a `Diverging` response is outdated."""
+        """Returns True if a `Diverging` response is still relevant, which means that the local log still ends where it did when the fetch
+        was sent.
+        """
         return (offset, epoch) == (log.last, log.last_term)
 
     def truncation_point(self, log: Log, diverging_epoch: int, end_offset: int) -> int:

@@ -53,10 +53,10 @@ class ReplicaHandler:
         self._acknowledge(me, matched)
 
     def _on_ship_below(self, me: Replica, sender: NodeId, message: Ship) -> None:
-        """Handles entries that start inside the local snapshot.
+        """Handles a `Ship` message whose first entries are already covered by the local snapshot.
 
-        If the local log is known to match the primary's, the entries are duplicates. Otherwise the replica can only report where its log
-        begins.
+        If the local log is known to match the primary's, the entries are duplicates. Otherwise the replica cannot compare them, so it
+        reports where its log begins.
         """
         state, log = self.state, self.state.log
         if me.aligned >= log.base:
@@ -66,7 +66,9 @@ class ReplicaHandler:
             state.send_after_sync(sender, reply)
 
     def _acknowledge(self, me: Replica, match: int) -> None:
-        """Schedules one acknowledgement for all entries in the current batch of inputs. It is sent once they are durable."""
+        """Schedules one acknowledgement for all entries in the current batch of inputs. The acknowledgement is sent once the entries are
+        durable.
+        """
         if me.ack is None or match > me.ack:
             me.ack = match
 

@@ -20,9 +20,10 @@ def next_generation(known: int, number: int) -> int:
 
 @message(250)
 class Tenure(Message):
-    """The hard state of a node: the newest known generation and its primary, which is "" while unknown.
+    """The hard state of a node. It stores the newest known generation and the name of that generation's primary, which is "" if the primary
+    is unknown.
 
-    On a primary that has handed over, `heir` is its successor.
+    On a primary that has handed over, `heir` is the name of its successor.
     """
 
     generation: int
@@ -32,7 +33,9 @@ class Tenure(Message):
 
 @message(251)
 class Ship(Message):
-    """The packed entries that follow (`previous_index`, `previous_term`), and the commit index. The entries are durable on the primary."""
+    """Carries the commit index and the encoded entries that follow (`previous_index`, `previous_term`). The entries are already durable on
+    the primary.
+    """
 
     generation: int
     previous_index: int
@@ -45,7 +48,7 @@ class Ship(Message):
 @message(252)
 class Shipped(Message):
     """Acknowledges that the replica's log is durable and matches the primary's log up to `match`. `round` is the latest heartbeat round
-    that it has seen.
+    that the replica has seen.
     """
 
     generation: int

@@ -20,12 +20,12 @@ class LogshipOptions(LogOptions):
     defaults to 10 s).
     """
     silence_ticks: int = 100
-    """The time after which a silent replica counts as inactive. This never causes a promotion.
+    """The time after which a silent replica counts as inactive. This timeout never causes a promotion.
 
-    This is also the time limit for a switchover, and the maximum lag at which a learner counts as caught up.
+    The same value is the time limit for a switchover, and the maximum lag at which a learner counts as caught up.
     """
     append_bytes_max: int = 1 << 20
-    """The maximum size of one message. A single entry that is larger is still sent."""
+    """The maximum size of one `Ship` message. An entry that exceeds this size is sent on its own."""
     window_messages: int = 256
     """The maximum number of unacknowledged messages per replica."""
     window_bytes: int = 16 << 20

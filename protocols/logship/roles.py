@@ -11,7 +11,7 @@ UNALIGNED = -1
 
 @dataclass(slots=True)
 class Replica:
-    """A node that follows a primary, which may still be unknown."""
+    """The role of a node that follows a primary. The node may not know yet which node is the primary."""
 
     primary: NodeId | None = None
     aligned: int = UNALIGNED
@@ -61,7 +61,7 @@ class Switchover:
 
 @dataclass(slots=True)
 class Primary(LeaderRole):
-    """The primary role. The entries from earlier generations are all committed once the entry at `first_index` is committed."""
+    """The primary role. Once the entry at `first_index` is committed, all entries from earlier generations are committed too."""
 
     semisync: bool
     """True while commits require acknowledgements from replicas (semi-synchronous mode)."""

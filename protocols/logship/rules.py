@@ -23,8 +23,8 @@ class Rules(ChangeRules):
         return generation
 
     def leads(self, *, durable: bool) -> bool:
-        """Returns True if a promoted node may act as the primary. Its generation must be durable, so that it never starts a generation
-        twice.
+        """Returns True if a promoted node may act as the primary. The node's new generation must be durable first, so that the node never
+        starts the same generation twice.
         """
         return durable
 
@@ -35,9 +35,9 @@ class Rules(ChangeRules):
         return heard < known
 
     def steps_down(self, heard: int, known: int) -> bool:
-        """Returns True if a message is from a newer generation, which every node must adopt, including the primary.
+        """Returns True if a message is from a newer generation. Every node, including the primary, must then adopt that generation.
 
-        A partitioned primary receives no such message, so it keeps running.
+        A partitioned primary receives no such message, so it continues to act as the primary.
         """
         return heard > known
 
@@ -56,8 +56,8 @@ class Rules(ChangeRules):
         return log.term_at(index) == term
 
     def first_new(self, log: Log, entries: Sequence[Entry]) -> int:
-        """Returns how many of `entries` the log already contains. Matching entries are never truncated, because a message may
-        arrive late.
+        """Returns how many of the given entries the log already contains. Matching entries are never truncated, because a delayed message
+        must not remove entries that arrived after it was sent.
         """
         if entries[0].index > log.last:
             return 0

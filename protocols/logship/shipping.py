@@ -45,7 +45,9 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
         return f"{name} has replicated {peer.match} of {state.log.last} entries"
 
     def forget_removed(self, me: Primary) -> None:
-        """Sends each removed member the commit index that covers its removal, and then stops tracking it."""
+        """Tells each removed member that its removal has been committed, by sending it the commit index, and then stops tracking that
+        member.
+        """
         state, members = self.state, self.state.configuration.names
         for name, peer in list(me.peers.items()):
             if name not in members:

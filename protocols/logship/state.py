@@ -64,7 +64,9 @@ class LogshipState(LogState[Primary]):
 
     @property
     def number(self) -> int:
-        """This node's numeric member ID. It is 0 unless the configuration lists the node as a voter with its current disk."""
+        """This node's numeric member ID. It is 0 unless the configuration lists the node as a voter and records the storage ID of the
+        node's current disk.
+        """
         if not self.configuration.has_voter(self.node, self.options.storage):
             return 0
         member = self.configuration.get(self.node)
@@ -88,7 +90,7 @@ class LogshipState(LogState[Primary]):
 
     @property
     def configuration(self) -> Configuration:
-        """The latest configuration in the log, which takes effect when it is appended."""
+        """The latest configuration in the log. A configuration takes effect as soon as it is appended."""
         return self.configurations[-1]
 
     def set_tenure(self, generation: int, primary: NodeId, heir: NodeId = "") -> None:

@@ -25,7 +25,9 @@ class RoleTransitions:
         self.shipping = shipping
 
     def begin(self, *, fresh: bool) -> None:
-        """Restores the role at startup. A primary is still the primary, and a node that had handed over is still retired."""
+        """Restores the node's role at startup. A node that was the primary remains the primary, and a node that had handed over remains
+        retired.
+        """
         state = self.state
         if state.primary == state.node:
             if state.heir:
@@ -64,7 +66,7 @@ class RoleTransitions:
                 self._promote(PendingPrimary(by_hand=True, tokens=[token]))
 
     def on_take_over(self, message: TakeOver) -> None:
-        """Takes over from a primary that has stepped down, provided that this node still has the log that it acknowledged."""
+        """Takes over from a primary that has stepped down, provided that this node still has all the entries that it acknowledged."""
         state, log = self.state, self.state.log
         if state.number and state.rules.may_take_over(log, message.index, message.term):
             self._promote(PendingPrimary(by_hand=False))

@@ -21,7 +21,7 @@ class Acceptor:
         """The packed values received in the current batch of inputs, which can be written to the log without being packed again."""
         self.orphans = TruncatedProposals()
         self.snapshot_transfers: dict[NodeId, SnapshotTransfer] = {}
-        """The snapshot transfers to nodes that are not followers of this node."""
+        """The snapshot transfers in progress to nodes that do not follow this node as their leader."""
 
     # Phase 1
 
@@ -48,9 +48,9 @@ class Acceptor:
         self.state.send_after_sync(to, Preempted(self.state.ballot, ballot))
 
     def send_snapshot(self, to: NodeId) -> None:
-        """Streams the snapshot to a pre-candidate that is missing slots which this node has compacted.
+        """Streams the snapshot to a pre-candidate that needs slots which this node has already compacted.
 
-        Without this, the group could be stuck. There might be no leader to send the snapshot, and a node might need the configuration in
+        Otherwise the group could be stuck. Normally only a leader sends snapshots, but the pre-candidate might need the configuration in
         the snapshot before it can become the leader.
         """
         snapshot, transfer = self.state.snapshot, self.snapshot_transfers.get(to, SnapshotTransfer())
@@ -102,7 +102,7 @@ class Acceptor:
             self.advance(me)
 
     def advance(self, me: Follower) -> None:
-        """Advances `me.upto` over the contiguous slots that have a vote in the leader's ballot."""
+        """Advances the follower's `upto` field past all consecutive slots that have a vote in the leader's ballot."""
         slots, ballot = self.state.log.entries, self.state.ballot
         upto = max(me.upto, self.state.commit)
         while (entry := slots.get(upto + 1)) is not None and entry.term == ballot and not entry.kind & FAST:
@@ -138,8 +138,8 @@ class Acceptor:
     def adopt_commit(self, me: Follower, commit: int) -> None:
         """Adopts the leader's commit index, which the leader has capped at the last index that this node acknowledged.
 
-        The index is ignored if the local log ends before it, because the node has then lost acknowledged votes. Its remaining votes may
-        then differ from the chosen values.
+        If the local log ends before that index, this node has lost votes that it had acknowledged. The index is then ignored, because the
+        remaining votes may differ from the chosen values.
         """
         state = self.state
         if state.commit < commit <= state.log.filled:
@@ -193,8 +193,8 @@ class Acceptor:
         return replaced
 
     def settle_orphans(self) -> None:
-        """Refuses each of this node's proposals whose slot was won by another value. A proposal never gets a second slot, so it cannot
-        commit.
+        """Refuses each of this node's proposals whose slot was won by another value. Such a proposal can never commit, because no proposal
+        is assigned a second slot.
         """
         state = self.state
         for origin in self.orphans.settle(state.commit, state.log.term_at):

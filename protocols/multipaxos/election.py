@@ -49,9 +49,10 @@ class Elections(ElectionTimer):
         self.reported_at = self.state.timer
 
     def is_reporting(self) -> bool:
-        """Returns True if a multi-part phase 1 report is in progress.
+        """Returns True if a phase 1 report is being transferred in several parts.
 
-        A competing proposer would have to request the report from the start, and would itself be preempted before the report was complete.
+        Competing proposers should wait during that time. They would have to request the report from the start, and would be preempted in
+        turn before it was complete.
         """
         return self.reported_at is not None and self.state.timer - self.reported_at < self.state.options.election_ticks // 2
 

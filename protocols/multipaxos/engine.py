@@ -135,7 +135,7 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 state.note("message_unknown", sender=sender, type=type(message).__name__)
 
     def _on_leader(self, sender: NodeId, message: Accept | Heartbeat | Chosen) -> None:
-        """Handles a message from the leader of a ballot that a quorum has promised."""
+        """Handles a message from a leader, which is a node whose ballot a quorum has promised."""
         if not self._follow(sender, message.ballot):
             return
         match self.state.role, message:
@@ -297,9 +297,9 @@ class MultiPaxos(LeaderBasedCore[Leader]):
                 self.elections.restart_timer_quickly()
 
     def _on_promises(self, me: Preparing) -> None:
-        """Counts the promises whenever a report arrives or this node's own promise becomes durable.
+        """Counts the promises whenever a phase 1 report arrives or this node's own promise becomes durable.
 
-        A leader's own promise is always part of its quorum, so everything it sends has a ballot that is durable on this node.
+        A node becomes the leader only after its own promise has been counted, so a leader's ballot is always durable on its own disk.
         """
         state = self.state
         # A long report arrives in parts, and each part counts as progress.

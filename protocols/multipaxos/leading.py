@@ -26,8 +26,8 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         self.proposals = proposals
 
     def track_peers(self, me: Leader) -> None:
-        """Starts tracking the members of every current and future configuration. A removed member is tracked while it is an acceptor of any
-        open slot.
+        """Starts tracking the members of the current configuration and of all configurations that have not taken effect yet. A removed
+        member is tracked for as long as it is an acceptor of any open slot.
         """
         state = self.state
         me.tracked_configuration = state.configuration.index
@@ -116,8 +116,8 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         me.count_rounds(self.state.present.voters, me.peers, self.state)
 
     def has_lease(self, me: Leader) -> bool:
-        """Returns True if the leader's lease is valid, which means that no other ballot can have a quorum yet. This assumes bounded clock
-        drift.
+        """Returns True if the leader's lease is valid, which means that no quorum can have promised another ballot yet. This assumes
+        bounded clock drift.
         """
         present = self.state.present
         return present.index == me.governs_from and me.has_lease(present.voters, self.state)
@@ -155,8 +155,8 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         state = self.state
         commit = state.commit
         shared: dict[int, tuple[Accept, int]] = {}
-        """A cache of the `Accept` messages built so far. It maps a first slot to the message and its last slot. Most followers need the
-        same message.
+        """A cache of the `Accept` messages built so far, because most followers need the same message. Each key is the first slot of a
+        message, and each value is the message and its last slot.
         """
         if batch and batch[-1].index == me.opened and len(packed) <= state.options.accept_bytes_max:
             shared[batch[0].index] = Accept(state.ballot, commit, me.round, packed), me.opened

@@ -63,7 +63,7 @@ class Prepare(Message):
 
 @message(154)
 class Promise(Message):
-    """Phase 1b: the acceptor's packed votes for the slots `first` to `through`, and its commit index.
+    """Phase 1b: carries the acceptor's commit index and its encoded votes for the slots `first` to `through`.
 
     The acceptor's highest vote is in slot `last`. The proposer must request the votes above `through` separately.
     """
@@ -89,7 +89,9 @@ class Preempted(Message):
 
 @message(156)
 class Accept(Message):
-    """Phase 2a: packed values to vote for in this ballot, each in its own slot. The commit index is piggybacked."""
+    """Phase 2a: asks the receiver to vote for the encoded values in this ballot. Each value has its own slot. The message also carries the
+    commit index.
+    """
 
     ballot: int
     commit: int
@@ -99,10 +101,10 @@ class Accept(Message):
 
 @message(157)
 class Accepted(Message):
-    """Phase 2b: each slot up to `upto` has the sender's durable vote in this ballot, or is known to be chosen.
+    """Phase 2b: reports that each slot up to `upto` either has the sender's durable vote in this ballot or is known to be decided.
 
-    `beyond` lists further slots with such a vote, as pairs of first and last slot. `round` is the latest heartbeat round that the sender
-    has seen.
+    `beyond` lists further ranges of slots with such a vote, as (first slot, last slot) pairs. `round` is the latest heartbeat round that
+    the sender has seen.
     """
 
     ballot: int

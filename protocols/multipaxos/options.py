@@ -27,11 +27,11 @@ class MultiPaxosOptions(LeaseOptions):
     Nodes that start at the same time then do not wait for a full election timeout.
     """
     quick_tries: int = 6
-    """The number of fast election retries before a node falls back to full timeouts. The retries are limited because the other nodes might
-    still be able to reach the leader.
+    """The number of fast election retries before a node falls back to full timeouts. The retries are limited because the leader might still
+    be alive and reachable from the other nodes.
     """
     accept_bytes_max: int = 1 << 20
-    """The maximum size of one accept or one part of a promise. A single value that is larger is still sent."""
+    """The maximum size of one `Accept` message or one part of a `Promise`. A value that exceeds this size is sent on its own."""
     window_messages: int = 256
     """The maximum number of unacknowledged accepts per follower."""
     window_bytes: int = 16 << 20

@@ -40,10 +40,10 @@ class Prepares:
             self.ask(me.phase, name, state.commit + 1, hand_over=me.hand_over)
 
     def ask(self, phase: PhaseOne, name: NodeId, first: int, *, hand_over: bool) -> None:
-        """Requests the next part of an acceptor's report.
+        """Requests the next part of an acceptor's phase 1 report.
 
-        The first request must wait for the fsync of the ballot. Otherwise a promise for a ballot that was lost in a crash could count after
-        the restart.
+        The first request is sent only after the ballot is durable. Otherwise this node could lose the ballot in a crash, create it again
+        after the restart, and count a promise from the first attempt.
         """
         state = self.state
         phase.expected[name] = first
@@ -78,7 +78,7 @@ class Prepares:
                     self.acceptor.learn(entry)
 
     def _report(self, phase: PhaseOne, acceptor: NodeId, entry: Entry) -> None:
-        """Keeps a reported vote if its slot still needs a proposal and no higher ballot was reported for that slot."""
+        """Stores a reported vote if its slot still needs a proposal and no vote with a higher ballot has been reported for that slot."""
         role = self.state.role
         if entry.index <= (role.opened if isinstance(role, Leader) else self.state.commit):
             return

@@ -33,7 +33,9 @@ class Proposals:
         return self.is_prepared(me, configuration) and state.decides(configuration)
 
     def is_prepared(self, me: Leader, configuration: Configuration) -> bool:
-        """Returns True if a quorum of the configuration has promised this ballot. Once true, this stays true."""
+        """Returns True if a quorum of the given configuration has promised this ballot. Once the result is True, it stays True for the rest
+        of the ballot.
+        """
         if configuration.index in me.prepared or (me.prepared and not self.state.rules.prepares_each()):
             return True
         if not self.prepares.has_quorum(me.phase, configuration):
@@ -42,7 +44,9 @@ class Proposals:
         return True
 
     def open_all(self, me: Leader) -> None:
-        """Assigns slots to all waiting values, as far as `alpha` and phase 1 allow. It is called once per batch of inputs."""
+        """Assigns slots to the waiting values. It stops when `alpha` slots are open, or when phase 1 is incomplete for the next slot. It is
+        called once per batch of inputs.
+        """
         state, phase = self.state, me.phase
         ballot, rules = state.ballot, state.rules
         while self.may_open(me, slot := me.opened + 1):
@@ -90,7 +94,7 @@ class Proposals:
         state.log.vote_all(run)
 
     def own_votes(self, me: Leader, durable: list[Entry]) -> None:
-        """Records that these votes of this node are durable. Slots are opened, written and synced in order."""
+        """Records that the given votes of this node have become durable. Slots are opened, written and synced in order."""
         if durable and durable[-1].term == self.state.ballot:
             me.voted = max(me.voted, durable[-1].index)
 

@@ -33,14 +33,14 @@ class PreCandidate:
 
 @dataclass(slots=True)
 class PhaseOne:
-    """The acceptors' reports for this ballot."""
+    """The progress of phase 1: the reports that the acceptors have sent for this ballot."""
 
     expected: dict[NodeId, int] = field(default_factory=dict)
     """Maps each acceptor that received a `Prepare` to the slot at which the next part of its report must start."""
     complete: dict[NodeId, int] = field(default_factory=dict)
     """The acceptors whose report is complete, each with the number of copies of the report that have arrived."""
     reported: dict[int, Entry] = field(default_factory=dict)
-    """The highest-ballot reported vote for each slot that has not been proposed again yet."""
+    """The reported vote with the highest ballot, for each slot in which this node has not proposed a value yet."""
     end: int = 0
     """The highest slot in any report."""
 
@@ -62,7 +62,7 @@ class Leader(Leadership):
     waiting: deque[tuple[Token, bytes]] = field(default_factory=deque)
     """The proposals that have no slot yet."""
     opening_due: bool = True
-    """True until the no-op that starts this ballot has a slot."""
+    """True until a slot has been assigned to the no-op that starts this ballot."""
     prepared: set[int] = field(default_factory=set)
     """The indexes of the configurations in which a quorum has promised this ballot."""
     extended_to: int = -1

@@ -28,7 +28,8 @@ class Rules(ElectionRules):
     def chosen_to_persist(self, commit: int) -> int:
         """Returns the commit index to store in the hard state.
 
-        A restarted node needs this index to know which configuration governs, because the removed members might be gone by then.
+        A restarted node needs this index to know which configuration is in effect. It cannot rely on learning that from the members of an
+        older configuration, because they might be gone by then.
         """
         return commit
 
@@ -54,8 +55,8 @@ class Rules(ElectionRules):
         return ballot >= promised
 
     def can_report(self, first: int, base: int) -> bool:
-        """Returns True if the acceptor has not compacted slot `first`. Otherwise it cannot report all requested votes, and must not
-        promise.
+        """Returns True if the acceptor has not compacted slot `first`. An acceptor that has compacted the slot cannot report all requested
+        votes, so it must not promise the ballot.
         """
         return first > base
 
@@ -88,7 +89,9 @@ class Rules(ElectionRules):
         return True
 
     def is_same_acceptor(self, number: int, own: int) -> bool:
-        """Returns True if two member IDs are equal. A node that lost its disk returns under the same name, but as a different acceptor."""
+        """Returns True if two member IDs belong to the same acceptor. Names are not enough, because a node that lost its disk rejoins under
+        the same name with a new ID.
+        """
         return number == own
 
     # Phase 2

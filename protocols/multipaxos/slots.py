@@ -23,7 +23,7 @@ def proposed_in(entry: Entry | None, ballot: int) -> bool:
 
 
 BLOCK_BITS = 10
-"""The base-2 logarithm of the block size. A block has 1,024 slots, and freeing one takes about 0.1 ms."""
+"""The base-2 logarithm of the block size. A block has 1,024 slots, and freeing one block takes about 0.1 ms."""
 
 
 class Votes:
@@ -82,7 +82,7 @@ class Votes:
 
 
 class Slots:
-    """The slots above `base`. A snapshot covers everything up to `base`."""
+    """An acceptor's votes in the slots above `base`. A snapshot covers all slots up to `base`."""
 
     __slots__ = ("base", "base_term", "changes", "entries", "filled", "fresh", "last", "pending")
 
@@ -98,9 +98,9 @@ class Slots:
         self.changes = {entry.index for entry in entries if entry.kind & ~PROPOSED_AGAIN == Kind.CONFIGURATION}
         """The slots whose current value is a configuration."""
         self.fresh: dict[int, Entry] = {}
-        """The votes that are not in any batch yet."""
+        """The votes that have not been added to a write batch yet."""
         self.pending: deque[tuple[int, int, list[Entry]]] = deque()
-        """The in-flight batches, as (serial, lowest slot, votes)."""
+        """The write batches that have not been synced yet, as (serial number, lowest slot, votes)."""
         self._fill()
 
     def __repr__(self) -> str:
@@ -165,7 +165,7 @@ class Slots:
             self.filled += 1
 
     def unwritten(self) -> list[Entry]:
-        """Returns the votes that are not in any batch yet, in slot order."""
+        """Returns the votes that have not been added to a write batch yet, in slot order."""
         fresh = self.fresh
         return [fresh[slot] for slot in sorted(fresh)]
 

@@ -55,7 +55,7 @@ class PaxosState(ElectedState[Leader]):
         self.known_durable = base
         """The commit index that this node would still know after a crash."""
         self.known_pending: deque[tuple[int, int]] = deque()
-        """The in-flight batches that record a commit index, as (serial, commit index)."""
+        """The unsynced write batches that store a commit index, as (serial number, commit index)."""
         self.configurations = [snapshot.configuration if snapshot else members]
         """The configuration that governs the next slot, followed by all later chosen configurations.
 
@@ -107,8 +107,8 @@ class PaxosState(ElectedState[Leader]):
 
     @property
     def governed(self) -> int:
-        """The commit index + 1 - `alpha`, or 0 if that is negative. A configuration that was chosen in this slot or earlier applies to all
-        undecided slots.
+        """The highest slot whose configuration, if it contains one, applies to all undecided slots. It equals the commit index + 1 -
+        `alpha`, or 0 if that is negative.
         """
         return max(0, self.commit + 1 - self.options.alpha)
 

@@ -79,14 +79,14 @@ class Turn:
             state.out.packed = pack(entries) if packed is None else packed
 
     def _transfer_after_removal(self, me: Leader) -> None:
-        """Hands leadership to the most up-to-date acceptor after this leader has been removed, which avoids an election timeout (thesis
-        3.10, 4.2.2).
+        """Hands leadership to the most up-to-date acceptor after this leader has been removed from the group. The group then does not have
+        to wait for an election timeout (Raft thesis 3.10, 4.2.2).
         """
         best = max(sorted(self.state.present.voters), key=lambda name: me.peers[name].match)
         self.handover.dismiss(me, best)
 
     def settle(self) -> None:
-        """Reports the outcomes up to the commit index."""
+        """Reports the outcomes of the requests whose slots are at or below the commit index."""
         state = self.state
         if state.commit > self.settled:
             self.settled = state.commit

@@ -48,7 +48,9 @@ class RaftFollowerHandler(core.FollowerHandler):
         self._acknowledge(me, matched, message.round)
 
     def _acknowledge(self, me: Follower, match: int, round_: int) -> None:
-        """Schedules one acknowledgement for all appends in the current batch of inputs. It is sent once they are durable."""
+        """Schedules one acknowledgement for all appends in the current batch of inputs. The acknowledgement is sent once the entries are
+        durable.
+        """
         if me.ack is None or match > me.ack:
             me.ack = match
         if round_ > me.ack_round:
@@ -84,8 +86,8 @@ class RaftFollowerHandler(core.FollowerHandler):
     def _adopt_commit(self, commit: int) -> None:
         """Adopts the leader's commit index, which the leader has capped at the last index that this node acknowledged.
 
-        The index is ignored if the local log ends before it, because the node has then lost acknowledged entries. Its remaining entries may
-        then differ from the committed ones.
+        If the local log ends before that index, this node has lost entries that it had acknowledged. The index is then ignored, because the
+        remaining entries may differ from the committed ones.
         """
         state = self.state
         if state.commit < commit <= state.log.last:

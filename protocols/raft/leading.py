@@ -111,8 +111,8 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         state, log = self.state, self.state.log
         commit, last = state.commit, log.last
         shared: dict[int, tuple[Append, int]] = {}
-        """A cache of the `Append` messages built so far. It maps a first index to the message and its last index. Most followers need the
-        same message.
+        """A cache of the `Append` messages built so far, because most followers need the same message. Each key is the first index of a
+        message, and each value is the message and its last index.
         """
         if batch and len(packed) <= state.options.append_bytes_max:
             first = batch[0].index

@@ -14,7 +14,9 @@ from quorate.protocols.shared.voting.ballots import VoteReply as VoteReply
 
 @message(6)
 class Append(Message):
-    """AppendEntries: the packed entries that follow (`previous_index`, `previous_term`), and the leader's commit index."""
+    """The AppendEntries request. It carries the leader's commit index and the encoded entries that follow (`previous_index`,
+    `previous_term`).
+    """
 
     term: int
     previous_index: int
@@ -27,7 +29,7 @@ class Append(Message):
 @message(7)
 class Appended(Message):
     """Acknowledges that the follower's log is durable and matches the leader's log up to `match`. `round` is the latest heartbeat round
-    that it has seen.
+    that the follower has seen.
     """
 
     term: int

@@ -13,7 +13,7 @@ class RaftOptions(TermOptions):
     """The options of Raft. All except `priority` must be the same on all nodes. Raises ValueError if the values are inconsistent."""
 
     append_bytes_max: int = 1 << 20
-    """The maximum size of one append. A single entry that is larger is still sent."""
+    """The maximum size of one `Append` message. An entry that exceeds this size is sent on its own."""
     window_messages: int = 256
     """The maximum number of unacknowledged appends per follower."""
     window_bytes: int = 16 << 20

@@ -21,9 +21,9 @@ QUICK_ATTEMPT_DELAYS = 4
 class LeasePromise:
     """A voter's promise not to help elect a new leader while the current leader's lease might be valid.
 
-    Each response to the leader renews the promise, starting at the next tick. The time at which the message was read is not used, because
-    the tick counter lags behind real time after the process has stalled. A leadership transfer ends the promise, because the leader drops
-    its lease beforehand.
+    Each response to the leader renews the promise. The renewed promise is timed from the next tick rather than from the current one,
+    because the tick counter lags behind real time after the process has stalled. A leadership transfer ends the promise, because the leader
+    drops its lease beforehand.
     """
 
     def __init__(self, state: ElectedState[Leadership]) -> None:

@@ -17,8 +17,8 @@ class PendingTransfer:
     deadline: int
     """The timer tick at which the transfer is aborted."""
     notified: int | None = None
-    """Identifies the last time that the target was told to take over, or None if it has not been told. In ZAB, the value is the number of
-    the connection that was used. In other engines, it is a tick.
+    """Records when the target was last told to take over, or None if it has not been told. ZAB stores the number of the connection that
+    carried the message, and the other engines store the tick.
     """
 
 

@@ -97,4 +97,4 @@ class ElectedState(NodeState[Elected]):
     rng: Random
     incarnation: int
     restarted: bool
-    """True if the node might have restarted, and so might have forgotten a lease that it granted."""
+    """True if the node might have restarted. A restarted node does not remember the leases that it has granted."""

@@ -39,7 +39,9 @@ class FollowerTracker(ABC, Generic[Role]):
 
     @abstractmethod
     def forget(self, me: Role, name: NodeId) -> None:
-        """Discards a member's progress, because its disk was replaced and the entries that it acknowledged are lost."""
+        """Discards the replication progress of a member whose disk was replaced. The entries that the member had acknowledged were lost
+        with the old disk.
+        """
 
     @abstractmethod
     def lag_reason(self, me: Role, name: NodeId) -> str:
@@ -196,7 +198,7 @@ class LogMembership(Membership[Role]):
 def _number_obstacle(current: Configuration, joining: Member) -> str:
     """Returns an error message if the joining member's numeric ID is already taken, and an empty string otherwise.
 
-    An ID identifies the proposals of one member with one disk, and is never reused during the lifetime of the group.
+    The ID identifies a member's proposals. A member with a new disk needs a new ID, and no ID is reused during the lifetime of the group.
     """
     free = "no number is free" if current.free_number is None else f"{current.free_number} is free"
     if joining.number in current.former:

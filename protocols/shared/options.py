@@ -35,8 +35,8 @@ class LogOptions:
     storage: str = ""
     """The storage ID of this node's current disk.
 
-    The last configuration in the node's log might still list the node with an earlier disk that was lost. The node then cannot become the
-    leader, even if it is the only member.
+    If the node's disk has been replaced, the last configuration in its log might still record the ID of the old disk. The node then cannot
+    become the leader, even if it is the only member.
     """
 
     def __post_init__(self) -> None:
@@ -100,8 +100,8 @@ class LeaseOptions(LogOptions):
     def promise_ticks(self) -> int:
         """The number of ticks for which a voter refuses to vote after it has granted a lease.
 
-        This is 1.1 * `lease_ticks` + 2. The extra 10% allows for clock drift, and the two ticks allow for both nodes counting only whole
-        ticks.
+        This is 1.1 * `lease_ticks` + 2. The extra 10% allows for clock drift. The two extra ticks allow for rounding, because the leader
+        and the voter each count only whole ticks.
         """
         return self.lease_ticks + self.lease_ticks // 10 + 2
 

@@ -22,11 +22,11 @@ SNAPSHOT = "snapshot"
 
 @dataclass(slots=True)
 class CatchUp:
-    """Measures replication to a learner in rounds. A round ends when the learner has every entry that the leader had at the start of the
-    round.
+    """Measures whether a learner has caught up. Replication is divided into rounds, and a round ends when the learner has every entry that
+    the leader had at the start of the round.
 
-    The learner has caught up if both the last round and the current one took less than an election timeout (thesis 4.2.1). Making the
-    learner a voter then cannot delay commits for longer than an election would.
+    The learner has caught up if both the previous round and the current one took less than an election timeout (Raft thesis 4.2.1).
+    Promoting such a learner cannot delay commits for longer than an election would.
     """
 
     target: int
@@ -132,7 +132,9 @@ class Peer:
     probing: bool = False
     """True while a probe is in flight. A probe is a single append that tests where the logs match."""
     probe_round: int = 0
-    """The heartbeat round in which the probe was sent. A reply to a later round means that the probe or its reply was lost."""
+    """The number of the heartbeat round in which the probe was sent. If the follower replies to a later heartbeat first, the probe or its
+    reply was lost.
+    """
     transfer: SnapshotTransfer = field(default_factory=SnapshotTransfer)
     acked_round: int = 0
     commit_sent: int = 0
@@ -209,10 +211,10 @@ class Peer:
             self.mark_round, self.mark_next, self.mark_commit = round_, self.next, commit
 
     def has_lost_log(self, round_: int, last: int) -> bool:
-        """Returns True if a heartbeat reply shows that the follower has lost committed entries that it had acknowledged.
-
-        `last` is the follower's last index. Entries are lost when the follower's disk is restored from an older copy. In that case, this
+        """Returns True if a heartbeat reply shows that the follower has lost committed entries that it had acknowledged. In that case, this
         method also resets the follower's progress.
+
+        `last` is the follower's last index. A follower loses entries if its disk is restored from an older copy.
         """
         if self.mark_round == 0 or round_ < self.mark_round or last >= self.mark_commit:
             return False

@@ -203,7 +203,9 @@ class Reads(Generic[Role]):
             self.fresh = ReadBatch(state.timer)
 
     def become_leader(self) -> None:
-        """Takes back the reads that this node forwarded to the previous leader. As the new leader, it confirms them itself."""
+        """Moves the reads that this node had forwarded to the previous leader back into its own queue. As the new leader, this node
+        confirms them itself.
+        """
         for waiting in self.asked.values():
             self._touch_fresh()
             self.fresh.tokens.extend(waiting.tokens)

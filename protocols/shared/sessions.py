@@ -45,17 +45,19 @@ of results.
 """
 
 TTL_MS_MIN = 1_000
-"""The minimum TTL. A TTL that is shorter than the leader's scan interval would be meaningless."""
+"""The minimum TTL of a session. A shorter TTL could not be enforced, because the leader checks for expired sessions only periodically."""
 
 TTL_MS_MAX = 24 * 3_600_000
-"""The maximum TTL, which is one day. A client that has been away for longer opens a new session."""
+"""The maximum TTL of a session, which is one day. A client that has been inactive for longer must open a new session."""
 
 SCAN_INTERVAL_MS = 1_000
-"""The interval at which the leader scans all sessions. A TTL is a lower bound, so a session may expire somewhat late."""
+"""The interval at which the leader checks all sessions for expiry. A session may therefore outlive its TTL slightly, but it never expires
+early.
+"""
 
 RETRY_MS = 5_000
-"""How long the leader waits for a proposed expiry to take effect. After this time, the proposal is presumed lost or outdated, and the
-session is checked again.
+"""How long the leader waits for a session to end after proposing its expiry. After this time, the proposal is presumed lost or outdated,
+and the session is checked again.
 """
 
 STEP_BYTES = 65_536
@@ -311,7 +313,7 @@ class _IdleTracker:
         self._term = -1
         self._scanned_ms = 0
         self._since: dict[int, tuple[int, int]] = {}
-        """For each session, the index of its last entry at the latest scan, and the time at which that index was first seen."""
+        """Maps each session to a pair: the index of the session's last log entry, and the time at which a scan first saw that index."""
 
     def overdue(self, sessions: dict[int, Session], now_ms: int, term: int) -> list[bytes]:
         if term != self._term:
@@ -377,7 +379,9 @@ def _decode(stream: "ChunkReader", sessions: dict[int, Session]) -> Generator[No
 
 
 class ChunkReader:
-    """Reads fields from a snapshot that arrives in chunks of any size. The remaining bytes are passed to the wrapped state machine."""
+    """Reads fields from a snapshot that arrives in chunks of any size. The bytes after the session table are passed to the wrapped state
+    machine.
+    """
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._chunks = iter(chunks)

@@ -12,11 +12,12 @@ from quorate.protocols.shared.state import LeaderRole, LogState
 
 
 class TruncatedProposals:
-    """Tracks this node's truncated proposals, whose outcome is uncertain until another entry is committed at their index.
+    """Tracks the proposals of this node that were removed from its log by a truncation. The outcome of such a proposal is uncertain until
+    another entry is committed at its index.
 
     A truncated entry may survive in another node's log and be replicated again from there. This can no longer happen once an entry of
-    another term is committed at its index. The list covers one incarnation, and the limit on a leader's uncommitted proposals bounds its
-    size.
+    another term is committed at its index. Only proposals since the last restart are tracked, and their number is bounded by the limit on a
+    leader's uncommitted proposals.
     """
 
     __slots__ = ("_waiting",)
@@ -44,7 +45,7 @@ class TruncatedProposals:
 
 
 class Snapshots:
-    """Removes entries from either end of the log."""
+    """Compacts the log, installs snapshots, and truncates conflicting entries."""
 
     def __init__(self, state: LogState[LeaderRole]) -> None:
         self.state = state

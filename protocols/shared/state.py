@@ -29,9 +29,10 @@ from quorate.protocols.shared.options import LogOptions
 from quorate.protocols.shared.rules import ChangeRules
 
 TERM_STEP_MAX = 1 << 48
-"""The maximum amount by which a received term may exceed the known term.
+"""The maximum amount by which a received term may exceed the highest known term.
 
-This allows for many years of missed elections, even when the low bits of a term identify its owner.
+The limit is high enough for a node that has missed many years of elections, even in engines that use the low bits of a term for the
+leader's ID.
 """
 
 
@@ -68,12 +69,12 @@ class LeaderRole:
     """
     uncommitted_bytes: int = 0
     batch_bytes: int = 0
-    """The size of the uncommitted proposals that are not in a batch yet."""
+    """The total size of the uncommitted proposals that have not been added to a write batch yet."""
     batches: deque[tuple[int, int]] = field(default_factory=deque)
     """The uncommitted batches, as (last index, bytes)."""
 
     def committed(self, index: int) -> None:
-        """Releases the capacity that the proposals up to `index` occupied."""
+        """Stops counting the proposals up to `index` towards the limit on uncommitted data."""
         while self.batches and self.batches[0][0] <= index:
             self.uncommitted_bytes -= self.batches.popleft()[1]
 
@@ -95,7 +96,7 @@ class NodeState(ABC, Generic[Role]):
         self.node = node
         self.snapshot = snapshot
         self.commit = self.delivered = snapshot.index if snapshot else 0
-        """`delivered` is the index up to which committed entries have been passed to the driver."""
+        """`commit` is the commit index. `delivered` is the index up to which committed entries have been passed to the driver."""
         self.unsaved = False
         """True if the hard state has changed since the last batch."""
         self.promise_serial = 0
@@ -246,6 +247,6 @@ class LogState(NodeState[Role]):
 def may_have_restarted(members: Configuration, promise: Message | None, snapshot: Snapshot | None, entries: list[Entry]) -> bool:
     """Returns True if this node might have granted a lease or a vote that it does not remember.
 
-    This includes a joining node, which might be an earlier member that lost its disk.
+    The result is also True for a joining node, which might be a former member that lost its disk.
     """
     return promise is not None or snapshot is not None or bool(entries) or not members.members

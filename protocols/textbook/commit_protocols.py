@@ -24,7 +24,7 @@ DELAY_MS = 1, 5
 SILENCE_MS = 100
 """The time without a message from the coordinator after which a 3PC participant starts the termination protocol."""
 COLLECT_MS = 40
-"""How long the elected participant waits for the states of the others. This is several round trips."""
+"""How long the elected participant waits for the other participants to report their states. The time allows for several round trips."""
 COORDINATOR = "coordinator"
 
 
@@ -57,7 +57,7 @@ class Kind(Enum):
 
 
 class CommitSimulation:
-    """A simulation of one transaction among these participants. `phases` is 2 or 3."""
+    """A simulation of one transaction among the given participants. `phases` is 2 for two-phase commit, or 3 for three-phase commit."""
 
     def __init__(self, participants: Sequence[str], *, phases: int, needs_majority: bool = False, seed: int = 0) -> None:
         self.now_ms = 0
@@ -84,7 +84,7 @@ class CommitSimulation:
         self.crashed.add(name)
 
     def part(self, *sides: Iterable[str]) -> None:
-        """Partitions the network, so that no message passes between these sides."""
+        """Partitions the network, so that no message passes between the given groups of nodes."""
         self._sides = {name: number for number, side in enumerate(sides) for name in side}
         self.record("the network is partitioned, separating " + " from ".join("+".join(side) for side in map(sorted, sides)))
 
@@ -205,7 +205,7 @@ class Participant:
         world.after(COLLECT_MS, self._decide)
 
     def _decide(self) -> None:
-        """Decides the outcome for all participants that responded. Among the undecided participants, only the first one by name makes this
+        """Decides the outcome for all participants that responded. Only the undecided participant whose name sorts first makes this
         decision.
         """
         world, collected, self._collected = self._world, self._collected or {}, None

@@ -55,7 +55,7 @@ class Ballot(NamedTuple):
 
 
 NO_BALLOT = Ballot(0, 0)
-"""A ballot that is lower than any ballot that a proposer uses."""
+"""A placeholder ballot that is lower than every real ballot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,9 @@ class Proposer:
         self.value = value
         self.round = durable_round
         self.ballot = NO_BALLOT
-        """The ballot that this incarnation started. Responses to a ballot from before a restart are ignored."""
+        """The latest ballot that this proposer has started since its last restart. Responses to a ballot from before the restart are
+        ignored.
+        """
         self._rng = rng
         self._promises: dict[str, Promise] = {}
         self._accepted: set[str] = set()

@@ -118,8 +118,8 @@ class Discovery:
             self.leading.on_durable(me, peer, message.index)
 
     def _establish(self, me: Leader) -> None:
-        """Starts the broadcast phase. A quorum has stored the whole history durably in this epoch, so entries of all epochs are
-        committed.
+        """Starts the broadcast phase. A quorum has durably stored the leader's whole history in this epoch, so the entries from all earlier
+        epochs are now committed.
         """
         state = self.state
         me.phase = BROADCAST

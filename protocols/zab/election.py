@@ -39,14 +39,14 @@ class Elections:
         self.disks: dict[NodeId, str] = {}
         """Maps each member to the storage ID of its disk, as of the time when the member's timestamp and link number were recorded."""
         self.echoed_at: dict[NodeId, int] = {}
-        """Maps each peer to the newest timestamp of this node that the peer has echoed, as a timer tick."""
+        """Maps each peer to the newest of this node's timestamps that the peer has echoed back. The timestamps are timer ticks."""
         self.replied_at: dict[NodeId, int] = {}
         """The timer tick at which this node last asked each peer to echo its timestamp."""
         self.abandoned: dict[NodeId, int] = {}
-        """The candidates that failed to win a quorum in time. Each is skipped until the timer tick that is stored for it."""
+        """The candidates that failed to win a quorum in time. Each maps to the timer tick until which this node will not vote for it."""
         self.absent: dict[NodeId, int] = {}
-        """The nodes that this node followed but that never acted as the leader. Each is skipped until the timer tick that is
-        stored for it.
+        """The nodes that appeared to have won an election but never acted as the leader. Each maps to the timer tick until which this node
+        will not follow it.
         """
 
     # Candidates
@@ -120,7 +120,8 @@ class Elections:
     def _broadcast(self, me: Looking) -> None:
         """Announces the current vote to all voters and to all nodes that have voted in this round.
 
-        The chosen candidate might be a voter only in a configuration that this node has not seen.
+        The second group is included because this node's candidate might have become a voter in a configuration that this node has not seen
+        yet.
         """
         state = self.state
         for name in sorted((state.configuration.voters | me.votes.keys()) - {state.node}):
@@ -231,8 +232,8 @@ class Elections:
     def _request_echo(self, peer: NodeId) -> None:
         """Sends a notification to a peer, so that the peer can echo this node's timestamp.
 
-        At most one is sent per tick. A peer that never echoes the timestamp still replies to each notification, which would otherwise cause
-        an endless loop.
+        At most one such notification is sent per tick. Without this limit, a peer that replies but never echoes the timestamp would cause
+        an endless exchange of notifications.
         """
         if self.replied_at.get(peer) != self.state.timer:
             self.replied_at[peer] = self.state.timer

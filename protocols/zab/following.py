@@ -123,8 +123,8 @@ class ZabFollowerHandler:
         me.aligned, me.phase = True, SYNC
 
     def _on_trunc(self, me: Follower, message: Trunc, own_epochs: set[int]) -> None:
-        """Truncates the log after the position (term, index) in the message. The leader's log contains none of the entries that are
-        removed.
+        """Truncates the log after the position (term, index) in the message. The entries after that position are not in the
+        leader's log.
         """
         state, log = self.state, self.state.log
         me.phase = SYNC

@@ -145,8 +145,8 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         return me.has_lease(self.state.configuration.voters, self.state)
 
     def has_lost_quorum(self, me: Leader) -> bool:
-        """Returns True if discovery has timed out. In later phases, it returns True if no quorum has responded within an
-        election timeout.
+        """Returns True if this leader has lost its quorum. During discovery, this means that the phase has timed out. In later phases, it
+        means that no quorum has responded within an election timeout.
         """
         state, options = self.state, self.state.options
         if me.phase == DISCOVERY:
@@ -161,8 +161,8 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
     # Sending
 
     def start_round(self, me: Leader, round_: int) -> None:
-        """Pings all followers, which renews leadership and the lease and confirms reads. Members that are not connected get a
-        `Notification`.
+        """Pings all followers. Their replies confirm this node's leadership, renew its lease and confirm pending reads. Members that are
+        not connected get a `Notification` instead.
         """
         state, options = self.state, self.state.options
         me.open_round(round_, state.now, options.heartbeat_ticks)

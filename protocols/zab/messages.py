@@ -10,7 +10,7 @@ from quorate.protocols.core import Message, NodeId, message
 from quorate.protocols.core.values import OPTIONAL_TRAILING
 
 LOOKING, FOLLOWING, LEADING = 0, 1, 2
-"""The possible states of the sender of a notification."""
+"""The roles that a node can report in a `Notification`."""
 
 
 @message(50)
@@ -160,7 +160,7 @@ class UpToDate(Message):
 
 @message(61)
 class Proposal(Message):
-    """Packed entries that follow those sent earlier on the channel."""
+    """Carries the encoded entries that follow the entries sent earlier on the same channel."""
 
     link: int
     sequence: int
@@ -190,7 +190,7 @@ class Commit(Message):
 
 @message(64)
 class Inform(Message):
-    """Committed entries for an observer."""
+    """Carries committed entries to an observer."""
 
     link: int
     sequence: int
@@ -217,7 +217,9 @@ class HandOver(Message):
 
 @message(66, is_heartbeat=True)
 class Ping(Message):
-    """The leader's heartbeat. `round` increases, and a reply proves that the receiver still followed the leader after the ping was sent."""
+    """The leader's heartbeat. Each ping has a higher `round` number. A reply proves that the receiver was still following the leader after
+    the ping was sent.
+    """
 
     link: int
     received: int
@@ -227,9 +229,9 @@ class Ping(Message):
 
 @message(67, is_heartbeat=True)
 class Pong(Message):
-    """The reply to a ping. If `round` is 0, the message only acknowledges frames.
+    """The reply to a ping. `durable` is the index up to which the follower has the leader's history on disk.
 
-    The follower has the leader's history on disk up to index `durable`.
+    If `round` is 0, the message does not answer a ping and only acknowledges frames of the FIFO channel.
     """
 
     link: int

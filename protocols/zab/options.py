@@ -16,14 +16,14 @@ class ZabOptions(LeaseOptions):
     discovery_ticks: int = 300
     """The time after which an elected node returns to the election if no quorum has accepted its epoch."""
     settle_ticks: int = 2
-    """How long a node waits for a better vote after a quorum agrees. It does not wait if all voters agree."""
+    """How long a node waits for a better vote after a quorum has agreed on a candidate. The node does not wait if all voters agree."""
     notify_ticks_min: int = 2
     """The initial interval between repeated election notifications. The interval doubles with each repetition."""
     notify_ticks_max: int = 20
     retry_ticks: int = 20
-    """The time after which an unacknowledged frame is retransmitted. It doubles each time, up to `election_ticks`."""
+    """The time after which an unacknowledged frame is retransmitted. The time doubles with each retransmission, up to `election_ticks`."""
     proposal_bytes_max: int = 1 << 20
-    """The maximum size of one proposal message. A single entry that is larger is still sent."""
+    """The maximum size of one `Proposal` message. An entry that exceeds this size is sent on its own."""
     window_messages: int = 256
     """The maximum number of unacknowledged frames per follower."""
     window_bytes: int = 16 << 20

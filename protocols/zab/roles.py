@@ -29,11 +29,11 @@ class Looking:
     votes: dict[NodeId, Ballot] = field(default_factory=dict)
     """The votes of this round, including this node's own."""
     settled: dict[NodeId, Notification] = field(default_factory=dict)
-    """The latest notification of each node that is following or leading."""
+    """The latest notification from each node that is already a follower or a leader."""
     since: int = 0
     """The timer tick at which this node entered the election."""
     decide_at: int | None = None
-    """The timer tick at which the election is decided unless a better vote arrives. It is set once a quorum agrees with this
+    """The timer tick at which the election is decided, unless a better vote arrives first. The tick is set once a quorum agrees with this
     node's vote.
     """
     give_up_at: int = 0

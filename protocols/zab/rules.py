@@ -42,7 +42,7 @@ class Rules(LeaseRules):
         return True
 
     def announces_epoch_after_sync(self) -> bool:
-        """Returns True, because a leader must announce an epoch only when it is durable. Otherwise the leader could forget it
+        """Returns True, because a leader must not announce an epoch until the epoch is durable. Otherwise the leader could forget the epoch
         in a crash.
         """
         return True
@@ -63,8 +63,8 @@ class Rules(LeaseRules):
     def is_two_way(self, heard_ticks_ago: int | None, election_ticks: int) -> bool:
         """Returns True if a candidate has recently shown that it receives this node's messages. Only such a candidate gets a vote.
 
-        Otherwise a permanent one-way partition would elect that candidate again and again. This rule is an addition to the paper, because
-        the network here does not behave like TCP.
+        Without this rule, the nodes could repeatedly elect a candidate that can send messages but cannot receive them. The paper does not
+        need the rule, because it assumes TCP connections.
         """
         return heard_ticks_ago is not None and heard_ticks_ago <= election_ticks
 
@@ -101,14 +101,14 @@ class Rules(LeaseRules):
     # Synchronization
 
     def truncates(self) -> bool:
-        """Returns True, because a follower must remove the entries that the leader does not have before it receives the leader's history
-        (TRUNC).
+        """Returns True, because a follower must first remove the entries that the leader does not have (TRUNC). Only then may the follower
+        append the leader's history.
         """
         return True
 
     def current_at_discovery(self) -> bool:
-        """Returns False, because an epoch must not become current when it is accepted. It becomes current only when NEWLEADER arrives,
-        after the follower has received the leader's history.
+        """Returns False, because accepting an epoch must not make it the follower's current epoch. The epoch becomes current only when
+        NEWLEADER arrives, after the follower has received the leader's history.
         """
         return False
 

@@ -65,7 +65,7 @@ class ZabState(LogState[Leader], ElectedState[Leader]):
 
     @property
     def leader(self) -> NodeId | None:
-        """The name of the leader once this node is in the broadcast phase, otherwise None."""
+        """The name of the leader, or None until this node has reached the broadcast phase."""
         match self.role:
             case Leader(phase=phase) if phase == BROADCAST:
                 return self.node

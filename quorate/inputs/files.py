@@ -36,8 +36,9 @@ class InputTooLarge(ValueError):
 def expand_path(path: str | os.PathLike[str], *, marker: str = "") -> Path:
     """Replaces a leading `~` or `~user` with the home directory. Raises ValueError if there is no such home directory.
 
-    If the unexpanded path already exists, under a directory that is literally named `~`, it is returned unchanged so that the existing
-    files stay in use. `marker` is an optional file name. If it is given, the unexpanded path must be a directory that contains this file.
+    There is one exception. If the path already exists under a directory that is literally named `~`, the path is returned unchanged, so
+    that the existing files stay in use. If a file name is given in `marker`, the exception applies only to a directory that contains that
+    file.
     """
     written = Path(path)
     if "\0" in str(written):

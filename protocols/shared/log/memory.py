@@ -29,7 +29,7 @@ _ABSENT = Entry(0, 0, 0, 0, b"")
 
 
 class Log:
-    """The log entries from index `base` + 1 to index `last`. A snapshot covers everything up to `base`."""
+    """The in-memory log, which holds the entries from index `base` + 1 to index `last`. A snapshot covers all entries up to `base`."""
 
     __slots__ = ("_blocks", "_dropped", "_first_block", "base", "base_term", "durable", "last", "pending", "written")
 
@@ -124,7 +124,7 @@ class Log:
         assert entries[-1].index == self.last, (self, entries[-1])
 
     def _begin(self, index: int) -> None:
-        """Empties the log, so that the next entry has this index."""
+        """Empties the log, so that the next entry to be appended gets the given index."""
         position = index & _POSITION
         self._blocks: list[list[Entry]] = [[_ABSENT] * position] if position else []
         """The blocks of entries. All but the last are full, and a block is added only when the previous one is full.
@@ -168,7 +168,7 @@ class Log:
         self.pending = deque((serial, min(last, index)) for serial, last in self.pending)
 
     def unwritten(self) -> list[Entry]:
-        """Returns the entries that are not in any batch yet."""
+        """Returns the entries that have not been added to a write batch yet."""
         return self.slice(self.written + 1, self.last)
 
     def mark_written(self, serial: int) -> None:

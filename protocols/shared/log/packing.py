@@ -50,7 +50,9 @@ def unpack(blob: bytes) -> list[Entry]:
 
 
 class ReceivedBlobs:
-    """The packed entries that were received in one batch of inputs. They are kept as long as their indexes are contiguous."""
+    """Holds the encoded entries that were received in one batch of inputs, so that they need not be encoded again. They are kept only as
+    long as their indexes are contiguous.
+    """
 
     __slots__ = ("_blobs", "_first", "_last")
 

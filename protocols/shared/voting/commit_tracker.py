@@ -14,7 +14,7 @@ from quorate.protocols.shared.voting.state import Leader, Peer, TermState
 
 
 class CommitTracker(FollowerTracker[Leader[Peer]], Generic[Peer]):
-    """The leader's bookkeeping, which does not depend on how entries are replicated."""
+    """Tracks a leader's peers, commit index and lease, regardless of how entries are replicated."""
 
     def __init__(self, state: TermState[Peer], new_peer: Callable[[int, int, CatchUp], Peer]) -> None:
         """Creates the tracker. `new_peer` builds the initial state of a peer from the last index, the timer tick and a `CatchUp`."""

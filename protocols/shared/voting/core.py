@@ -71,7 +71,9 @@ class FollowerHandler(ABC):
 
 
 class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
-    """One node of an engine with terms. The engine supplies the leader and follower sides of replication."""
+    """One node of a group that elects a leader for each term. Each engine supplies its own handlers for the leader's and the follower's
+    side of replication.
+    """
 
     from_leader: tuple[type[Message], ...]
     """The message types that only the leader of a term sends."""

@@ -28,8 +28,8 @@ class TermOptions(LeaseOptions):
     If there is already a leader, the node's pre-vote fails.
     """
     failover_tries: int = 6
-    """The number of fast election retries before a node falls back to full timeouts. The retries are limited because the other nodes might
-    still be able to reach the leader.
+    """The number of fast election retries before a node falls back to full timeouts. The retries are limited because the leader might still
+    be alive and reachable from the other nodes.
     """
     heartbeats_aligned: bool = False
     """If True, periodic heartbeats are aligned to multiples of `heartbeat_ticks`, and a heartbeat for reads does not postpone the next one.
@@ -41,10 +41,10 @@ class TermOptions(LeaseOptions):
     preferred.
     """
     target_priority: int = NO_PRIORITY
-    """The highest priority in the cluster, which must be the same on all nodes.
+    """The highest election priority of any node in the cluster. This option must be the same on all nodes.
 
-    A node with a lower priority reduces this target at each election timeout, and campaigns once the target has dropped to its own
-    priority.
+    A node with a lower priority reduces its own copy of this value at each election timeout, and campaigns once the value has dropped to
+    the node's priority.
     """
 
     def __post_init__(self) -> None:

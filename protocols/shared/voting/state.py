@@ -48,7 +48,9 @@ class Candidate:
 
 @dataclass(slots=True)
 class Leader(Leadership, Generic[Peer]):
-    """The leader role. `first_index` is the first index of its term, and no lower entry is committed by counting replicas."""
+    """The leader role. `first_index` is the first index of the leader's term. Entries of earlier terms are never committed by counting
+    replicas.
+    """
 
     peers: dict[NodeId, Peer] = field(default_factory=dict)
     counting_due: bool = False

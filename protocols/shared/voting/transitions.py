@@ -117,9 +117,9 @@ class RoleTransitions(Generic[Peer]):
             self.elections.restart_timer_quickly()
 
     def on_votes(self, me: Candidate) -> None:
-        """Counts the votes whenever one arrives or this node's own vote becomes durable.
+        """Counts the votes whenever a vote arrives or this node's own vote becomes durable.
 
-        A leader's own vote is always part of its majority, so everything it sends has a term that is durable on this node.
+        A node becomes the leader only after its own vote has been counted, so a leader's term is always durable on its own disk.
         """
         state = self.state
         if state.rules.own_vote_counts(durable=state.promise_durable):

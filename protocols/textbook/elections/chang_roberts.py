@@ -21,7 +21,7 @@ from quorate.protocols.textbook.elections.ring import Elected, RingMessage, Ring
 
 @dataclass(frozen=True, slots=True)
 class Candidate(RingMessage):
-    """Nominates the node `id` as the leader."""
+    """Nominates a node as the leader. The field `id` is that node's ID."""
 
 
 class ChangRoberts(RingNode):

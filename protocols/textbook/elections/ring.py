@@ -18,7 +18,7 @@ NEXT, PREVIOUS = 1, -1
 
 @dataclass(frozen=True, slots=True)
 class RingMessage(Message):
-    """A message about the node `id` that travels around the ring."""
+    """A message that travels around the ring. The field `id` identifies the node that the message is about."""
 
     id: int
     way: int = NEXT
@@ -26,7 +26,7 @@ class RingMessage(Message):
 
 @dataclass(frozen=True, slots=True)
 class Elected(RingMessage):
-    """Announces that the node `id` is the leader."""
+    """Announces the leader. The field `id` is the leader's node ID."""
 
 
 class RingNode(ElectionNode):
@@ -54,7 +54,7 @@ class RingNode(ElectionNode):
                 return []
 
     def _defer_to(self, message: RingMessage) -> Sends:
-        """Forwards a higher candidate's message. This node then no longer needs to start its own election."""
+        """Forwards the message of a candidate with a higher ID. This node then no longer needs to start its own election."""
         if message.id != self.leader:
             self._join_election()
         return self._forward(message)
