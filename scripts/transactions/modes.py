@@ -191,8 +191,8 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
         await asyncio.sleep(SERVICE_S)
 
     def service_while_cut_off() -> Service:
-        """Returns a simulated service call that pauses a majority of the nodes. If the payment is retried, the nodes are not
-        paused again.
+        """Returns a function that stands in for the slow service and pauses a majority of the nodes when it is called. If the payment is
+        retried, the nodes are not paused again.
         """
         to_stop = list(setup.cluster.names[:2])
 

@@ -27,7 +27,7 @@ from quorate.transactions.sql.connections import Connections
 
 BACKLOG = 30_000
 PER_TRANSACTION = 500
-"""The number of messages per transaction in the backlog, which is written before the measurement starts."""
+"""The number of messages that each transaction adds to the backlog. The backlog is written before the measurement starts."""
 SENDERS = 16
 SENT = 10_000
 DELAYS = 300
