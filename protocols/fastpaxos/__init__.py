@@ -26,8 +26,8 @@ A ballot has the following phases:
 
 Slot assignment: each acceptor puts an arriving value in its next free slot. As long as values arrive everywhere in the same order, all
 acceptors assign the same slots. A value then travels from the proposer to the acceptors and on to all nodes, which takes two message delays
-from any node. Multi-Paxos needs three or four delays for a write at any node other than the leader. If all slots in the window are taken, a
-value waits at the acceptor as if it were still in transit, and gets a slot when more values have been chosen.
+from any node. Multi-Paxos needs three or four delays for a write at any node other than the leader. If all slots in the window are taken,
+an arriving value waits at the acceptor as if it were still in transit. It gets a slot when the window advances.
 
 Collisions: the values of two concurrent proposers can arrive in either order, so they collide in two slots. The collision becomes visible
 when the votes are announced. Coordinated recovery costs two more message delays (`Accept`, `Accepted`) until the leader knows the chosen
@@ -76,9 +76,9 @@ slot. The following rules ensure this:
   free choice, it picks a value only if that value has so many votes that no fast quorum can choose it elsewhere (picking.py).
 - A slot is compacted only when the `fast_window` slots above it are all chosen. Until then, a node might need to know which value won it.
 
-A proposal is therefore committed at most once. The node that accepted a request never reports it as superseded, and proposes the value
-again instead. A node that crashes, or that installs a snapshot while values are pending, reports no outcome for those values, so their
-result is uncertain. Client sessions make the retry safe.
+A proposal is therefore committed at most once. If a value loses its slot, the node that accepted the request proposes the value again
+instead of reporting it as superseded. A node that crashes, or that installs a snapshot while values are pending, reports no outcome for
+those values, so their result is uncertain. Client sessions make the retry safe.
 
 Reads: in a fast round, other nodes can learn a chosen value before the leader does. The lease is therefore not used. Instead, the acceptors
 that confirm a read report the highest slot in which they have voted, and the read waits until the leader knows the values chosen up to that

@@ -1,6 +1,6 @@
 """The changes that fast rounds make to a leader's heartbeats and reads. The `Any` message is repeated with each heartbeat.
 
-In a fast round, other nodes learn a chosen value no later than the leader does, so the leader's lease cannot be used for reads. A read
+In a fast round, other nodes can learn a chosen value before the leader does, so the leader's lease cannot be used for reads. A read
 waits not only for the leader's commit index, but for every slot in which any acceptor of the confirming quorum had voted.
 """
 

@@ -1,7 +1,7 @@
 """The changes that Fast Paxos makes to phase 1 and to the classic rounds of Multi-Paxos.
 
-All votes in a report count, because a fast round may have chosen any of several values. During a fast round, the leader does not assign the
-slots above its last proposal.
+Phase 1 keeps every reported vote, not only the highest one, because the acceptors in a fast round may have voted for different values.
+During a fast round, the leader does not assign the slots above its last proposal.
 """
 
 from quorate.protocols.core import Entry, Kind, NodeId, Reason, Token

@@ -1,7 +1,7 @@
 """The node state of Multi-Paxos, plus the number of the lowest fast round in which this acceptor may still vote.
 
-The promised ballot, that round number, and the highest-round vote in each slot, are persistent. They are durable before any response
-depends on them.
+Three things are persistent: the promised ballot, that round number, and the highest-round vote in each slot. They are durable before any
+response depends on them.
 """
 
 from random import Random

@@ -15,10 +15,11 @@ used.
 
 Two stores are compared in two ways. A digest lists, for each writer, the timestamp up to which a store has all of that writer's writes, so
 the other store sends only newer writes (Scuttlebutt). A two-level Merkle tree with `LEAVES` leaves shows whether and where the stores
-differ. The hashes also find differences that digests miss. For example, a replica does not forward a write that it has overwritten. If that
-replica is then lost before it forwards the newer write, a peer can lack both writes although its digest is up to date.
+differ. The hashes also find differences that digests miss. For example, a replica never forwards a write that a newer write has replaced.
+If that replica fails before it forwards the newer write, a peer can lack both writes although the peer's digest is up to date.
 
-A cell without a value is a tombstone. It is kept for `TOMBSTONE_TTL_S`, during which every replica should receive it.
+A cell without a value is a tombstone. It is kept for `TOMBSTONE_TTL_S` seconds, which should be long enough for every replica to receive
+it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

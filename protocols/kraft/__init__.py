@@ -53,11 +53,12 @@ The leader confirms its leadership in numbered heartbeat rounds. The field `roun
     ReadIndexReply (leader -> follower)
         Sent once a quorum confirms a round that started after request `id` arrived. The reads must wait for `index`.
 
-This engine differs from KIP-595. In Kafka, the offset that a follower fetches from is also its acknowledgement. A follower cannot request
-more until its data is durable, so the link is idle while the disk is busy. Here a fetch carries both the end of the log and the durable
-offset. Records keep flowing during a sync, and only the durable offset counts towards commitment. A fetch that is repeated with the same ID
-only reports a new durable offset, so nothing is sent twice. Fetches are parked until the leader's next heartbeat round, and have no
-timeouts of their own. The round number comes back with the next fetch, and provides the proof of leadership that reads and the lease need.
+This engine differs from KIP-595. In Kafka, the offset that a follower fetches from is also its acknowledgement. A Kafka follower therefore
+cannot request more records until its data is durable, so the link is idle while the disk is busy. Here a fetch carries both the end of the
+log and the durable offset. Records keep flowing during a sync, and only the durable offset counts towards commitment. A fetch that is
+repeated with the same ID only reports a new durable offset, so nothing is sent twice. Fetches are parked until the leader's next heartbeat
+round, and have no timeouts of their own. The round number comes back with the next fetch, and provides the proof of leadership that reads
+and the lease need.
 
 Persistent state: the epoch and vote (HardState), the log, and the snapshot that replaces its compacted prefix. The high watermark is not
 persisted. It starts at the snapshot and is learned from the leader.

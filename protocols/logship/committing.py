@@ -2,8 +2,8 @@
 
 The semi-synchronous mode follows MySQL's plugin with AFTER_SYNC. A write is logged and shipped, but it is neither applied nor acknowledged
 to the client until the replicas have acknowledged it. If the acknowledgements do not arrive within the timeout, the primary falls back to
-the asynchronous mode until enough replicas have caught up. It falls back immediately if the group has too few members. In the meantime it
-acknowledges writes that are only on its own disk, so the guarantee of this mode holds only until the timeout expires.
+the asynchronous mode until enough replicas have caught up. It falls back immediately if the group has too few members. During a fallback,
+the primary acknowledges writes that are only on its own disk, so the semi-synchronous guarantee holds only until the timeout expires.
 """
 
 from quorate.protocols.logship.roles import Primary

@@ -1,7 +1,7 @@
 """Log shipping replica: append the primary's entries, acknowledge them once they are durable, and discard conflicting entries.
 
-When two histories conflict, the primary's wins, regardless of what was committed or acknowledged in the other. A replica or former primary
-whose log differs truncates it, rolls back its state and logs the loss.
+When two histories conflict, the primary's history wins, regardless of what was committed or acknowledged in the other. If the log of a
+replica or former primary differs, that node truncates its log, rolls back its state and reports the loss.
 """
 
 from quorate.protocols.core import NodeId, Snapshot

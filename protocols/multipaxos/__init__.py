@@ -2,11 +2,12 @@
 
 Sources: Lamport, "Paxos Made Simple" (2001), sections 2 and 3; "The Part-Time Parliament" (1998), 3.1; Lamport, Malkhi & Zhou,
 "Reconfiguring a State Machine" (2010), for the window of open slots; van Renesse & Altinbuken, "Paxos Made Moderately Complex" (2015).
-Pre-vote, leases, reads and leadership transfer apply to any leader-based protocol, and follow Ongaro's thesis, which is cited as "thesis".
+Pre-vote, leases, reads and leadership transfer apply to any leader-based protocol, and follow Ongaro's thesis, which is cited as "Raft
+thesis".
 
 A ballot has the following phases:
 
-1. Pre-vote (thesis 9.6). A `PreCandidate` checks whether a quorum would promise a higher ballot. It creates no ballot yet.
+1. Pre-vote (Raft thesis 9.6). A `PreCandidate` checks whether a quorum would promise a higher ballot. It creates no ballot yet.
 2. Prepare (Paxos phase 1). One prepare covers all slots from the first unchosen one. The node stays in the `Preparing` role until a quorum
    has promised and its own promise is durable.
 3. Takeover. In each slot, the new `Leader` proposes the reported value that has the highest ballot. It fills the gaps with no-ops, and then
@@ -52,8 +53,8 @@ Heartbeats are sent in numbered rounds. The field `round` holds that number, and
 
 Persistent state: the promised ballot (Promised), and the highest-ballot vote in each slot. A vote is stored as an entry whose index is the
 slot and whose term is the ballot, and a later vote replaces an earlier one. `Promised` also stores the node's numeric member ID and a
-commit index. That index is saved whenever a new configuration begins to govern, because the removed members might be gone by the next
-start.
+commit index. That index is saved whenever a new configuration takes effect, so that a restarted node does not need the removed members in
+order to learn of the change.
 
 The log is never truncated, and it may have gaps, because an acceptor votes for values in the order in which they arrive. Contiguous votes
 would simplify the log, but then nothing could be chosen out of order, and one lost accept would block all later ones. Gaps therefore exist
@@ -68,13 +69,13 @@ At most `alpha` slots are open (proposed but not yet committed) at a time. These
 in slot i governs from slot i + `alpha` on, so a leader that opens a slot knows whose votes decide it. A quorum of *each* configuration that
 governs a slot must have promised before the slot is opened. A node needs a quorum of the current configuration to become the leader. When
 the window reaches the slots of the next configuration, the leader runs phase 1 with the members of that configuration for those slots, in
-the same ballot. A change takes effect once it governs every open slot and a quorum of the new configuration has recorded this fact on disk.
-The leader fills the slots up to that point with no-ops, and only then may the next change start. If a pre-candidate is missing slots that
-other nodes have compacted, those nodes send it a snapshot.
+the same ballot. A membership change takes effect once the new configuration governs every open slot and a quorum of its members has
+recorded this on disk. The leader fills the slots up to that point with no-ops, and only then may the next change start. If a pre-candidate
+is missing slots that other nodes have compacted, those nodes send it a snapshot.
 
 Reads need no slot. The leader confirms a read when everything that phase 1 reported is chosen, and a quorum of the configuration that
-governs the first unchosen slot has acknowledged a heartbeat sent after the read arrived. If another ballot had applied a later slot, a
-member of that quorum would have promised that ballot.
+governs the first unchosen slot has acknowledged a heartbeat sent after the read arrived. If the leader of a higher ballot had decided a
+later slot, some member of that quorum would have promised that ballot and rejected the heartbeat.
 
 Lease: an acceptor that replies to a heartbeat makes no promise to another proposer for 1.1 * `lease_ticks` + 2 ticks, by its own clock. The
 leader relies on the lease for `lease_ticks` from the time at which it sent that heartbeat. Clocks may drift apart by a tenth of

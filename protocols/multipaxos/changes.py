@@ -1,9 +1,9 @@
 """Membership changes in Multi-Paxos. They follow protocols/shared/membership, but each change is delayed by `alpha` slots.
 
-A change takes effect when two conditions hold. First, its configuration governs every unchosen slot, which happens `alpha` slots after its
-own slot. Second, a quorum of that configuration has recorded on disk that all earlier slots are chosen, so the group can continue without
-the removed members even after a crash. Only then may the next change start, so at most two consecutive configurations govern the open
-slots.
+A change takes effect when two conditions hold. First, the new configuration governs every undecided slot, which happens `alpha` slots after
+the slot that contains the change. Second, a quorum of that configuration has recorded on disk that all earlier slots are chosen, so the
+group can continue without the removed members even after a crash. Only then may the next change start, so at most two consecutive
+configurations govern the open slots.
 """
 
 from dataclasses import replace

@@ -1,8 +1,8 @@
 """Decides when a node may prepare a ballot, and when it may promise one to another node.
 
 Paxos lets any node prepare at any time, which on its own leads to a livelock of duelling proposers. To prevent that, a node holds a
-pre-vote before it prepares (thesis 9.6), a node that hears from a leader refuses other proposers (4.2.3), and a preempted node retries with
-randomized exponential backoff. The timers are in protocols/shared/election_timer.
+pre-vote before it prepares (Raft thesis 9.6), a node that hears from a leader refuses other proposers (4.2.3), and a preempted node retries
+with randomized exponential backoff. The timers are in protocols/shared/election_timer.
 """
 
 from quorate.protocols.core import NodeId

@@ -151,7 +151,7 @@ class Rules(ElectionRules):
     # Elections
 
     def uses_pre_vote(self) -> bool:
-        """Returns True, which enables pre-vote. A node creates a new ballot only if a majority would promise it (thesis 9.6)."""
+        """Returns True, which enables pre-vote. A node creates a new ballot only if a majority would promise it (Raft thesis 9.6)."""
         return True
 
     # Snapshots

@@ -1,6 +1,6 @@
 """Raft follower: append the leader's entries, acknowledge them once they are durable, and install snapshots.
 
-This is AppendEntries with the log matching check and conflict hints (thesis 3.5). A matching suffix is never truncated.
+This is AppendEntries with the log matching check and conflict hints (Raft thesis 3.5). A matching suffix is never truncated.
 """
 
 from quorate.protocols.core import InvalidMessage, NodeId

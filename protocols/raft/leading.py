@@ -1,7 +1,7 @@
 """Raft leader: replicate entries, process replies and send heartbeats. Commits are counted in protocols/shared/voting/commit_tracker.
 
-Appends are pipelined per follower (thesis 10.2.1) and are sent before the leader's own log is durable. A batch is packed once, and the same
-bytes go to the log and to every follower that needs this batch next. Heartbeat replies reveal lost appends.
+Appends are pipelined per follower (Raft thesis 10.2.1) and are sent before the leader's own log is durable. A batch is packed once, and the
+same bytes go to the log and to every follower that needs this batch next. Heartbeat replies reveal lost appends.
 """
 
 from quorate.protocols.core import Entry, NodeId

@@ -1,7 +1,7 @@
 """The messages of Raft, which uses the wire tags 1 to 49. A tag is never reused.
 
 The election messages (tags 1 to 5) are in protocols/shared/voting/ballots, and the read messages (13 and 14) are in protocols/shared/reads.
-See Ongaro & Ousterhout 2014, figure 2, and the thesis, section 3.10 (TimeoutNow).
+See Ongaro & Ousterhout 2014, figure 2, and Ongaro's thesis, section 3.10 (TimeoutNow).
 """
 
 from quorate.protocols.core import Message, message

@@ -2,8 +2,9 @@
 
 Two separate timeouts protect a leader:
 
-- Leader stickiness is an optimization. It ends when the connection to the leader is lost, and ending it early is safe.
-- The promise to the leader's lease (`LeasePromise`) keeps reads correct. The node votes for no candidate until the promise expires.
+- Leader stickiness makes a node refuse to vote while it hears from a leader. This is only an optimization. It ends when the connection to
+  the leader is lost, and ending it early is safe.
+- The promise to respect the leader's lease (`LeasePromise`) keeps reads correct. The node votes for no candidate until the promise expires.
 
 See Ongaro's thesis, sections 3.4, 4.2.3 and 6.4.1. Each engine defines the requests that a candidate sends and when voters grant them.
 """

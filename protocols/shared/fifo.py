@@ -6,7 +6,8 @@ guarantees the following:
 - One end delivers exactly what the other end sent, in order, without gaps or duplicates. Otherwise the channel is marked as broken.
 - Each link has a number, chosen by the node that opens it. A pair of nodes never reuses a link number. Frames of other links are ignored,
   and a new link resets both directions.
-- Both buffers are bounded. A frame beyond the receiver's bound breaks the channel, because a correct sender never sends one.
+- The send buffer and the reorder buffer are bounded. A frame that would exceed the receiver's limit breaks the channel, because a correct
+  sender never sends such a frame.
 
 An engine that needs FIFO channels, such as ZAB (Junqueira et al., DSN 2011, section III), starts each frame with the fields `link,
 sequence, received`. The last field is a cumulative acknowledgement for the other direction, and other messages may carry it too.

@@ -1,7 +1,7 @@
 """The options that the engines share, in ticks and bytes. The runtime's tick is 10 ms. Each engine adds its own options.
 
 The lease options depend on each other. Several heartbeats must fit in an election timeout, and a lease must end well before that timeout. A
-voter can then keep its promise to the leader's lease and still vote soon after a crash.
+voter can then wait for the leader's lease to expire and still vote soon after the leader has crashed.
 """
 
 from dataclasses import dataclass

@@ -1,8 +1,8 @@
 """Linearizable reads without a log write: batched ReadIndex, lease reads and follower reads.
 
-This module is for engines whose leader confirms its leadership with rounds of heartbeats. A read is confirmed, together with a commit index
-to wait for, when a quorum acknowledges a round that was *sent after the read arrived*. The leader must also know what earlier leaders have
-committed (Ongaro's thesis, section 6.4).
+This module is for engines whose leader confirms its leadership with rounds of heartbeats. A read is confirmed when a quorum acknowledges a
+round that was *sent after the read arrived*. The confirmation includes the commit index that the read must wait for. The leader must also
+know what earlier leaders have committed (Ongaro's thesis, section 6.4).
 
 Only one round for reads is in flight at a time, and all reads that arrive in the meantime share the next one. A follower obtains the read
 index from its leader and serves the read itself. Every read is either confirmed or refused within an election timeout.

@@ -2,13 +2,13 @@
 
 A command is identified by (session, sequence) and is applied when its first copy commits. Every later copy receives the result of the
 first, for as long as the client may still retry. Each request carries the client's low-water mark. This is the sequence number up to which
-the client has received all results, so those results are dropped. Many requests may be in flight, and they may arrive in any order. A copy
-is rejected, and not applied, if its sequence number is at or below the low-water mark or if its session has ended. This follows Ongaro's
-thesis, section 6.3, but keeps all unacknowledged results instead of only the last one.
+the client has received all results, so the state machine can drop those results. Many requests may be in flight, and they may arrive in any
+order. A copy is rejected, and not applied, if its sequence number is at or below the low-water mark or if its session has ended. This
+follows Ongaro's thesis, section 6.3, but keeps all unacknowledged results instead of only the last one.
 
-A session is identified by the index of the entry that opened it, and only an entry can end it. Either the client closes it, or the leader
-expires it after `ttl_ms` without a command. An expiry contains the index of the session's last entry, and has no effect if the session has
-been used since.
+A session is identified by the index of the log entry that opened it, and only another log entry can end it. Either the client closes the
+session, or the leader expires it after `ttl_ms` without a command. The request to expire a session contains the index of the session's last
+entry, and has no effect if the session has been used since.
 
 Each request is encoded as a little-endian struct that consists of a type byte, fixed fields, and then the command. A result is a Status
 byte followed by a payload.

@@ -79,7 +79,7 @@ index from the leader. The lease works as in the Raft engine. After a pong or a 
 `lease_ticks`.
 
 Membership: changes follow protocols/shared/membership. The latest configuration in the log takes effect when it is proposed. An established
-leader has committed all earlier entries, and a quorum has stored its epoch as the current epoch. A node without those entries therefore
+leader has committed all earlier entries, and a quorum has stored its epoch as the current epoch. A node that lacks those entries therefore
 cannot become the leader.
 
 Invariants (section III): there is at most one established leader per epoch; all nodes commit the same entries in zxid order (total order,

@@ -1,7 +1,7 @@
 """ZAB follower in all phases: accept the leader's epoch, synchronize with its history, and then log its proposals.
 
-Whatever a reply promises is durable before the reply is sent. An epoch becomes current only once its history is in the same batch or an
-earlier one. Duplicates are dropped, and a frame that does not fit the local state breaks the channel.
+A reply is sent only after the state that it reports is durable. An epoch is stored as the current epoch only in the same write batch as its
+history, or in a later one. Duplicates are dropped, and a frame that does not fit the local state breaks the channel.
 
 When `channel.broken` is set, the node returns to the election. The value `RECONNECT` instead requests a new link to the same leader.
 """

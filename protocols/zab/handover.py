@@ -1,7 +1,7 @@
 """Leadership transfer between epochs: bring the target up to date, drop the lease, hand over, and follow the target.
 
-The transfer has two steps, so that a dead target causes no outage. At first only the target is notified. Once it announces that it is
-leading, the old leader tells all other followers to follow the target, and then follows the target itself. There is no election, but
+The transfer has two steps, so that a dead target causes no outage. At first only the target is notified. Once the target announces that it
+is leading, the old leader tells all other followers to follow the target, and then follows the target itself. There is no election, but
 discovery checks the new leader as usual.
 """
 

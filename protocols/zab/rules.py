@@ -63,8 +63,8 @@ class Rules(LeaseRules):
     def is_two_way(self, heard_ticks_ago: int | None, election_ticks: int) -> bool:
         """Returns True if a candidate has recently shown that it receives this node's messages. Only such a candidate gets a vote.
 
-        Without this rule, the nodes could repeatedly elect a candidate that can send messages but cannot receive them. The paper does not
-        need the rule, because it assumes TCP connections.
+        Without this rule, the nodes could repeatedly elect a candidate that can send messages but cannot receive them. This rule is an
+        addition to the paper. It is needed because the network here, unlike TCP, can work in only one direction.
         """
         return heard_ticks_ago is not None and heard_ticks_ago <= election_ticks
 

@@ -1,7 +1,7 @@
 """The hard state and the messages of elections, with tags 1 to 5.
 
-See Ongaro & Ousterhout 2014, figure 2, and the thesis, sections 4.2.3 and 9.6 (pre-vote). KIP-595 and KIP-996 define the same four messages
-with the same rules, so KRaft uses these too, with epochs as terms and end offsets as last indexes.
+See Ongaro & Ousterhout 2014, figure 2, and Ongaro's thesis, sections 4.2.3 and 9.6 (pre-vote). KIP-595 and KIP-996 define the same four
+messages with the same rules, so KRaft uses these too, with epochs as terms and end offsets as last indexes.
 """
 
 from quorate.protocols.core import Message, NodeId, message

@@ -1,8 +1,8 @@
 """Elections: when a node may campaign, and which candidate it votes for.
 
-A node grants one vote per term, to the first candidate whose log is at least as up to date as its own (thesis 3.4, 3.6.1). Pre-vote, leader
-stickiness and check-quorum prevent a single node that has lost contact with the leader from deposing the leader (4.2.3, 6.2, 9.6). The
-timers are in protocols/shared/election_timer.
+A node grants one vote per term, to the first candidate whose log is at least as up to date as its own (Raft thesis 3.4, 3.6.1). Pre-vote,
+leader stickiness and check-quorum prevent a single node that has lost contact with the leader from deposing the leader (4.2.3, 6.2, 9.6).
+The timers are in protocols/shared/election_timer.
 
 Priorities follow JRaft: a node does not campaign while its priority is below a target priority, and the target decreases with each timeout.
 """

@@ -1,7 +1,7 @@
 """Role transitions, from the loss of a leader to the election of the next one. Roles change only in this module.
 
 These are Raft's elections (Ongaro's thesis 3.4, 3.10, 9.6), which KIP-595 and KIP-996 adopted for KRaft. A node becomes the leader only
-after its term is durable, so everything it sends has a term and a vote that survive a crash.
+after its term is durable, so a leader never forgets its term or its vote in a crash.
 """
 
 from collections.abc import Callable
