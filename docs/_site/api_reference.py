@@ -54,8 +54,8 @@ def convert_markdown(app: Sphinx, kind: str, name: str, value: Any, options: Any
         return f"\n{fence[1]}.. code-block:: {fence[2] or 'text'}\n\n{textwrap.indent(fence[3], '   ')}"
 
     lines[:] = FENCE.sub(block, "\n".join(lines)).split("\n")
-    if kind in ("attribute", "property", "data"):
-        lines.insert(0, "")  # Napoleon would read the text before a colon in the first line as a type.
+    if kind in ("attribute", "property", "data") and ":" in lines[0].lstrip(":"):
+        lines[0] = f": {lines[0]}"  # Napoleon reads the text before the first colon as a type, so this gives it an empty one.
 
 
 def hide_old_arguments(app: Sphinx, value: Any, is_bound: bool) -> None:

@@ -133,7 +133,7 @@ class Mistakes:
                 await session.execute(update)
             await asyncio.get_running_loop().create_task(other(), context=Context())  # else it would join the transaction here
 
-    async def the_header_names_an_unknown_transaction(self) -> None:
+    async def the_quorate_transaction_header_names_an_unknown_transaction(self) -> None:
         async with self.coordinator() as tx, tx.join("0" * 32):
             await self.book("12A")
 
@@ -149,7 +149,7 @@ async def test_mistakes_are_answered_as_the_page_says(tmp_path: Path, postgresql
 
     assert listed
     for words, (name, said) in listed.items():
-        mistake = getattr(Mistakes(tmp_path / "log", postgresql, database), words.lower().replace(" ", "_"))
+        mistake = getattr(Mistakes(tmp_path / "log", postgresql, database), re.sub(r"\W+", "_", words.lower()))
         with pytest.raises(Exception, match=".*".join(map(re.escape, said.split("...")))) as met:
             await mistake()
         assert name == type(met.value).__name__, words
