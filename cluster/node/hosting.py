@@ -72,7 +72,7 @@ class GroupHost:
         self.on_hosted: Callable[[Replica], None] = lambda replica: None
         """Called with each replica once it is running."""
         self.on_upgraded: Callable[[], None] = lambda: None
-        """Called when a group's log reaches the command version of this release."""
+        """Called when a group has been upgraded to this release's command format."""
         self._network: PeerNetwork
         self._log = logger()
         self.unknown: dict[str, None] = {}

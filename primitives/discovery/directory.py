@@ -144,7 +144,7 @@ class KeyDirectory(Directory):
         self._changes: deque[list[str]] = deque(maxlen=CHANGES_MAX)
         """For each recent version of the directory, the addresses that changed in that version."""
         self._services: Services | None = None
-        """The cached result of `services`, which each change resets to None."""
+        """The cached result of `services`. It is reset to None whenever a registration changes."""
         self._changed = asyncio.Event()
         """The event that signals the next change. Each change sets the event and then replaces it with a new event."""
         self._is_known = asyncio.Event()

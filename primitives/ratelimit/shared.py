@@ -147,7 +147,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         store = self._backend.store
         client = store.client if isinstance(store, ClientStore) else None
         if mode == "owner" and client is None:
-            raise BadRequest("owner mode requires a cluster; use another mode with an InMemoryBackend")
+            raise BadRequest("owner mode requires a cluster, but the backend is an InMemoryBackend; choose another mode")
         self._owners = {group: client.group(group) for group in groups or [client.group_name]} if client else {}
         """The clients that "owner" mode sends requests to, keyed by group name."""
         self._hashing = Rendezvous(list(self._owners))

@@ -42,7 +42,7 @@ FULL_MAX = 10_000
 Evicting a key from this cache is safe. The only cost is one extra write when the next request for that key is rejected.
 """
 RECHECKS_PER_BATCH = 4
-"""How many times per batch interval an exhausted rate limit key is rechecked, regardless of the number of requests."""
+"""The number of times that an exhausted rate limit key is rechecked in each batch interval, regardless of the request rate."""
 KEY_BYTES_MAX = 200
 """The maximum length of a rate limit key. A longer key is replaced by its hash, because keys may come from untrusted input."""
 
@@ -82,7 +82,7 @@ class UsageLog:
         """The time at which to count the stored keys again, or None if the rate limit has fewer than USES_MAX stored keys."""
 
     async def add(self, key: str, number: int, count_max: int) -> int | None:
-        """Records a number of uses of a rate limit key, unless the key's total would exceed `count_max`.
+        """Records `number` uses of a rate limit key, unless the key's total would exceed `count_max`.
 
         Returns how many more uses are allowed, or None if the uses were rejected. Raises Overloaded if the cluster cannot store the uses.
         """

@@ -43,7 +43,9 @@ def is_timeout(error: BaseException | None) -> bool:
 
 
 def mark_never_sent(error: BaseException) -> None:
-    """Records that the error ended a call that was still queued in this process. The error's `args` are left unchanged."""
+    """Marks the error to show that the call was still queued in this process, and so was never sent. The error's `args` are
+    left unchanged.
+    """
     vars(error)["_quorate_never_sent"] = True
 
 

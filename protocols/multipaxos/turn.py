@@ -67,7 +67,7 @@ class Turn:
         return removed
 
     def follow(self) -> None:
-        """Performs the work at the end of a batch of inputs on a node that is not the leader."""
+        """Finishes a batch of inputs on a non-leader. It sends replies, forwards reads, reports outcomes and writes received entries."""
         state = self.state
         if isinstance(state.role, Follower):
             self.acceptor.flush(state.role)

@@ -115,7 +115,7 @@ def plain(command: bytes) -> bytes:
 def in_session(session: int, sequence: int, low_water: int, command: bytes) -> bytes:
     """Encodes a command that is applied once.
 
-    `sequence` starts at 1. `low_water` must be less than `sequence`, and the client must have received all results up to it.
+    `sequence` starts at 1. `low_water` must be less than `sequence`, and the client must have received all results up to `low_water`.
     """
     return _COMMAND.pack(IN_SESSION, session, sequence, low_water) + command
 

@@ -50,8 +50,7 @@ class Snapshots:
     def __init__(self, state: LogState[LeaderRole]) -> None:
         self.state = state
         self.blobs = ReceivedBlobs()
-        """The packed entries that a follower received in the current batch of inputs, which can be written to the log without being packed
-        again.
+        """The serialized entries that a follower received in the current batch. They are written to the log without re-encoding.
         """
         self.orphans = TruncatedProposals()
 

@@ -112,7 +112,7 @@ def _edge_from_json(document: object, by_call: Mapping[int, Operation]) -> Edge:
         called = fields.get(end)
         if not isinstance(called, int) or called not in by_call:
             raise ValueError(
-                f"the {end} of a cycle edge must be the `called` position of an operation in the same finding, got {called!r:.40}"
+                f"the {end} of a cycle edge must equal the `called` field of an operation in the same finding, got {called!r:.40}"
             )
         fields[end] = by_call[called]
     return _parsed(Edge, _EDGE, fields)

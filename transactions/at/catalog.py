@@ -148,7 +148,7 @@ def choose_key(unique: Iterable[tuple[str, ...]], columns: Mapping[str, Column])
 
 
 class SchemaVersion(NamedTuple):
-    """The definition version and the session settings that are read when a table is locked."""
+    """The version of a table's definition, and the session settings. Both are read when the table is locked."""
 
     definition: Hashable
     """A value that is unique to the table and changes whenever the table's definition changes."""

@@ -30,7 +30,7 @@ class BranchFinisher(ABC):
     """Confirms or compensates the branches of one action."""
 
     name: str
-    """The name of the action in the log."""
+    """The name under which the action is recorded in the coordinator's log."""
 
     @property
     @abstractmethod

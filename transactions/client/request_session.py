@@ -25,7 +25,7 @@ TOO_LATE = (
 
 
 class RequestSession(Generic[S]):
-    """Wraps the context manager of a session, so that the start of an HTTP response can end the session.
+    """Wraps a session's context manager so that the session can be ended when the HTTP response starts.
 
     Outside a request, or if the handler itself opened the session, the wrapper simply delegates to the wrapped context manager.
     """

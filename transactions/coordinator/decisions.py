@@ -360,8 +360,8 @@ def _merged(branches: tuple[Branch, ...], added: Iterable[Branch]) -> tuple[Bran
         size = len(branch.arguments) + len(branch.details)
         if size > BRANCH_BYTES_MAX:
             raise Refusal(
-                f"the arguments of branch {branch.id:.80} must be at most {BRANCH_BYTES_MAX} bytes, got {size}; store the data and "
-                "pass its key"
+                f"the arguments of branch {branch.id:.80} must be at most {BRANCH_BYTES_MAX} bytes, got {size}; store the data "
+                "elsewhere and pass a reference to it"
             )
         found.setdefault(branch.id, branch)
     if len(found) > BRANCHES_MAX:

@@ -53,7 +53,7 @@ class OutboxMessage:
 def encode(body: object) -> tuple[bytes, str]:
     """Returns the encoded body and its content type."""
     if exceeds(body, SIZE_MAX):
-        raise BadRequest(f"body must be at most {SIZE_MAX:,} bytes; store the data and send its key")
+        raise BadRequest(f"body must be at most {SIZE_MAX:,} bytes; store the data elsewhere and send a reference to it")
     if isinstance(body, bytes):
         data, content_type = body, BYTES
     else:
@@ -62,7 +62,7 @@ def encode(body: object) -> tuple[bytes, str]:
         except (TypeError, ValueError, RecursionError) as error:
             raise BadRequest(f"body must be bytes or a JSON-serializable value: {error}") from None
     if len(data) > SIZE_MAX:
-        raise BadRequest(f"body must be at most {SIZE_MAX:,} bytes, got {len(data):,}; store the data and send its key")
+        raise BadRequest(f"body must be at most {SIZE_MAX:,} bytes, got {len(data):,}; store the data elsewhere and send a reference to it")
     return data, content_type
 
 

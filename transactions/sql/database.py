@@ -222,7 +222,9 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     async def settle(self, branch: BranchId) -> bool:
         tombstone = row(branch, Mark.ROLLBACK)
         if began_ms(branch.gid) < unix_ms() - RETENTION_MS + MARGIN_MS:
-            raise self.connections.bad(f"branch {branch} is too old; the row that would prove its commit may have been deleted")
+            raise self.connections.bad(
+                f"cannot determine whether branch {branch} committed, because it is so old that its commit record may have been deleted"
+            )
         transaction = await self.connections.begin(None, isolation=self._isolation, timeout=FINISH_TIMEOUT_S)
         try:
             connection = await transaction.session.connection()

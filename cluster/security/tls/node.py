@@ -193,7 +193,10 @@ class NodeTls:
         origin, chain = self._origin_of(transport), verified_chain(transport.get_extra_info("ssl_object"))
         authority = chain[-1] if chain else None
         if _has_lost_trust(authority, origin.authorities, self._in_use.authorities):
-            raise Untrusted(f"the CA of the peer's certificate ({chain[-1].subject}) was removed during the handshake")
+            raise Untrusted(
+                f"the CA that issued the peer's certificate, {chain[-1].subject}, was removed from this node's trusted CAs during "
+                "the handshake"
+            )
         is_user_of_other = bool(chain and chain[0].users) and authority not in origin.chain
         connection = _Connection(transport, min(each.ends_unix_s for each in (*origin.chain, *chain)), authority, is_user_of_other)
         self._connections.append(connection)

@@ -23,7 +23,9 @@ class Gaps:
     folder_id: int
     """The czxid of the queue's parent node. If the parent is deleted and created again, the sequence numbers restart."""
     foreign_count: int = 0
-    """How many of the oldest foreign nodes are known to be deleted. A foreign node is one whose name cannot be computed (see queue.py)."""
+    """How many of the oldest foreign nodes are known to be deleted. The name of a foreign node cannot be derived from its sequence number
+    (see queue.py).
+    """
     ranges: list[Gap] = field(default_factory=list)
     """The gaps in ascending order. They are never adjacent."""
 

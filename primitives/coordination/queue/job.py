@@ -21,7 +21,7 @@ from quorate.primitives.coordination.queue.layout import Layout, due_ms_after, n
 from quorate.primitives.errors import Busy, JobLost
 
 ERROR_LENGTH_MAX = 500
-"""The maximum number of characters of an error that are stored."""
+"""The maximum length of a stored error message, in characters."""
 RECORD_S_MAX = 1.0
 """How long to wait for a job's failure to be recorded before the job's exception propagates.
 

@@ -239,7 +239,7 @@ class TermCore(LeaderBasedCore[Leader[Peer]], Generic[Peer]):
         return removed
 
     def _follow(self) -> None:
-        """Performs the work at the end of a batch of inputs on a node that is not the leader."""
+        """Finishes a batch of inputs on a non-leader. It sends replies, forwards reads, reports outcomes and writes received entries."""
         state = self.state
         if state.following is not None:
             self.following.flush()

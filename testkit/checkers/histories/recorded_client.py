@@ -229,7 +229,7 @@ def _encode_nested_result(result: PutResult | DeleteResult | GetResult | RangeRe
 
 
 def encode_comparison(comparison: Comparison) -> object:
-    """Converts a comparison to its form in a history."""
+    """Encodes a transaction's comparison in the format of recorded histories."""
     target, key, relation, operand = comparison
     return TARGETS[Target(target)], key, RELATIONS[Relation(relation)], operand
 

@@ -87,7 +87,7 @@ class Dependencies:
                 graph.add(reader, RW, down[own - 1])
 
     def _add_client_order(self) -> None:
-        """Adds the process and real-time edges by walking through invocations and returns in chronological order."""
+        """Adds the process and real-time edges by visiting the invocation and completion events in chronological order."""
         graph = self.graph
         events = []
         for node, transaction in enumerate(self.transactions):

@@ -117,7 +117,7 @@ def test_ten_minutes_of_everything_fit(tmp_path: Path) -> None:
 
     fits(found)
     assert 0 == found.scrolling
-    assert "Drawn: 60 of 2,000 frames" in found.text
+    assert "The diagram shows 60 of 2,000 frames" in found.text
     assert len(text) < 1_500_000
 
 

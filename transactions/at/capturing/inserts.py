@@ -99,7 +99,7 @@ def _upsert_in_postgresql(capture: CaptureContext, statement: Insert, table: Tab
 def _rows_that_sqlite_updates(capture: CaptureContext, statement: Insert, table: Table) -> list[Row]:
     """Finds the rows that an upsert will update, by running the upsert and rolling it back.
 
-    SQLite has no session variables that could hold the before images. A dry run is safe instead, because it leaves no trace in SQLite and
+    SQLite has no session variables that could hold the before images. A dry run is safe, because it leaves no trace in SQLite and
     does not even consume generated keys.
     """
     sql, rows = capture.sql, capture.rows

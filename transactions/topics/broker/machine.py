@@ -382,7 +382,10 @@ class TopicsMachine(StateMachine):
             _check_name(message.topic, "topic")
             _check_name(message.id, "id")
             if len(message.body) > BODY_BYTES_MAX or len(message.key) > BODY_BYTES_MAX:
-                raise Refusal(f"a message must be at most {BODY_BYTES_MAX} bytes, got {len(message.body)}; store the data and send its key")
+                raise Refusal(
+                    f"a message must be at most {BODY_BYTES_MAX} bytes, got {len(message.body)}; store the data elsewhere and "
+                    "send a reference to it"
+                )
             messages.append(message)
             size += cost(message)
         if self.bytes + size > BYTES_MAX:

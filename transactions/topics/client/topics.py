@@ -285,13 +285,15 @@ class Topics(TaskOwner):
     def row(self, topic: str, body: object, key: str, id: str) -> NewMessage:
         """Encodes a message for an operation. Raises BadRequest if its body is too large or cannot be encoded."""
         if exceeds(body, BODY_BYTES_MAX):
-            raise BadRequest(f"a message must be at most {BODY_BYTES_MAX} bytes; store the data and send its key")
+            raise BadRequest(f"a message must be at most {BODY_BYTES_MAX} bytes; store the data elsewhere and send a reference to it")
         try:
             packed: bytes = packb(body)
         except (TypeError, ValueError, OverflowError) as error:
             raise BadRequest(f"body must consist of strings, numbers, bytes, lists and dictionaries: {error}") from None
         if len(packed) > BODY_BYTES_MAX:
-            raise BadRequest(f"a message must be at most {BODY_BYTES_MAX} bytes, got {len(packed)}; store the data and send its key")
+            raise BadRequest(
+                f"a message must be at most {BODY_BYTES_MAX} bytes, got {len(packed)}; store the data elsewhere and send a reference to it"
+            )
         try:
             decode_body(packed)
         except UndecodableBody as error:

@@ -211,7 +211,7 @@ async def test_nothing_is_sent_to_a_node_whose_authority_was_removed_during_the_
         path.replace(tmp_path / "own" / path.name)
     n2.check()
 
-    with pytest.raises(BadRequest, match="was removed during the handshake"):
+    with pytest.raises(BadRequest, match="was removed from this node's trusted CAs during the handshake"):
         await connecting
     assert [] == made
 

@@ -72,7 +72,7 @@ async def test_what_cannot_be_sent_is_refused_with_the_reason(shop: Connections,
         for refused, said in (
             (lambda: outbox.send(session, "orders", object()), "bytes or a JSON-serializable value"),
             (lambda: outbox.send(session, "orders", float("nan")), "JSON-serializable value"),
-            (lambda: outbox.send(session, "orders", bytes(SIZE_MAX + 1)), "store the data and send its key"),
+            (lambda: outbox.send(session, "orders", bytes(SIZE_MAX + 1)), "store the data elsewhere and send a reference to it"),
             (lambda: outbox.send(session, "orders", {("shirt", "L"): 2}), "JSON-serializable value"),
             (lambda: outbox.send(session, "orders", reduce(lambda inner, _: [inner], range(200_000), [])), "JSON-serializable value"),
             (lambda: outbox.send(session, "orders", 1, headers={"trace": b"1"}), "headers must map strings to strings"),
