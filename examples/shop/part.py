@@ -123,7 +123,7 @@ async def on_take(mode: str, amount: int) -> None:
         case "tcc":
             await reserve(amount)
         case _:
-            raise HTTPException(404, f"unknown mode {mode!r}")
+            raise HTTPException(404, f'unknown mode {mode!r:.80}; use "xa", "3pc", "at" or "tcc"')
 
 
 # In the saga, the following endpoints act as a third-party service that supports idempotency keys but not transactions.

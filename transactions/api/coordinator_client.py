@@ -256,7 +256,10 @@ class Coordinator:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await worker.is_registered.wait()
         except TimeoutError:
-            raise Unavailable(f"the coordinator's group {GROUP} has no leader; run `quorate status` to see which nodes are down") from None
+            raise Unavailable(
+                f"cannot register with the coordinator, because its Raft group {GROUP} has no leader; run `quorate status` to see "
+                "which nodes are down"
+            ) from None
         return log
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:

@@ -209,8 +209,8 @@ class Catalog:
         if is_written and qualified_name[1].lower().startswith("quorate_"):
             raise cannot_undo(
                 qualified_name[1],
-                "it is one of Quorate's own tables. To send a message in AT mode, send to a topic instead of an outbox, which "
-                "would publish the message before the transaction is decided",
+                "it is one of Quorate's own tables. To send a message in AT mode, use a topic. An outbox would publish the "
+                "message before the transaction is decided",
             )
         version, definitions = self._reader.lock_table(self._sql, qualified_name, is_written=is_written), self._reader.definitions
         if (table := definitions.get(version.definition)) is None:

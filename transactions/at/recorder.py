@@ -110,7 +110,9 @@ class Recorder:
                     parameters[key if isinstance(parameters, Mapping) or isinstance(key, int) else index] for index, key in enumerate(keys)
                 ]
             except LookupError as missing:
-                raise BadRequest(f"the statement has {len(keys)} parameters, but at least one of them has no value ({missing})") from None
+                raise BadRequest(
+                    f"a parameter of the statement has no value ({missing}); the statement takes {len(keys)} parameters"
+                ) from None
         return statement
 
     def _write(self, statement: Statement) -> Result:

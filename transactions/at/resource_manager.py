@@ -92,7 +92,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
     @property
     def undo_table(self) -> UndoTable:
         if self._undo is None:
-            raise self.connections.bad("the database is not open yet")
+            raise self.connections.bad("the database is not open yet; use it inside `async with coordinator:`")
         return self._undo
 
     def lock_keys(self, rows: Iterable[tuple[Table, Identity]]) -> list[bytes]:

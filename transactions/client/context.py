@@ -96,7 +96,9 @@ def current_context(log: CoordinatorLog | None = None) -> "TransactionContext":
     if context is None:
         raise NoTransaction("this operation must run inside a transaction; wrap it in `async with coordinator.begin():`")
     if log is not None and context.log is not log:
-        raise NoTransaction("the current transaction belongs to another Coordinator")
+        raise NoTransaction(
+            "the current transaction belongs to another Coordinator; begin the transaction on the Coordinator that this operation uses"
+        )
     return context
 
 
@@ -246,7 +248,8 @@ class TransactionContext(RenamedMembers, ABC):
             raise Closed(f"transaction {self.gid} accepts no more work because its `async with` block has ended")
         if self._status is Status.LAST_STEP_DONE:
             raise BadRequest(
-                f"{self._last_step} has no compensation, so it must be the last step; do this work before it, or declare a `cancel` handler"
+                f"no work can follow {self._last_step}: it has no compensation, so it must be the last step; do this work "
+                "earlier, or declare a `cancel` handler for that step"
             )
         raise BadRequest(
             "this Transaction object is not active, so its work would never be committed; use the object that `async with "

@@ -130,11 +130,11 @@ class Participants:
         if branch.mode == Mode.ACTION:
             action = self.actions.get(branch.action)
             if action is None:
-                raise BadRequest(f"action {branch.action!r} is not declared in this process")
+                raise BadRequest(f"cannot finish the branch, because action {branch.action!r} is not declared in this process")
             return await action.finish(id, branch.arguments, commit=commit), ""
         resource = self.resources.get(branch.resource)
         if resource is None:
-            raise BadRequest(f"database {branch.resource!r} is not declared in this process")
+            raise BadRequest(f"cannot finish the branch, because database {branch.resource!r} is not declared in this process")
         await self.open(resource, id.coordinator)
         if branch.mode == Mode.AT:
             if not isinstance(resource, UndoingResource):

@@ -345,7 +345,11 @@ class Transaction(TransactionContext):
         if decision is not Outcome.COMMITTED:
             raise self._rolled_back(reason)
         if self.outcome is Outcome.MIXED:
-            raise Mixed(f"transaction {self.gid}: a participant did not follow the decision{self._differences_text}", gid=self.gid)
+            raise Mixed(
+                f"transaction {self.gid} has a mixed outcome, because a participant did not follow the decision to "
+                f"commit{self._differences_text}",
+                gid=self.gid,
+            )
 
     async def _decide_by(self, open_branch: OpenBranch) -> None:
         """Decides the transaction by committing one branch. The coordinator's log has no entry for such a transaction."""

@@ -260,7 +260,7 @@ class Decisions:
         if transaction is None:
             return self._ended(command.gid) or Unknown()
         if transaction.state == ACTIVE:
-            raise Refusal("the transaction has not been decided yet; roll it back instead")
+            raise Refusal("cannot resolve a branch, because the transaction has not been decided yet; roll it back instead")
         if command.branch not in (ids := [branch.id for branch in transaction.branches]):
             raise Refusal(f"the transaction has no branch {command.branch!r:.80}; its branches are: {', '.join(ids)}")
         self._store_or_end(now_ms, transaction.with_branch(command.branch, BranchState.RESOLVED, command.note[:NOTE_LENGTH_MAX]))

@@ -115,7 +115,7 @@ class SqlWork(_BranchWork):
             finished = await self._database.finish(self._branch, commit=False, details=self.details)
         except QuorateError as error:
             raise Uncertain(f"it is unknown whether branch {self._branch} was prepared: {error}") from None
-        raise Refused(f"the connection was lost before branch {self._branch} was prepared; its outcome is: {finished.value}")
+        raise Refused(f"the connection was lost before branch {self._branch} was prepared; the outcome of the branch is {finished.value!r}")
 
     async def abandon(self) -> None:
         if self._preparing is not None:

@@ -112,7 +112,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 raise self.connections.bad(str(error)) from None
         if known != coordinator:
             raise self.connections.bad(
-                f"it is used by coordinator {known}, but this process is connected to coordinator {coordinator}. Two "
+                f"the database is used by coordinator {known}, but this process is connected to coordinator {coordinator}. Two "
                 "coordinators cannot share a database, because neither sees the other's transactions. Use the cluster or data "
                 f"directory of coordinator {known}. If that coordinator's data is permanently lost, run: DELETE FROM "
                 f"{tables.coordinator};"
@@ -212,7 +212,9 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             if written_by == Mark.PREPARE:
                 return BranchResult.COMMITTED if commit else BranchResult.HEURISTIC
             return BranchResult.HEURISTIC if commit else BranchResult.ROLLED_BACK
-        raise Unavailable(f"{self.connections}: another connection holds branch {branch}; retry later")
+        raise Unavailable(
+            f"{self.connections}: cannot finish the branch yet, because another connection holds branch {branch}; retry later"
+        )
 
     async def prepared(self) -> list[BranchId]:
         async with self.connections.control() as connection:
@@ -300,7 +302,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     @property
     def tables(self) -> Tables:
         if self._tables is None:
-            raise self.connections.bad("the database is not open yet")
+            raise self.connections.bad("the database is not open yet; use it inside `async with coordinator:`")
         return self._tables
 
     def abandoned(self, branch: BranchId) -> None:

@@ -183,7 +183,7 @@ class OpenTransaction:
         if self.stage is Stage.ENDED:
             raise Refused(ALREADY_ENDED)
         if self.stage is not Stage.OPEN:
-            raise Refused(f"this transaction has been {self.stage.value}")
+            raise Refused(f"cannot run more statements, because this transaction has been {self.stage.value}")
 
     async def flush(self, *, closes: bool = False) -> None:
         """Flushes the session and runs its `before_commit` listeners, as `session.commit()` would, but does not send COMMIT.
@@ -200,7 +200,9 @@ class OpenTransaction:
 
     def on_commit(self) -> None:
         if self.stage is Stage.OPEN:
-            raise BadRequest("this connection is committed by its global transaction; remove the call to the connection's commit()")
+            raise BadRequest(
+                "commit() is not allowed here, because this connection is committed by its global transaction; remove the call"
+            )
 
     def on_rollback(self, connection: Connection) -> None:
         if self.stage is Stage.OPEN:

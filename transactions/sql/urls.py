@@ -39,7 +39,7 @@ def supported(backend: str, driver: str) -> Dialect:
     dialect = DIALECTS.get(backend)
     if dialect is None or driver not in dialect.drivers:
         choices = ", ".join(f"{name}+{driver}" for name, each in DIALECTS.items() for driver in each.drivers)
-        raise BadRequest(f"{backend}+{driver} is not supported; use one of {choices}")
+        raise BadRequest(f"the URL scheme {backend}+{driver} is not supported; use one of {choices}")
     return dialect
 
 
@@ -59,7 +59,7 @@ def make_engine(database: object) -> AsyncEngine:
             return _mysql_engine(url, driver)
         return create_async_engine(url, **dialect.engine_options)
     except (ImportError, NoSuchModuleError):
-        raise BadRequest(f'the driver is not installed; run pip install "{dialect.drivers[driver]}"') from None
+        raise BadRequest(f'the database driver is not installed; run pip install "{dialect.drivers[driver]}"') from None
     except (ArgumentError, ValueError) as error:
         raise BadRequest(f"the URL has an invalid parameter: {error}") from None
 
@@ -68,7 +68,7 @@ def _parse(database: object) -> URL:
     if isinstance(database, Engine):
         raise BadRequest("a synchronous Engine cannot be used; pass its URL with an async driver, or the result of create_async_engine()")
     if not isinstance(database, str | URL):
-        raise BadRequest(f"expected a URL, an AsyncEngine or an async_sessionmaker, got {type(database).__name__}")
+        raise BadRequest(f"the database must be given as a URL, an AsyncEngine or an async_sessionmaker, got {type(database).__name__}")
     try:
         url = _parse_text(database.strip()) if isinstance(database, str) else database
     except (ArgumentError, ValueError):

@@ -121,7 +121,7 @@ def _rows_that_sqlite_updates(capture: CaptureContext, statement: Insert, table:
         sql.execute("RELEASE quorate_trial")
     written = [rows.decoded(table, table.imaged, row[-len(table.imaged) :]) for row in returned]
     if any(is_anonymous(table.key, row) for row in written):
-        raise cannot_undo(table.name, "an upsert writes a row whose key contains NULL")
+        raise cannot_undo(table.name, "an upsert writes a row whose key contains NULL; give every key column a value")
     return rows.read(table, (identity(table, row) for row in written), "")
 
 

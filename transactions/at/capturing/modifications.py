@@ -64,7 +64,9 @@ def modify(capture: CaptureContext, statement: Modification) -> CaptureResult:
     targets = targets_of(capture, statement)
     first = targets[0]
     if len({target.table for target in targets}) < len(targets):
-        raise cannot_undo(first.table.name, "the statement writes one table under several aliases")
+        raise cannot_undo(
+            first.table.name, "the statement writes to the same table under several aliases; use a separate statement for each alias"
+        )
     if capture.images.language == "postgres" and not first.has_actions:
         key = [first.table.columns[name] for name in first.table.key]
         if first.assigned is None:
@@ -159,7 +161,11 @@ def _find(capture: CaptureContext, statement: Modification, target: Target) -> S
     source, table, assigned = target
     key_values = {name: assigned[name] for name in table.key if name in assigned} if assigned else {}
     if any(value.upper() in ("", "DEFAULT") for value in key_values.values()):
-        raise cannot_undo(table.name, "the statement must assign a plain expression to each key column that it changes")
+        raise cannot_undo(
+            table.name,
+            "the statement changes a key column without giving it an explicit value; assign each key column its own expression, "
+            "not DEFAULT",
+        )
     columns = rows.expressions(table, table.imaged, source.qualifier)
     columns += [images.evaluated(table.columns[name], f"({value})") for name, value in key_values.items()]
     locks = images.locks if assigned is None else images.update_locks
@@ -259,5 +265,7 @@ def _updates(table: Table, before: list[Row], after: list[Row], new_keys: dict[I
     changes = [Change(row, unpaired.pop(new_keys.get(key := identity(table, row), key), None)) for row in before]
     missing_count = sum(change.after is None for change in changes)
     if len(after) != len(before) or missing_count != len(unpaired) or missing_count > bool(new_keys):
-        raise cannot_undo(table.name, "the updated rows do not have distinct keys that can be derived from the statement")
+        raise cannot_undo(
+            table.name, "the new keys of the updated rows cannot be determined from the statement; change the key of one row at a time"
+        )
     return [change if change.after else Change(change.before, *unpaired.values()) for change in changes]

@@ -156,7 +156,7 @@ class PostgreSQLImageDialect(ImageDialect):
         if not is_ordinary:
             raise cannot_undo(name, "it is a view, a foreign or temporary table, or a table with rules")
         if has_children:
-            raise cannot_undo(name, "other tables inherit from the table")
+            raise cannot_undo(name, "other tables inherit from the table, and AT mode does not support table inheritance")
         rows = sql.rows(COLUMNS, oid)
         columns = {
             column: Column(column, type, is_nullable, is_computed, is_auto_increment=is_identity)

@@ -145,7 +145,10 @@ def _own_dependents(capture: CaptureContext, tables: dict[Table, list[Restoratio
             for child, found, _ in children(capture.catalog, capture.rows, AffectedRows(table, rows, written)):
                 for row in found:
                     if (child.qualified_name, identity(child, row)) not in own:
-                        raise NotRestored(f"{row_name(child, row)} references the row, so the undo would change it too")
+                        raise NotRestored(
+                            f"{row_name(child, row)} references the row through a foreign key, so the undo would change the "
+                            "referencing row too"
+                        )
                     reached[child.qualified_name, identity(child, row)] += 1
     return reached
 

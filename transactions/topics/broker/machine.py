@@ -153,7 +153,7 @@ class TopicsMachine(StateMachine):
     def _apply_one(self, now_ms: int, row: object) -> tuple[object, ...]:
         try:
             if type(row) is not list or not row or row[0] not in _OPERATIONS:
-                raise Refusal(f"not an operation of topics: {row!r:.100}")
+                raise Refusal(f"the topics service received an unknown or malformed operation: {row!r:.100}")
             return self._carry_out(now_ms, _OPERATIONS[row[0]].checked(row[1:]))
         except Refusal as refusal:
             return Rejected(str(refusal)).row
@@ -347,7 +347,10 @@ class TopicsMachine(StateMachine):
 
     def _keep(self, now_ms: int, operation: Keep) -> Done:
         if min(operation.kept_ms, operation.kept_count, operation.kept_bytes) < 0:
-            raise Refusal("retention limits must not be negative")
+            raise Refusal(
+                f"retention limits must not be negative, got {operation.kept_ms} ms, {operation.kept_count} messages and "
+                f"{operation.kept_bytes} bytes"
+            )
         topic = self._topic(operation.topic)
         topic.kept_ms, topic.kept_count, topic.kept_bytes = operation.kept_ms, operation.kept_count, operation.kept_bytes
         self.bytes -= topic.trim(now_ms, LISTED_MAX)
@@ -396,7 +399,7 @@ class TopicsMachine(StateMachine):
 
     def _check_topics(self, names: set[str]) -> None:
         if len(self.topics) + len(names.difference(self.topics)) > TOPICS_MAX:
-            raise Refusal(f"the limit of {TOPICS_MAX} topics has been reached")
+            raise Refusal(f"cannot create another topic, because the limit of {TOPICS_MAX} topics has been reached; remove an unused topic")
 
     def _full(self, named: set[str]) -> str:
         """Returns the error message that is used when the topics have reached their memory limit.

@@ -56,4 +56,4 @@ def _of_operation(operation: object) -> Iterator[Permission]:
             yield of_topic(Verb.READ, topic)
             yield of_topic(Verb.WRITE, topic)
         case _:
-            raise ValueError("unknown operation")
+            raise ValueError("unknown operation in a request to the topics service")

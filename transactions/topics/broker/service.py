@@ -116,7 +116,7 @@ class TopicsService(Service):
         """Subscribes a consumer, which then receives messages as notifications."""
         delivery = self._leading()
         if topic not in delivery.machine.topics or group not in delivery.machine.topics[topic].groups:
-            raise BadRequest(f"topic {topic!r:.110} has no group {group!r:.110}; join it first")
+            raise BadRequest(f"cannot subscribe, because topic {topic!r:.110} has no group {group!r:.110}; join the consumer group first")
 
         def send(generation: int, messages: list[tuple[Message, int]]) -> None:
             connection.notify("topics_consume", [number, packb((generation, messages))])

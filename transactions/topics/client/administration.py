@@ -53,7 +53,10 @@ class TopicsAdministration(Topics):
         """
         result = await self.write(operations.Decide(id, publish))
         if not isinstance(result, operations.Decision):
-            raise BadRequest(f"transaction {id} has no held messages")
+            raise BadRequest(
+                f"transaction {id} has no held messages to publish or discard; `quorate transactions messages` lists the "
+                "transactions that do"
+            )
         return result.state == State.COMMITTED
 
     async def revive(self, topic: str, group: str, sequences: Sequence[int] = ()) -> int:

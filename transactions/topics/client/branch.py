@@ -77,13 +77,13 @@ class MessagesWork(Work):
         lasts_ms = max(0, int((self._until - asyncio.get_running_loop().time()) * 1000))
         result = await self._topics.write(Hold(held_id(self._branch), self._topics.worker, self.decider, lasts_ms, self.rows))
         if not isinstance(result, Done):
-            raise Refused(f"transaction {self._branch.gid} was decided before its messages were stored")
+            raise Refused(f"cannot send the messages, because transaction {self._branch.gid} was decided before its messages were stored")
 
     async def commit(self) -> None:
         try:
             decision = await self._topics.write(Publish(held_id(self._branch), self.rows))
         except Unavailable as error:
-            raise Uncertain(f"the transaction's messages may have been published: {error}") from None
+            raise Uncertain(f"it is unknown whether the transaction's messages were published: {error}") from None
         if decision.state != COMMITTED:
             raise Refused(
                 "the transaction was rolled back before its messages were published, because another caller queried its outcome "

@@ -36,7 +36,7 @@ def test_a_providers_url_gets_a_driver_that_honours_it(url: str, driver: str) ->
     [
         ("sqlite://", {"mode": "AT"}, 'mode must be "xa", "at" or "local", got \'AT\''),
         (create_engine("sqlite://"), {}, "a synchronous Engine cannot be used.*create_async_engine"),
-        (None, {}, "expected a URL, an AsyncEngine or an async_sessionmaker, got NoneType"),
+        (None, {}, "must be given as a URL, an AsyncEngine or an async_sessionmaker, got NoneType"),
         (async_sessionmaker(), {}, "not bound to an engine"),
         (sessionmaker(create_engine("sqlite://")), {}, "must be an async_sessionmaker"),
         ("sqlite://", {"sessionmaker": Session}, "must be an async_sessionmaker"),
