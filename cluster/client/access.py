@@ -110,7 +110,8 @@ class AccessAdministration:
             raise BadRequest(f"{name} is an administrator in the nodes' configuration: remove the name from access.administrators first")
         if name in self.administrators and change in (Change.ADD_TOKEN, Change.SET_PASSWORD) and name not in (await self.read())[0]:
             raise BadRequest(
-                f"{name} exists only in the nodes' configuration, which stores no secrets: run `quorate user add {name}` first"
+                f"user {name} exists only in access.administrators, which cannot hold a token or password: run `quorate user "
+                f"add {name}` first"
             )
         # List the members first, because the change may revoke this client's own permissions.
         nodes = [member.name for member in await self._client.members()]

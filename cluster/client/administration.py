@@ -94,7 +94,9 @@ class Administration:
             await self._requests.send(connection, "reconfigure", (self._requests.group, _encode_change(change)), deadline_ms)
         except (DeadlinePassed, ConnectionLost) as error:
             reason = "the request timed out" if isinstance(error, DeadlinePassed) else error.message
-            raise Uncertain(f"{change.name} may have become the primary: {reason}; check `quorate status` before retrying") from None
+            raise Uncertain(
+                f"the outcome of promoting {change.name} to primary is unknown: {reason}; check `quorate status` before retrying"
+            ) from None
 
     async def add(self, member: Member, deadline_ms: int) -> Member:
         """Adds a node as a learner and returns the added member. If `member` lacks a storage ID or a member number, this method fills in
@@ -138,9 +140,7 @@ class Administration:
         if member.storage:
             return member
         if not member.client_address:
-            raise BadRequest(
-                f"specify the storage ID of {member.name}, or its client address so that the ID can be requested from the node"
-            )
+            raise BadRequest(f"cannot identify the disk of {member.name}: specify either its storage ID or its client address")
         identity = await self.identity(member.client_address, deadline_ms)
         if identity.node != member.name:
             raise BadRequest(f"the node at {member.client_address} is {identity.node}, not {member.name}")

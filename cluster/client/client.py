@@ -769,7 +769,7 @@ class Client(AwaitableClient):
             ```
         """
         if key is not None and (prefix is not None or start or end):
-            raise BadRequest("pass only one of key, prefix, or start and end")
+            raise BadRequest("cannot watch both a key and a range: pass either `key`, or `prefix`, or `start` and `end`")
         low, high = bounds(start, end, prefix) if key is None else commands.single(to_bytes(key))
         if type(from_revision) is bool or not isinstance(from_revision, int) or from_revision > INTEGER_MAX:
             raise BadRequest(f"from_revision must be an integer from 0 to 2**63 - 1, got {from_revision!r:.40}")

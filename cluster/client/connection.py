@@ -147,7 +147,7 @@ class Connection(Stream):
             case [2, str(method), list(params)]:
                 self._on_notification(self, method, params)
             case _:
-                raise ValueError(f"expected a response or a notification, got {frame!r:.100}")
+                raise ValueError(f"expected a response or a notification from the server, got {frame!r:.100}")
 
     def pause_writing(self) -> None:
         # Unlike the server, the client keeps reading. Responses free capacity, and if both sides stopped reading they would deadlock.

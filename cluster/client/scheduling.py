@@ -82,7 +82,9 @@ class Waiters(Generic[T]):
 
     def add(self, deadline_ms: int) -> "asyncio.Future[T]":
         if len(self._waiting) >= WAITERS_MAX:
-            raise Overloaded(f"{WAITERS_MAX} requests from this client are already waiting for {self._what}")
+            raise Overloaded(
+                f"{WAITERS_MAX} requests from this client are already waiting for {self._what}; send fewer concurrent requests"
+            )
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((future, deadline_ms))
         return future

@@ -279,7 +279,7 @@ class Watches:
             raise
         if type(first) is not int:
             self.unsubscribe(watch)
-            raise ProtocolError(f"the response to watch must be a revision, got {first!r:.100}")
+            raise ProtocolError(f'the response to a "watch" request must be a revision number, got {first!r:.100}')
         if not self._is_polling:
             self._is_polling = True
             self._network.tasks.start(self._check_nodes())
@@ -296,7 +296,7 @@ class Watches:
                 if watch is not None:
                     watch._on_end(None if error is None else from_wire(error))
             case "watch_events" | "watch_end", _:
-                raise ProtocolError(f"invalid notification: {method!r:.100} {params!r:.100}")
+                raise ProtocolError(f"the server sent a {method!r:.100} notification with invalid parameters: {params!r:.100}")
             # Ignore other notifications, which newer nodes may send.
 
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:

@@ -82,7 +82,10 @@ class Writes:
         session = await self._sessions.wait(deadline_ms)
         while session.is_full:
             if self._now_ms() >= deadline_ms:
-                raise Overloaded("one write from this client is stuck, and thousands of later writes are waiting for its outcome")
+                raise Overloaded(
+                    "timed out before the write could be sent: an earlier write from this client is still unfinished, and too many "
+                    "writes have been sent since then; retry later"
+                )
             await sleep(self._requests.timing, WINDOW_POLL_MS)
             session = await self._sessions.wait(deadline_ms)
         return session

@@ -177,8 +177,8 @@ class KeepAlives:
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
                     raise Overloaded(
-                        f"lease {lease} is about to expire, and {PENDING_MAX} keep-alive requests (the limit) are already "
-                        "waiting to learn whether their leases have expired; retry later"
+                        f"cannot renew lease {lease}, which is about to expire: {PENDING_MAX} keep-alive requests (the limit) "
+                        "are already pending; retry later"
                     )
                 self._pending.append((connection, id, lease))
             case Renewal.NOT_LEADING:

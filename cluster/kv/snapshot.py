@@ -171,7 +171,9 @@ def _revisions(head: object) -> tuple[int, int]:
         case [int(version), int(revision), int(compacted)] if version == VERSION:
             return revision, compacted
         case _:
-            raise ValueError(f"expected a snapshot of version {VERSION}, got the header {head!r:.100}")
+            raise ValueError(
+                f"the snapshot header is invalid or has an unsupported version: expected version {VERSION}, got the header {head!r:.100}"
+            )
 
 
 def digest(machine: StateMachine) -> str:

@@ -298,10 +298,11 @@ class LocalCluster(RenamedMembers):
         with self._directory.changing() as record:
             if record.proxy is not None:
                 raise LocalError(
-                    "cannot add a node to a cluster with a fault proxy, because the proxy has links only for the original nodes"
+                    "cannot add a node to a cluster that was started with a fault proxy, because the proxy forwards traffic "
+                    "only between the original nodes"
                 )
             if len(record.nodes) >= NODES_MAX:
-                raise LocalError(f"a local cluster can have at most {NODES_MAX} nodes")
+                raise LocalError(f"cannot add a node: a local cluster can have at most {NODES_MAX} nodes")
             number = max(node.number for node in record.nodes.values()) + 1
             name = f"n{number}"
             record.nodes[name] = new_node(number, iter(free_ports(3, self._directory.lock_path)), join=True)

@@ -330,7 +330,7 @@ def checked_settings(values: Mapping[str, object]) -> dict[str, Setting]:
         elif isinstance(value, (str, int, float, bool)) or (isinstance(value, list) and all(isinstance(each, str) for each in value)):
             result[name] = value
         else:
-            raise LocalError(f"{name} must be a string, a list of strings, a number or a boolean, got {value!r:.80}")
+            raise LocalError(f"the setting {name!r} must be a string, a list of strings, a number or a boolean, got {value!r:.80}")
     return result
 
 

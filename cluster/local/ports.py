@@ -47,8 +47,8 @@ def free_ports(count: int, owner: Path) -> list[int]:
     finally:
         os.close(lock)
     raise NoFreePorts(
-        f"could not find {count} free ports between {PORTS.start} and {PORTS.stop - 1}; each reserved port has a symbolic link "
-        f"in {RESERVATIONS} that points to its owner"
+        f"could not find {count} free ports between {PORTS.start} and {PORTS.stop - 1}; remove unused local clusters to release "
+        f"their ports (`ls -l {RESERVATIONS}` lists the reservations)"
     )
 
 

@@ -88,7 +88,7 @@ class _Lookups:
         if running is not None and monotonic() - began_s < LOOKUP_S_MAX:
             return running
         if len(self._unfinished) >= LOOKUPS_MAX:
-            raise NotResolved(f"{LOOKUPS_MAX} other DNS lookups are already in progress")
+            raise NotResolved(f"cannot resolve {host!r:.80}: {LOOKUPS_MAX} other DNS lookups are already in progress")
         lookup: Future[list[Address]] = Future()
         lookup.set_running_or_notify_cancel()  # The future is shared, so one waiter must not be able to cancel it for the others.
         self._latest[host] = lookup, monotonic()
@@ -171,7 +171,7 @@ def connect_blocking(host: str, port: int, timeout_s: float) -> socket.socket:
         except OSError:
             if left == 1:
                 raise
-    raise NotResolved("the host name has no address")
+    raise NotResolved(f"the host name {host!r:.80} did not resolve to any IP address")
 
 
 def _numeric(host: str, port: int) -> Sequence[Address]:

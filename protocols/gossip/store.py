@@ -125,7 +125,8 @@ class GossipStore:
         added = amount + (own.value if own is not None and isinstance(own.value, int) else 0)
         if abs(added) > COUNT_MAX:
             raise OverflowError(
-                f"the total that one process adds to a counter must be between -{COUNT_MAX:,} and {COUNT_MAX:,}, got {added:,}"
+                f"cannot add {amount:,} to counter {name!r:.80}: this process's total would be {added:,}, but it must be "
+                f"between -{COUNT_MAX:,} and {COUNT_MAX:,}"
             )
         stamp = self._next_stamp()
         self._write(Cell(Kind.COUNTER, name, b"", self.writer, stamp, stamp, self.writer, added))

@@ -106,7 +106,7 @@ class KRaft(TermCore[Fetcher]):
             case Follower(leader=leader), Fenced() if leader == sender:
                 self._lose_leader()
             case Leader(), Fetched() | Diverging() | SnapshotId() | BeginQuorumEpoch():
-                raise InvalidMessage(f"{sender} claims to be the leader of epoch {state.term}, but this node leads that epoch")
+                raise InvalidMessage(f"{sender} claims to be the leader of epoch {state.term}, but this node is the leader of that epoch")
             case _:
                 # A late message that was meant for a previous role. It is safe to ignore, because a new leader announces itself to its
                 # followers.

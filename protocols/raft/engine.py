@@ -100,7 +100,7 @@ class Raft(TermCore[Peer]):
             case Follower(leader=leader), TimeoutNow() if leader == sender:
                 self.succession.on_handover()
             case Leader(), Append() | Heartbeat() | Commit():
-                raise InvalidMessage(f"{sender} claims to be the leader of term {state.term}, but this node leads that term")
+                raise InvalidMessage(f"{sender} claims to be the leader of term {state.term}, but this node is the leader of that term")
             case _:
                 pass  # A late reply that was meant for a previous role.
 

@@ -100,7 +100,7 @@ def read(path: Path) -> Iterator[tuple[str, datetime]]:
     except OSError as error:
         if error.errno is not None:
             raise
-        raise BadRequest(f"cannot show {path}: {error}") from None
+        raise BadRequest(f"cannot read certificates from {path}: {error}") from None
     for certificate in certificates:
         names = ", ".join(str(name.value) for name in extension_of(certificate, x509.SubjectAlternativeName) or ())
         yield names or certificate.subject.rfc4514_string().removeprefix("CN="), certificate.not_valid_after_utc

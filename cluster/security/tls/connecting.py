@@ -101,7 +101,8 @@ class Connector(NamedTuple):
     def _check(self, presented: Certificate | None) -> None:
         if presented is None or not presented.names_node(self.node, self.hosts):
             raise Untrusted(
-                f"the server presented {presented}, but a certificate for {self.node or 'a node'} or {self.hosts[0]} is required"
+                f"the server presented {presented or 'no certificate'}, but the client expected a certificate for "
+                f"{self.node or 'a cluster node'} or for the host {self.hosts[0]}"
             )
 
 

@@ -123,7 +123,7 @@ def _version(path: Path) -> object:
 
 def _refuse_passphrase() -> NoReturn:
     """Rejects an encrypted key. Otherwise OpenSSL would prompt on the terminal and block the event loop."""
-    raise OSError("the key has a passphrase; remove it with `openssl pkey`")
+    raise OSError("the private key has a passphrase, which is not supported; use `openssl pkey` to make a copy without it")
 
 
 @contextmanager

@@ -87,7 +87,9 @@ def _read(certificate_path: Path, key_path: Path) -> Issuer:
         raise OSError(f"the key in {key_path.name} is corrupt or of an unsupported type") from None
     chain = [each for each in certificates if each.public_key() == key.public_key()][:1]
     if not chain or not isinstance(key, SigningKey):
-        raise OSError(f"{key_path.name} is not the ECDSA, RSA or EdDSA key of a certificate in {certificate_path.name}")
+        raise OSError(
+            f"the key in {key_path.name} does not match any certificate in {certificate_path.name}, or it is not an ECDSA, RSA or EdDSA key"
+        )
     while chain[-1].issuer != chain[-1].subject:
         above = next((each for each in certificates if each not in chain and _has_signed(each, chain[-1])), None)
         if above is None:

@@ -157,7 +157,7 @@ class NodeTls:
         """Raises BadRequest unless the remote end of this connection is allowed to identify itself as the node `peer`."""
         presented = certificate_of(transport)
         if self.is_required if presented is None else not presented.names_node(peer, self._hosts_of(peer)):
-            needed = f"the URI {NODE_URI}{peer}, or no URI and the host of members.{peer}.peer in the configuration of {self._node}"
+            needed = f"the URI {NODE_URI}{peer} or, if it has no URI, the host that members.{peer}.peer specifies on {self._node}"
             raise BadRequest(
                 f"the peer claiming to be {peer} presented {presented or 'no certificate'}; its certificate must have {needed}"
             )

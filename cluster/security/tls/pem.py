@@ -64,7 +64,9 @@ class PemFile(NamedTuple):
         with open(path, "rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
         if len(content) > FILE_BYTES_MAX:
-            raise OSError(f"{path.name} is larger than {FILE_BYTES_MAX >> 20} MiB, so it is not a certificate or a key")
+            raise OSError(
+                f"{path.name} is larger than {FILE_BYTES_MAX >> 20} MiB, which is too large for a certificate or key file; check the path"
+            )
         # The text between the blocks may be in any encoding.
         text = "".join(read_lines(io.BytesIO(content), line_length_max=FILE_BYTES_MAX, errors="replace")).encode("ascii", "replace")
         found = PemFile(path, content, [Block(label.decode(), _unindented(body)) for label, body in _BLOCK.findall(text)])

@@ -41,7 +41,7 @@ def test_what_its_owner_gave_up_is_given_again(tmp_path: Path) -> None:
 def test_where_all_is_taken_it_says_where_to_look(tmp_path: Path) -> None:
     free_ports(3, owner(tmp_path, "one"))
 
-    with pytest.raises(NoFreePorts, match=rf"could not find 2 free ports between 21000 and 21003; the links in {tmp_path}/notes show"):
+    with pytest.raises(NoFreePorts, match=rf"could not find 2 free ports between 21000 and 21003; .*`ls -l {tmp_path}/notes` lists"):
         free_ports(2, owner(tmp_path, "other"))
 
 

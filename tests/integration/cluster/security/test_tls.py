@@ -318,7 +318,7 @@ def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_the
 async def test_nothing_is_sent_to_another_node_than_the_one_that_is_looked_for(server):
     n2 = NodeTls("n2", TlsFiles.in_directory(server.path, "n2"), is_required=False, hosts_of=lambda node: ["127.0.0.1"])
 
-    with pytest.raises(BadRequest, match="presented a certificate for node n1, but a certificate for n3"):
+    with pytest.raises(BadRequest, match="presented a certificate for node n1, but the client expected a certificate for n3"):
         await n2.connect("n3", pytest.fail, await resolve(*server.address))
 
 

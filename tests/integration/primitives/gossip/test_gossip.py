@@ -205,7 +205,7 @@ async def test_what_cannot_be_sent_is_refused_with_the_reason() -> None:
             one.map("flags")[80] = "on"  # type: ignore[index]
         with pytest.raises(TooLarge, match="65,536 bytes"):
             one.map("flags")["dark"] = bytes(100_000)
-        with pytest.raises(BadRequest, match="to a counter"):
+        with pytest.raises(BadRequest, match=r"cannot add .* to counter 'signups'"):
             one.counter("signups").add(1 << 63)
         with pytest.raises(BadRequest, match="512 bytes"):
             one.retag({"what": "x" * 600})
