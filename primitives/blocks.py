@@ -78,7 +78,7 @@ class Blocks(Generic[T]):
     def _likeliest_owner(self) -> Hashable:
         blocks, caller = self._open.copy(), _task_or_thread()
         if not blocks:
-            raise BadRequest("cannot exit a block that was never entered")
+            raise BadRequest("cannot exit a `with` block that was never entered")
         likeliest: Hashable = max(reversed(blocks), key=lambda owner: (blocks[owner][1] == caller, _has_returned(owner)))
         return likeliest
 

@@ -339,7 +339,8 @@ def _expecting(kind: Kind, function: Function) -> Function:
         result = function(*args, **kwargs)
         if not hasattr(result, needed):
             raise BadRequest(
-                f"another decorator on {name_of(function)} does not return {kind.value}; apply this decorator below the other one"
+                f"calling {name_of(function)} did not return {kind.value}, because another decorator changed its result; apply "
+                "this decorator below the other one"
             )
         return result
 

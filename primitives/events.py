@@ -50,7 +50,10 @@ class Events(Generic[E]):
                     await reader.has_events.wait()
                     reader.has_events.clear()
                 if (event := reader.unread.popleft()) is None:
-                    raise Overloaded(f"the reader fell {UNREAD_MAX:,} events behind, and later events were dropped; call events() again")
+                    raise Overloaded(
+                        f"the consumer of events() fell {UNREAD_MAX:,} events behind, so later events were dropped; call events() "
+                        "again to resume"
+                    )
                 yield event
         finally:
             self._readers.pop(reader, None)

@@ -288,7 +288,10 @@ def merge(
     from quorate.cluster.backup.files import new_file
 
     if STDIO in (out, *files):
-        raise UsageError("merge requires files and does not accept `-`, because it reads each input twice and verifies its output")
+        raise UsageError(
+            "`quorate backup merge` requires files and does not accept `-` (standard input or output), because it reads each input "
+            "twice and verifies its output"
+        )
     with ExitStack() as stack, new_file(Path(out).absolute()) as new:
         choices = merging.merge({file: stack.enter_context(open(file, "rb")) for file in files}, new.write)
         new.seek(0)

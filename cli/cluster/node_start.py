@@ -97,7 +97,10 @@ def parse_settings(settings: Sequence[str]) -> Mapping[str, object]:
         for part in parts[:-1]:
             below = section.setdefault(part, {})
             if not isinstance(below, dict):
-                raise UsageError(f"cannot set {name}, because an earlier --set gave {part} a value that is not a table")
+                raise UsageError(
+                    f"cannot set {name}, because an earlier --set gave {part} a value that cannot contain nested settings; remove "
+                    "one of the two --set options"
+                )
             section = below
         section[parts[-1]] = _value(text.strip())
     return result

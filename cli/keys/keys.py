@@ -77,7 +77,7 @@ def _content(value: str | None, file: Path | None) -> bytes:
             with file.open("rb") as opened:
                 return _read_value(opened, str(file))
         except OSError as error:
-            raise UsageError(f"{file}: {error.strerror}") from None
+            raise UsageError(f"cannot read {file}: {error.strerror}") from None
     if value is not None and value != STDIN:
         return bytes_of(value)
     if value is None and sys.stdin.isatty():
@@ -91,7 +91,7 @@ def _read_value(stream: IO[bytes], name: str) -> bytes:
     try:
         return read_bytes(stream, bytes_max=VALUE_BYTES_MAX)
     except InputTooLarge as error:
-        raise TooLarge(f"{name}: {error} for a value") from None
+        raise TooLarge(f"cannot read the value from {name}: {error}") from None
 
 
 @common_options()

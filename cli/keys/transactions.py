@@ -84,7 +84,7 @@ def _read(conditions: list[str], then: list[str], otherwise: list[str]) -> "Pars
             text = BytesIO(read_bytes(sys.stdin.buffer, bytes_max=INPUT_BYTES_MAX))
             return parse(read_lines(text, line_length_max=INPUT_BYTES_MAX))
         except InputTooLarge as error:
-            raise TooLarge(f"standard input: {error} for the text of a transaction") from None
+            raise TooLarge(f"cannot read the transaction from standard input: {error}") from None
         except ValueError as error:
             raise UsageError(f"standard input: {error}") from None
     found = ParsedTransaction()

@@ -208,8 +208,8 @@ def locks(
         if take is not None:
             if len(wait_queues) > 1:
                 raise UsageError(
-                    f"this name is used by several kinds of primitive ({', '.join(each.kind for each in wait_queues)}); choose "
-                    "one with --kind"
+                    f"the name {take!r:.80} is used by several kinds of primitive "
+                    f"({', '.join(each.kind for each in wait_queues)}); choose one with --kind"
                 )
             for wait_queue in wait_queues:
                 await force_release(ClientStore(client), wait_queue)

@@ -222,7 +222,7 @@ def _read_password(name: str) -> str:
             return _first_line()
         typed, again = getpass(f"Password for {name}: "), getpass("Again: ")
     except InputTooLarge as error:
-        raise UsageError(f"standard input: {error} for a password") from None
+        raise UsageError(f"cannot read the password from standard input: {error}") from None
     except (ValueError, EOFError):
         raise UsageError("the password must be one line of UTF-8 text") from None
     if typed != again:

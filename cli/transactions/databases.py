@@ -276,7 +276,7 @@ def _address(invocation: Invocation, kind: str, where: str, name: str) -> str:
     try:
         text = read_text(expand_path(where), bytes_max=SECRET_BYTES_MAX) if kind == "file" else invocation.environment.get(where, "")
     except ValueError as error:
-        raise UsageError(f"cannot read the URL of {name} from {where}: {error}") from None
+        raise UsageError(f"cannot read the URL of database {name} from {where}: {error}") from None
     address = text.strip()
     if not address:
         raise UsageError(f"{where} is empty; it must contain the URL of {name}, such as postgresql://user:password@host:5432/name")

@@ -159,7 +159,7 @@ class LockHandle(RenamedMembers, ABC):
         Raises:
             BadRequest: The backend does not support notes.
         """
-        raise BadRequest("this backend does not support notes")
+        raise BadRequest("cannot publish the leader's note, because this backend does not support notes")
 
 
 class Backend(RenamedMembers, ABC):

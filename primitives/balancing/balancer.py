@@ -397,7 +397,7 @@ class Balancer:
 
     def _begin(self, key: str | None, avoid: Collection[str]) -> Member:
         if self._policy.by_key and key is None:
-            raise BadRequest(f"the policy {self._policy_name} requires a key; call pick(key)")
+            raise BadRequest(f"the load-balancing policy {self._policy_name!r} requires a key; call pick(key)")
         if isinstance(avoid, str) and avoid:
             raise BadRequest(f"`avoid` must be a list of addresses, got a single string; write [{avoid!r}]")
         if self._readmissions:

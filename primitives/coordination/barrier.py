@@ -229,7 +229,7 @@ class Party:
         found = await self._store.range(prefix=self._barrier.prefix, keys_only=True)
         revisions = {item.key: item.create_revision for item in found.items if item.key != self._barrier.prefix}
         if self._key not in revisions or Round(self._barrier, found).is_broken:
-            raise self._broken("a party has died or given up")
+            raise self._broken("a party has died or given up waiting")
         return sum(revision < revisions[self._key] for revision in revisions.values())
 
     async def _end(self) -> bool:
@@ -297,7 +297,7 @@ class Party:
 
     def _is_complete(self, round: Round, phase: int) -> bool:
         if round.id != self.round or round.is_broken:
-            raise self._broken("a party has died or given up")
+            raise self._broken("a party has died or given up waiting")
         self._count = round.count
         self._names.update(round.names)
         return round.count >= phase * self._barrier.parties
@@ -305,7 +305,7 @@ class Party:
     def _completes(self, event: WatchEvent, phase: int) -> bool:
         item = event.current
         if item is None or (event.key == self._barrier.prefix and item.create_revision != self.round):
-            raise self._broken(f"{self._names.get(event.key, 'a party')} has died or given up")
+            raise self._broken(f"{self._names.get(event.key, 'a party')} has died or given up waiting")
         if event.key != self._barrier.prefix:
             self._names[event.key] = item.text
             return False

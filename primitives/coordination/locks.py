@@ -126,7 +126,10 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
 
     def __init__(self, wanted: LockRequest, on: Client | Backend, *, owner: Grant | None, on_loss: OnLoss) -> None:
         if owner is not None and not _may_reenter(owner.wanted, wanted):
-            raise BadRequest(f"`owner` must be a grant of {wanted}, and a read grant cannot be used for a write lock; got {owner!r}")
+            raise BadRequest(
+                f"`owner` must be a grant that was returned by acquiring {wanted}, got {owner!r}; a write lock cannot be re-entered "
+                "with a read grant"
+            )
         self._wanted = wanted
         self._backend = backend_of(on)
         self._owner = owner

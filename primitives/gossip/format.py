@@ -82,7 +82,7 @@ def decode_value(data: bytes) -> Value:
 
 def _message(row: object) -> Message | None:
     if type(row) is not tuple or not row or type(row[0]) is not int:
-        raise ValueError("a message must be an array that begins with its tag")
+        raise ValueError("a gossip message must be an array that begins with its tag (the integer that identifies the message type)")
     kind = MESSAGES.get(row[0])
     if kind is None:
         return None
@@ -99,7 +99,9 @@ def _message(row: object) -> Message | None:
             for cell in message.cells:
                 _check_cell(cell)
         case PingRequest() if not is_reachable(message.address):
-            raise ValueError("a PingRequest must have a reachable member address")
+            raise ValueError(
+                f"the target of a PingRequest must be a reachable address (an IP address and a port), got {message.address!r:.80}"
+            )
     return message
 
 
@@ -111,12 +113,18 @@ def _check_claim(claim: Claim) -> None:
     if tags_bytes(claim.tags) > TAGS_BYTES_MAX:
         raise ValueError(f"a member's tags must be within the size limit of {TAGS_BYTES_MAX} bytes, got {tags_bytes(claim.tags)} bytes")
     if not (0 <= claim.incarnation < NUMBER_MAX and 0 <= claim.boot < NUMBER_MAX * 2):
-        raise ValueError("the incarnation or boot number of a membership record (Claim) is out of range")
+        raise ValueError(
+            f"the incarnation or boot number of member {claim.name!r:.80} is out of range, got incarnation={claim.incarnation}, "
+            f"boot={claim.boot}"
+        )
 
 
 def _check_cell(cell: Cell) -> None:
     if not (0 <= cell.rank <= cell.stamp < NUMBER_MAX and cell.age_s >= 0):
-        raise ValueError("the rank, timestamp or age of a shared data entry (Cell) is out of range")
+        raise ValueError(
+            f"the rank, timestamp or age of a shared data entry is out of range, got rank={cell.rank}, stamp={cell.stamp}, "
+            f"age_s={cell.age_s}"
+        )
     # Applications read a whole map or set, so one undecodable entry would make all other entries unreadable.
     match cell.kind, cell.value:
         case Kind.MAP, bytes(value):

@@ -293,6 +293,7 @@ def _pairs(tags: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
         raise BadRequest(f"tag names and values must be strings, as in {{'port': '80'}}, got {dict(tags)!r:.80}")
     if tags_bytes(pairs) > TAGS_BYTES_MAX:
         raise BadRequest(
-            f"tags must be at most {TAGS_BYTES_MAX} bytes in total, got {tags_bytes(pairs)}; every packet about this member carries them"
+            f"`tags` must be at most {TAGS_BYTES_MAX} bytes in total, got {tags_bytes(pairs)}; the tags are sent in every "
+            "packet about this member"
         )
     return pairs

@@ -65,7 +65,7 @@ class GossipInspector:
         writer.write(frame(self._keyring.encrypt(request) if self._keyring else request))
         length = int.from_bytes(await reader.readexactly(LENGTH_BYTES), "big")
         if length > FRAME_BYTES_MAX:
-            raise ValueError(f"the response is too large: {length:,} bytes")
+            raise ValueError(f"the response is too large: the limit is {FRAME_BYTES_MAX:,} bytes, got {length:,}")
         response = await reader.readexactly(length)
         packet = decode(self._keyring.decrypt(response) if self._keyring else response)
         return next((message.claims for message in packet.messages if isinstance(message, Sync)), ())

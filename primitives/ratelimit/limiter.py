@@ -205,7 +205,9 @@ class RateLimiter(WaitingLimiter):
         if exact and algorithm != "sliding-log":
             raise BadRequest(f'exact=True requires algorithm="sliding-log", got {algorithm!r}; omit one of the two arguments')
         if burst is not None and algorithm not in WITH_BURST:
-            raise BadRequest(f"burst is not supported by the {algorithm} algorithm; use one of {', '.join(WITH_BURST)}")
+            raise BadRequest(
+                f"`burst` is not supported by the {algorithm} algorithm; omit `burst`, or set `algorithm` to one of {', '.join(WITH_BURST)}"
+            )
         if burst is not None and burst < 1:
             raise BadRequest(f"burst must be at least 1, got {burst}")
         if warm_up is None and algorithm == "warm-up":
@@ -414,7 +416,9 @@ class RateLimiter(WaitingLimiter):
         with self._lock:
             wait_queue = self._wait_queues.setdefault(key, OrderedDict())
             if len(wait_queue) >= WAITERS_MAX:
-                raise Overloaded(f"{self.name}: the limit of {WAITERS_MAX:,} waiting tasks has been reached{f' for {key}' if key else ''}")
+                raise Overloaded(
+                    f"{self.name}: the limit of {WAITERS_MAX:,} waiting tasks has been reached{f' for key {key!r:.80}' if key else ''}"
+                )
             if not wait_queue:
                 wake(turn)
             wait_queue[turn] = None

@@ -135,19 +135,22 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
         if mode not in get_args(Mode):
             raise BadRequest(f"mode must be one of {', '.join(get_args(Mode))}, got {mode!r}")
         if burst is not None and mode in ("quota", "strict"):
-            raise BadRequest(f'burst requires mode="local" or mode="owner", got {mode!r}')
+            raise BadRequest(f'`burst` requires mode="local" or mode="owner", got {mode!r}')
         if burst is not None and not 1 <= burst <= COUNT_MAX:
             raise BadRequest(f"burst must be from 1 to {COUNT_MAX:,}, got {burst}")
         if mode == "strict" and self.rate.count > STRICT_COUNT_MAX:
             raise BadRequest(
-                f"rate must be at most {STRICT_COUNT_MAX:,} per period in strict mode, got {self.rate.count:,}; use quota mode"
+                f"rate must be at most {STRICT_COUNT_MAX:,} per period in strict mode, got {self.rate.count:,}; "
+                'use mode="quota" for higher rates'
             )
         if groups and mode != "owner":
             raise BadRequest(f'the `groups` argument requires mode="owner", got {mode!r}')
         store = self._backend.store
         client = store.client if isinstance(store, ClientStore) else None
         if mode == "owner" and client is None:
-            raise BadRequest("owner mode requires a cluster, but the backend is an InMemoryBackend; choose another mode")
+            raise BadRequest(
+                'mode="owner" requires a cluster, but the backend is an InMemoryBackend; pass a cluster client, or choose another mode'
+            )
         self._owners = {group: client.group(group) for group in groups or [client.group_name]} if client else {}
         """The clients that "owner" mode sends requests to, keyed by group name."""
         self._hashing = Rendezvous(list(self._owners))
@@ -344,7 +347,7 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
             return self._admitted(self._left_of(key))
         if self.mode == "strict":
             if cost > STRICT_COST_MAX:
-                raise BadRequest(f"cost must be at most {STRICT_COST_MAX} in strict mode, got {cost}; use quota mode")
+                raise BadRequest(f'cost must be at most {STRICT_COST_MAX} in strict mode, got {cost}; use mode="quota" for higher costs')
             left = await self._uses.add(key, cost, self.rate.count)
             return self._refused() if left is None else self._admitted(left)
         async with self._taking.of(key):

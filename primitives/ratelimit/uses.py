@@ -106,8 +106,8 @@ class UsageLog:
             if left is not None:
                 return left
         raise Overloaded(
-            f"the cluster is too slow to record rate limit usage: {WRITES_MAX} consecutive writes took so long that their "
-            "leases would have expired too early"
+            f"cannot record rate limit usage, because the cluster is too slow: {WRITES_MAX} consecutive writes took too long; "
+            "check `quorate status`"
         )
 
     async def _count(self, prefix: bytes) -> int:

@@ -84,7 +84,7 @@ class Bulkhead(BlockPolicy):
         if concurrency < 1:
             raise BadRequest(f"concurrency must be at least 1, got {concurrency}")
         if (queue or 0) < 0:
-            raise BadRequest(f"queue must be at least 0, got {queue}")
+            raise BadRequest(f"`queue` must be at least 0, got {queue}")
         self.name = name
         self._concurrency = concurrency
         self._queue = concurrency if queue is None else queue

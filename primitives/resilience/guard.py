@@ -88,7 +88,10 @@ class Fallback(Policy):
 
     def _around_sync(self, function: Callable[P, R]) -> Callable[P, R]:
         if kind_of(self._other) is Kind.COROUTINE:
-            raise BadRequest(f"{name_of(function)} is synchronous, so its fallback must be synchronous")
+            raise BadRequest(
+                f"{name_of(function)} is synchronous, so its fallback must be synchronous too; declare the fallback with `def`, not "
+                "`async def`"
+            )
 
         def replaced(*args: P.args, **kwargs: P.kwargs) -> R:
             try:

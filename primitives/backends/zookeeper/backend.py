@@ -139,7 +139,7 @@ class ZooKeeperBackend(Backend):
         try:
             yield
         except exceptions.SessionExpiredError as error:
-            raise Unavailable(f"{self!r} is not responding: the session has expired") from error
+            raise Unavailable(f"the request to {self!r} failed because the ZooKeeper session has expired") from error
         except exceptions.KazooException as error:
             kind = Forbidden if isinstance(error, exceptions.NoAuthError | exceptions.AuthFailedError) else Refused
             raise kind(f"{self!r} rejected the request: {type(error).__name__} {error}".rstrip()) from error

@@ -123,7 +123,7 @@ class Queue:
         # The size is checked here because a rejection by the cluster would fail the other puts of the same batch.
         if id and len(self._layout.ids + f"{0:016x}/{id!s:.{KEY_BYTES_MAX}}".encode()) > KEY_BYTES_MAX:
             raise TooLarge(
-                f"id is too long: the id and the queue name together must fit into a key of {KEY_BYTES_MAX} bytes, got id {id!r:.40}"
+                f"`id` is too long: together with the queue name, it must fit into a key of {KEY_BYTES_MAX} bytes, got {id!r:.40}"
             )
         due_ms = due_ms_after(self._store.timing, delay) if _checked_seconds("delay", delay) else None
         await self._producer.put(value, id, due_ms, timeout)

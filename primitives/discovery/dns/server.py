@@ -93,7 +93,7 @@ class DnsServer:
         try:
             self._host, self._port = split_address(listen)
         except ValueError as error:
-            raise BadRequest(f"listen must be an IP address and a port: {error}") from None
+            raise BadRequest(f"`listen` must be an IP address and a port: {error}") from None
         try:
             self._origin = from_text(domain.lower())
         except (ValueError, DNSException) as error:

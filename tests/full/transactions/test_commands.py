@@ -116,7 +116,7 @@ MISTAKES: list[tuple[list[str], int, str]] = [
     (["explain", "DELETE FROM item", "--database", "postgresql://me:secret@host/bank"], 2, "must not contain a password"),
     (["explain", "TRUNCATE TABLE item", "--database", "sqlite://"], 2, "TRUNCATE"),
     (["work", "--database", "bank=env:NO_SUCH_VARIABLE"], 2, "NO_SUCH_VARIABLE is empty"),
-    (["work", "--database", "bank=file:/bin/true"], 2, "cannot read the URL of bank"),
+    (["work", "--database", "bank=file:/bin/true"], 2, "cannot read the URL of database bank"),
 ]
 
 
