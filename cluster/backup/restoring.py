@@ -89,7 +89,12 @@ def _check_configured(group: GroupHeader, config: NodeConfig) -> None:
     if group.group.startswith(OWN_GROUP):
         return
     if group.group != DEFAULT_GROUP and group.group not in config.groups:
-        raise ConfigError(f"the backup contains group {group.group!r}, which is not listed under `groups` in the configuration")
+        raise ConfigError(
+            f"the backup contains group {group.group!r}, which is not listed under `groups` in the configuration; add it there"
+        )
     known = config.for_group(group.group).machine
     if known != group.machine:
-        raise ConfigError(f"group {group.group!r} uses state machine {group.machine!r} in the backup, but {known!r} in the configuration")
+        raise ConfigError(
+            f"group {group.group!r} uses state machine {group.machine!r} in the backup, but {known!r} in the configuration; correct "
+            "the group's `machine` setting"
+        )

@@ -59,7 +59,7 @@ async def take(
         missing = ", ".join(status.unknown_groups)
         raise Unavailable(f"{status.node} does not host some of the cluster's groups (missing: {missing}); choose another node with --node")
     if not status.groups:
-        raise Unavailable(f"{status.node} has no groups yet: {status.ready_detail}")
+        raise Unavailable(f"cannot take a backup, because {status.node} has no groups yet: {status.ready_detail}")
     written: list[bytes] = []
     header = BackupHeader(
         status.cluster, status.engine, status.node, status.version, taken_unix_ms, is_of_disk=False, cluster_id=status.cluster_id
@@ -155,4 +155,6 @@ def _header(group: str, frozen: object) -> GroupHeader:
         case {"machine": str(machine), "index": int(index), "term": int(term)}:
             return GroupHeader(group, machine, index, term)
         case _:
-            raise ProtocolError(f"group {group}: expected the header of a backup, got {frozen!r:.200}")
+            raise ProtocolError(
+                f"the node sent an invalid response when the backup of group {group} started: expected a backup header, got {frozen!r:.200}"
+            )

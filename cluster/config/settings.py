@@ -415,7 +415,7 @@ class NodeConfig(BaseSettings):
         if not isinstance(value, list):
             return value
         if not all(isinstance(name, str) for name in value):
-            raise ValueError(f"a list of groups must contain only strings, got {value!r:.80}")
+            raise ValueError(f"`groups` must be a list of group names that contains only strings, got {value!r:.80}")
         twice = sorted(name for name, count in Counter(value).items() if count > 1)
         if twice:
             raise ValueError(f"duplicate group names: {', '.join(twice)}")

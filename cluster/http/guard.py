@@ -121,7 +121,11 @@ class HttpGuard:
     def _check_change(self, request: "web.Request") -> None:
         origin = request.headers.get("Origin")
         if origin is not None and not _is_allowed_origin(origin, request.host, self.configured_hosts):
-            raise self._refused(request, f"pages from {origin!r:.100} are not allowed to make changes; add that host to http.hosts")
+            raise self._refused(
+                request,
+                f"web pages from the origin {origin!r:.100} are not allowed to make changes; to allow them, add the origin's host "
+                "to http.hosts",
+            )
         if request.method == "POST" and request.content_type != "application/json":
             raise NotAllowed(415, "the request body must be JSON, with the header Content-Type: application/json")
 

@@ -215,7 +215,7 @@ class GroupHost:
                     problem=str(problem),
                     remedy="check whether the peer's data was lost or restored from a copy, and whether it runs the same version",
                 )
-                raise ProtocolError(f"{type(message).__name__}: {problem}") from None
+                raise ProtocolError(f"received an invalid {type(message).__name__} message from {sender}: {problem}") from None
         elif group in self._service_groups.names:
             pass  # The group has been created and will soon be hosted here too.
         elif self._groups and group not in self.unknown and len(self.unknown) < GROUPS_MAX:

@@ -77,7 +77,8 @@ class Upgrade:
                         return
         except TimeoutError:
             raise Uncertain(
-                f"timed out after {FINISH_TIMEOUT_S:g} s, but the upgrade may still finish; see `quorate upgrade status`"
+                f"timed out after {FINISH_TIMEOUT_S:g} s waiting for the upgrade to finish, but it may still finish; see "
+                "`quorate upgrade status`"
             ) from None
 
     def _check_members(self, replica: Replica) -> None:

@@ -43,7 +43,7 @@ class PeerOutbound(Stream):
 
     def _on_frame(self, frame: object) -> None:
         if self.welcomed.done():
-            raise ProtocolError(f"unexpected frame on an outbound link: {frame!r:.100}")
+            raise ProtocolError(f"received an unexpected frame on an outbound connection to a peer: {frame!r:.100}")
         match frame:
             case [1, 0, None, list(row)]:
                 self.welcomed.set_result(from_row(Welcome, row))

@@ -82,10 +82,14 @@ class PeerIdentity:
         protocol = self.common_protocol(hello.source, hello.protocols)
         if hello.cluster != self.cluster:
             raise BadRequest(
-                f"{hello.source} belongs to cluster {hello.cluster!r}, but {self.node} belongs to {self.cluster!r}; check the addresses"
+                f"{hello.source} belongs to cluster {hello.cluster!r}, but {self.node} belongs to {self.cluster!r}; check "
+                "`cluster` and the member addresses in both nodes' configuration files"
             )
         if hello.destination not in (self.node, ANY_NODE):
-            raise BadRequest(f"{hello.source} expected {hello.destination} at this address, but reached {self.node}; check the addresses")
+            raise BadRequest(
+                f"{hello.source} expected {hello.destination} at this address, but reached {self.node}; check the member addresses "
+                f"in the configuration of {hello.source}"
+            )
         if hello.engine != self.engine:
             raise BadRequest(
                 f"{hello.source} runs the engine {hello.engine}, but {self.node} runs {self.engine}: all nodes of a cluster "

@@ -68,7 +68,7 @@ def unpack_heartbeats(tag: int, payload: bytes) -> Iterator[tuple[str, Message]]
     """Yields a pair of group name and message for each heartbeat in a frame. Raises `ValueError` if the frame is malformed."""
     kind = TAGS.get(tag)
     if kind is None or not kind.is_heartbeat:
-        raise ValueError(f"messages with tag {tag} cannot be coalesced")
+        raise ValueError(f"a heartbeat frame can contain only heartbeats; messages with tag {tag} cannot be coalesced into one")
     try:
         rows = unpackb(payload, use_list=False, raw=False)
     except ValueError as problem:

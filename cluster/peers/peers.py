@@ -94,7 +94,7 @@ class PeerInbound(Stream):
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
             case _:
-                raise ProtocolError(f"not a peer message: {frame!r:.100}")
+                raise ProtocolError(f"expected a peer message on this connection, got {frame!r:.100}")
 
     def _receive(self, source: NodeId, group: str, message: Message) -> None:
         if group in self.unrecognized_in:
@@ -121,8 +121,8 @@ class PeerInbound(Stream):
             raise
         if not hello.has_valid_claims:
             raise ProtocolError(
-                f"the configuration positions in a Hello message must be (term, index) pairs, got claim={hello.claim!r:.50} and "
-                f"group_claims={hello.group_claims!r:.100}"
+                "the `claim` and `group_claims` fields of a Hello message must contain (term, index) pairs, got "
+                f"claim={hello.claim!r:.50} and group_claims={hello.group_claims!r:.100}"
             )
         return hello
 

@@ -265,7 +265,7 @@ class Applier:
         while self._holds and not self._stopped:
             await self._released.wait()
         if self._stopped:
-            raise Unavailable("this replica has stopped")
+            raise Unavailable("the request failed, because this replica has stopped")
         self._hold()
         try:
             yield

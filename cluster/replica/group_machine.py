@@ -111,7 +111,10 @@ class GroupMachine(Sessions):
             raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE_ADVICE}")
         if self.version and not self.is_upgraded():
             raise BadRequest(f"the command is new in this release and cannot be used yet, because {UNFINISHED_UPGRADE}")
-        raise Unavailable("the leader has not yet enabled this release's commands in the log; retry shortly")
+        raise Unavailable(
+            "the command cannot be accepted yet, because the leader is still recording which command versions the cluster "
+            "supports; retry shortly"
+        )
 
     def opening(self, now_ms: int, term: int) -> Iterable[bytes]:
         """Returns a version marker for a new leader to propose as the first entry of its term.

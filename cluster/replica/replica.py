@@ -66,7 +66,7 @@ class Replica(RequestHandler):
                 raise SessionExpired
             case status:
                 name = sessions.Status(status).name
-                raise BadRequest(f"the command was not applied, because the session layer rejected it with the unexpected status {name}")
+                raise BadRequest(f"the command was not applied, because the client session check returned the unexpected status {name}")
 
     async def query(self, query: bytes, *, timeout: float, consistency: Consistency = Consistency.LINEARIZABLE) -> bytes:
         """Runs a read-only query against the state machine.
@@ -208,7 +208,7 @@ async def call_locally(timeout: float, start: Callable[[Responder, int], None]) 
             start(call, 0)
             return await call.answer
     except TimeoutError:
-        raise Uncertain(f"timed out after {timeout} s; the outcome is unknown") from None
+        raise Uncertain(f"the request timed out after {timeout} s; the outcome is unknown") from None
 
 
 class _LocalCall:

@@ -160,7 +160,7 @@ class ReplicaSnapshots:
             # A committed entry may not be durable on this node yet, and a snapshot must not be ahead of the node's own log.
             while core.status.durable < applier.index:
                 if replica.failure or replica.driver.stopped:
-                    raise Unavailable(f"this replica has stopped: {replica.failure or 'shutting down'}")
+                    raise Unavailable(f"cannot take a snapshot, because this replica has stopped: {replica.failure or 'shutting down'}")
                 await asyncio.sleep(DURABLE_POLL_S)
             if applier.index == 0 or applier.index == self.index:
                 if self.newest is None:
@@ -178,10 +178,10 @@ class ReplicaSnapshots:
                 writing.write(chunk)
                 await asyncio.sleep(0)
                 if replica.driver.stopped:
-                    raise Unavailable("this replica has stopped")
+                    raise Unavailable("cannot finish the snapshot, because this replica has stopped")
             snapshot = await asyncio.to_thread(writing.finish)
         if replica.driver.stopped:
-            raise Unavailable("this replica has stopped")
+            raise Unavailable("cannot finish the snapshot, because this replica has stopped")
         if self._rollback_count != rollback_count:
             raise Unavailable("the log was rolled back while the snapshot was being taken; try again")
         if self.index > snapshot.index:

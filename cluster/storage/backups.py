@@ -149,7 +149,7 @@ class BackupReader:
             if kind == END:
                 break
             if kind != GROUP:
-                raise self.damaged(f"expected the start of a group, got a frame of kind {kind}")
+                raise self.damaged(f"expected a frame that starts a group (type {GROUP}), got a frame of type {kind}")
             yield self._value(GroupHeader, body)
         if self._read(1):
             raise self.damaged("there is trailing data after the end of the backup")
@@ -165,10 +165,10 @@ class BackupReader:
             digest.update(body)
             yield body
         if kind != GROUP_END:
-            raise self.damaged(f"unexpected frame of kind {kind} within a group")
+            raise self.damaged(f"expected a frame that ends the group (type {GROUP_END}), got a frame of type {kind}")
         self.ended = self._value(GroupEnd, body)
         if self.ended != GroupEnd(size, digest.hexdigest()):
-            raise self.damaged("the state of a group does not match its digest")
+            raise self.damaged("the data of a replication group does not match its recorded size and digest")
 
     @property
     def fingerprint(self) -> str:
@@ -181,7 +181,7 @@ class BackupReader:
     def _expect(self, kind: type[T], number: int) -> T:
         found, body = self._frame()
         if found != number:
-            raise self.damaged(f"expected a frame of kind {number}, got kind {found}")
+            raise self.damaged(f"expected a frame of type {number}, got a frame of type {found}")
         return self._value(kind, body)
 
     def _value(self, kind: type[T], body: bytes) -> T:

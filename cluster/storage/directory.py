@@ -419,14 +419,14 @@ def _checksum(fields: Fields) -> int:
 def _text(fields: Fields, name: str, path: str) -> str:
     value = fields.get(name)
     if not isinstance(value, str):
-        raise DamagedDirectory(path, f"{name} is missing")
+        raise DamagedDirectory(path, f"the field `{name}` is missing or is not a string")
     return value
 
 
 def _integer(fields: Fields, name: str, path: str) -> int:
     value = fields.get(name)
     if not isinstance(value, int):
-        raise DamagedDirectory(path, f"{name} is missing")
+        raise DamagedDirectory(path, f"the field `{name}` is missing or is not an integer")
     return value
 
 
@@ -434,4 +434,4 @@ def _configuration(fields: Fields, name: str, path: str, index: int = 0) -> Conf
     try:
         return Configuration.decode(_text(fields, name, path).encode(), index)
     except (ValueError, TypeError) as problem:
-        raise DamagedDirectory(path, f"invalid configuration: {problem}") from None
+        raise DamagedDirectory(path, f"the field `{name}` does not contain a valid membership configuration: {problem}") from None

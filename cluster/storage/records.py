@@ -72,9 +72,9 @@ def read_records(body: memoryview) -> Iterator[Record]:
         try:
             length, flags, name_size, _, serial, truncate, first, last, mark_size, promise_size = HEADER.unpack_from(body, position)
         except error:
-            raise ValueError(f"record header truncated at byte {position} of {end}") from None
+            raise ValueError(f"the record header at byte {position} is truncated; the batch has only {end} bytes") from None
         if position + length > end or HEADER.size + name_size + mark_size + promise_size > length:
-            raise ValueError(f"record at byte {position} extends beyond its batch of {end} bytes")
+            raise ValueError(f"the record at byte {position} extends beyond the end of its batch, which has {end} bytes")
         name_end = position + HEADER.size + name_size
         mark_end = name_end + mark_size
         promise_end = mark_end + promise_size

@@ -144,7 +144,7 @@ def _check_member(member: Member) -> None:
     client = {"client address": member.client_address} if member.client_address else {}
     _check_addresses(member.name, {"peer address": member.peer_address, **client})
     if not 1 <= member.number <= NUMBER_MAX:
-        raise BadRequest(f"member {member.name}: number must be between 1 and {NUMBER_MAX}, got {member.number}")
+        raise BadRequest(f"member {member.name}: `number` must be between 1 and {NUMBER_MAX}, got {member.number}")
     if len(member.storage) > STORAGE_LENGTH_MAX:
         raise BadRequest(f"member {member.name}: a storage id must be at most {STORAGE_LENGTH_MAX} characters, got {len(member.storage)}")
     if not member.storage:

@@ -145,7 +145,7 @@ def test_membership_changes_are_read_from_their_rows() -> None:
     [
         (["add", "", 4, "disk-4", True, "h:1", "h:2"], "a name must consist of"),
         (["add", "n 4", 4, "disk-4", True, "h:1", "h:2"], "a name must consist of"),
-        (["add", "n4", 0, "disk-4", True, "h:1", "h:2"], "number must be between 1 and 255, got 0"),
+        (["add", "n4", 0, "disk-4", True, "h:1", "h:2"], "`number` must be between 1 and 255, got 0"),
         (["add", "n4", 256, "disk-4", True, "h:1", "h:2"], "got 256"),
         (["add", "n4", -1, "disk-4", True, "h:1", "h:2"], "got -1"),
         (["add", "n4", 4, "", True, "h:1", "h:2"], "storage id"),

@@ -127,7 +127,7 @@ def test_what_the_check_lets_through_never_stops_a_replica() -> None:
 def test_a_command_of_this_release_waits_for_its_mark() -> None:
     machine = GroupMachine(NextRelease())
     machine.apply(entry(1, MARK))
-    with pytest.raises(Unavailable, match="has not yet enabled this release's commands"):
+    with pytest.raises(Unavailable, match="is still recording which command versions"):
         machine.check(plain(UNKNOWN))
     [mark] = machine.due(0, 1)
     machine.apply(entry(2, mark))
