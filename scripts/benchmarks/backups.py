@@ -53,7 +53,7 @@ async def start(*arguments: str | Path) -> Process:
 
 async def check(command: Process) -> None:
     if await command.wait():
-        raise SystemExit(f"quorate exited with code {command.returncode}")
+        raise SystemExit(f"a `quorate` command in the backup benchmark exited with code {command.returncode}; see its output above")
 
 
 async def quorate(*arguments: str | Path) -> None:

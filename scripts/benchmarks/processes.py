@@ -95,7 +95,7 @@ class LoadGenerator:
         try:
             self.child.stdin.write((" ".join(str(word) for word in words) + "\n").encode())
         except BrokenPipeError:
-            raise BenchError(f"{self._name}: the load generator has exited; see {self._log}") from None
+            raise BenchError(f"{self._name}: cannot send a request because the load generator has exited; see {self._log}") from None
         while True:
             line = self._line(deadline)
             yield line

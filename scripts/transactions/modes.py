@@ -154,7 +154,7 @@ class InGroups(Payments):
         item = await self._keys[index].get("balance")
         balance = int(item.text if item is not None else 0) + cents
         if balance < 0:
-            raise Refused("the balance would become negative")
+            raise Refused(f"insufficient funds: the transfer would leave a balance of {balance} cents")
         await self._keys[index].put("balance", str(balance))
 
 

@@ -155,7 +155,9 @@ class LiveMeasurement:
         load = self._load(cluster, in_flight, seconds)
         after = counters(cluster)
         if not load.rate():
-            raise QuorateError(f"no operation succeeded in {seconds:g} s with {in_flight} in flight")
+            raise QuorateError(
+                f"cannot measure the {engine} engine: no operation succeeded within {seconds:g} s at a concurrency of {in_flight}"
+            )
         for key, figure in figures(load, before, after).items():
             self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, figure)
 

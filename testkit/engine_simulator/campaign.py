@@ -236,8 +236,8 @@ class Campaign:
         if before != after:
             raise Violation(
                 STABILITY,
-                f"the terms of the nodes {quorum} should be stable, but changed from {before} to {after} within {STABLE_TIMEOUTS} "
-                "election timeouts",
+                f"the terms of the nodes {quorum} changed from {before} to {after} during {STABLE_TIMEOUTS} election timeouts "
+                "in which they should have been stable",
             )
 
     def _pass(self, timeouts: int) -> None:

@@ -99,7 +99,7 @@ class FaultService:
             if name not in known:
                 raise BadRequest(f"unknown disk fault {name!r}; known faults: {', '.join(sorted(known))}")
             if value is not None and not isinstance(value, int):
-                raise BadRequest(f"disk fault {name} must be a number, got {value!r}")
+                raise BadRequest(f"the value of the disk fault {name!r} must be a number, got {value!r}")
         self._disk_expiry.after(ttl_ms, self._heal_disk, fault_id)
         files.faults = Faults(**requested)  # type: ignore[arg-type]  # The names and types are checked above.
         connection.reply(id, None)

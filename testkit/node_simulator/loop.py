@@ -217,7 +217,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         """Runs one callback, or advances to the next scheduled event."""
         if not self.ready:
             if not self.schedule.step():
-                raise Stuck("no events remain in the simulation")
+                raise Stuck("the simulation cannot continue because no callback is ready and no event is scheduled")
             return
         call = self.ready.popleft()
         process = call.process
@@ -286,7 +286,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         """Runs the function without interruption after a simulated delay. Executor calls from the same process run one after another."""
         process = self.current
         if executor is not None or process.work_ns is None:
-            raise NotSimulated(f"{process.name} has no executor in which to run {func!r}")
+            raise NotSimulated(f"{process.name} cannot run {func!r} in a thread because the simulated process has no executor")
         future = self.create_future()
         begins = max(self.schedule.now, process.busy_until)
         process.busy_until = begins + process.work_ns()
@@ -311,7 +311,9 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     @property
     def _network(self) -> Streams:
         if self.streams is None:
-            raise NotSimulated("this loop has no network")
+            raise NotSimulated(
+                "cannot listen or connect because this simulated event loop has no network; set its `streams` attribute first"
+            )
         return self.streams
 
 

@@ -197,4 +197,4 @@ def _check_watches(workload: Workload) -> None:
                     f"{changes.get(position)!r}"
                 )
     if any(seen != workload.seen[0] for seen in workload.seen):
-        raise _Violation("watch: two clients saw different changes")
+        raise _Violation("watch: the clients should all have seen the same sequence of changes, but at least two saw different sequences")

@@ -158,4 +158,4 @@ def serve(
             case [("lock" | "handover") as op, in_flight, warm_s, measured_s]:
                 locks(op, int(in_flight), float(warm_s), float(measured_s))
             case _:
-                raise SystemExit(f"invalid request: {line!r}")
+                raise SystemExit(f"the load generator does not recognize the request {line!r:.80}")

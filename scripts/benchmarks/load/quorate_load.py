@@ -226,7 +226,7 @@ def main() -> None:
             case ["verify"]:
                 uvloop.run(load.verify())
             case _:
-                raise SystemExit(f"invalid request: {line!r}")
+                raise SystemExit(f"the load generator does not recognize the request {line!r:.80}")
 
 
 if __name__ == "__main__":

@@ -139,7 +139,7 @@ def main() -> None:
             case [("lock" | "handover") as op, in_flight, warm_s, measured_s]:
                 measure_locks(servers, op, int(in_flight), float(warm_s), float(measured_s))
             case _:
-                raise SystemExit(f"invalid request: {line!r}")
+                raise SystemExit(f"the load generator does not recognize the request {line!r:.80}")
 
 
 if __name__ == "__main__":

@@ -90,8 +90,8 @@ class InvariantChecker:
         if commit < node.commit or commit > last:
             raise Violation(
                 COMMIT_GROWS,
-                f"{node} moves its commit index from {node.commit} to {commit}, but the commit index must not decrease or exceed "
-                f"the last log index, {last}",
+                f"{node} moves its commit index from {node.commit} to {commit}, but the commit index must neither decrease nor "
+                f"exceed the last log index ({last})",
             )
         if effects.truncate is not None:
             self._truncates(node, effects, leads and term == node.leads)
@@ -129,7 +129,11 @@ class InvariantChecker:
         # A core that was paused does not know the current time until it handles its next batch of inputs, and it serves no read before
         # then.
         if term < self._newest and lease is not None and node.on_time and lease(core):
-            raise Violation(ONE_LEASE, f"{node} relies on its lease while {self._leaders[self._newest]} leads term {self._newest}")
+            raise Violation(
+                ONE_LEASE,
+                f"{node} still considers its leader lease from term {term} valid, but {self._leaders[self._newest]} is the leader "
+                f"of the later term {self._newest}",
+            )
         self._steps += 1
         if not self._steps % MATCH_CHECK_STEPS:
             self._compare_matches(node, core, term)
@@ -272,8 +276,8 @@ class InvariantChecker:
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
             raise Violation(
                 COMMITTED_PREFIXES,
-                f"{node} commits indexes {[entry.index for entry in committed]}, which do not follow consecutively after index "
-                f"{node.taken}",
+                f"{node} commits indexes {[entry.index for entry in committed]}, but the indexes must be consecutive and start "
+                f"at {node.taken + 1}",
             )
         for entry in committed:
             new = committed_log.commit(entry, str(node), node.term)
@@ -325,9 +329,8 @@ class InvariantChecker:
     def _holders(self, index: int) -> str:
         term = self.committed_log.terms[index]
         held = [name for name, node in self._nodes.items() if node.disk.durable.holds(index, term)]
-        return (
-            f"index {index} of term {term}, which is durable only on {held} of the voters {sorted(self.committed_log.configuration.voters)}"
-        )
+        voters = sorted(self.committed_log.configuration.voters)
+        return f"index {index} of term {term}, which is durable only on {held} (the voters are {voters})"
 
     def _truncates(self, node: ObservedNode, effects: Effects, leading: bool) -> None:
         assert effects.truncate is not None
@@ -372,8 +375,8 @@ class InvariantChecker:
             if known != (entry.origin, entry.kind, entry.data, term):
                 raise Violation(
                     LOG_MATCHING,
-                    f"{node} writes {entry} after an entry of term {term}, but at the same index and term another log has (proposal "
-                    f"ID, kind, data, previous term) = {known}",
+                    f"{node} writes {entry} after an entry of term {term}, but another log has a different entry at the same "
+                    f"index and term; that entry's proposal ID, kind, data and previous term are {known}",
                 )
             term = entry.term
 

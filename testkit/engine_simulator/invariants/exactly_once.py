@@ -39,7 +39,10 @@ class ExactlyOnce:
             if envelope is not None:
                 self._check_first_result(who, index, envelope, result, took_effect)
         elif known != result:
-            raise Violation(SAME_RESULT, f"{who} has result {result!r} for index {index}, but another node has {known!r}")
+            raise Violation(
+                SAME_RESULT,
+                f"{who} applies the entry at index {index} with the result {result!r}, but the same entry earlier produced {known!r}",
+            )
 
     def _check_first_result(self, who: object, index: int, envelope: Envelope, result: bytes, took_effect: bool) -> None:
         session, status = envelope.session, result[0]

@@ -55,7 +55,9 @@ class FastPaxosInvariants:
                 self._begun[message.ballot, message.stage] = message.first
             if role.opened > state.commit + state.options.alpha:
                 raise Violation(
-                    WINDOW, f"{node} has opened slot {role.opened}, which is more than alpha slots beyond its commit index, {state.commit}"
+                    WINDOW,
+                    f"{node} has opened slot {role.opened} for proposals, but it may be at most {state.options.alpha} slots "
+                    f"(the 'alpha' option) ahead of its commit index ({state.commit})",
                 )
         promise = effects.promise if isinstance(effects.promise, FastPromised) else node.disk.durable.promise
         promised = max(promise.ballot if isinstance(promise, FastPromised) else 0, node.promised[0], state.ballot)
@@ -91,7 +93,7 @@ class FastPaxosInvariants:
         durable = node.disk.durable.promise
         if isinstance(durable, FastPromised) and round_ < (durable.ballot, durable.stage):
             raise Violation(
-                VOTES_RISE, f"{node} votes in slot {slot} in round {round_}, which is lower than the round that it promised in {durable}"
+                VOTES_RISE, f"{node} votes in slot {slot} in round {round_} after promising a higher round; its disk holds {durable}"
             )
         committed_log = self._committed_log
         if slot <= committed_log.end and entry.term >= committed_log.decided_in[slot] and round_[1] == CLASSIC:
@@ -109,8 +111,8 @@ class FastPaxosInvariants:
         if begun not in self._begun or slot < self._begun[begun]:
             raise Violation(
                 ANY_FIRST,
-                f"{node} casts a fast vote in slot {slot}, which round {round_} has not opened (first open slot: "
-                f"{self._begun.get(begun, 'none yet')})",
+                f"{node} casts a fast vote in slot {slot}, but the coordinator of round {round_} has not opened that slot for "
+                f"fast votes (first open slot: {self._begun.get(begun, 'none yet')})",
             )
         key = (node.storage, entry.origin, round_)
         where, life = self._cast.setdefault(key, (slot, node.incarnation))

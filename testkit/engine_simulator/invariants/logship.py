@@ -168,8 +168,8 @@ class LogshipChecker(InvariantChecker):
         if commit < node.commit or commit > last:
             raise Violation(
                 COMMIT_GROWS,
-                f"{node} moves its commit index from {node.commit} to {commit}, but the commit index must not decrease or exceed "
-                f"the last log index, {last}",
+                f"{node} moves its commit index from {node.commit} to {commit}, but the commit index must neither decrease nor "
+                f"exceed the last log index ({last})",
             )
         if effects.truncate is not None:
             self._truncates(node, effects, leads and term == node.leads)
@@ -198,9 +198,7 @@ class LogshipChecker(InvariantChecker):
                     return
                 at = history.terms.get(match)
                 if at is not None and node.term == generation and not node.disk.durable.holds(match, at):
-                    raise Violation(
-                        PREFIX, f"{node} sends {to} an acknowledgement of index {match} of generation {at} before that entry is durable"
-                    )
+                    raise Violation(PREFIX, f"{node} acknowledges index {match} of generation {at} to {to} before that entry is durable")
                 history.acked[node.storage] = max(history.acked.get(node.storage, 0), match)
 
     def applied(self, node: ObservedNode, entry: Entry, result: bytes) -> None:
@@ -321,8 +319,8 @@ class LogshipChecker(InvariantChecker):
         if committed[0].index != node.taken + 1 or committed[-1].index != node.taken + len(committed):
             raise Violation(
                 COMMITTED_PREFIXES,
-                f"{node} commits indexes {[entry.index for entry in committed]}, which do not follow consecutively after index "
-                f"{node.taken}",
+                f"{node} commits indexes {[entry.index for entry in committed]}, but the indexes must be consecutive and start "
+                f"at {node.taken + 1}",
             )
         node.taken = committed[-1].index
         last = committed[-1]
@@ -372,7 +370,8 @@ class LogshipChecker(InvariantChecker):
             holds = other.disk.durable.holds(last.index, last.term)
             if other.storage == primary and other.term == generation and not holds:
                 raise Violation(
-                    PRIMARY_HOLDS, f"{node} commits index {last.index} of generation {last.term}, which is not durable on {other}"
+                    PRIMARY_HOLDS,
+                    f"{node} commits index {last.index} of generation {last.term}, but that entry is not durable on the primary, {other}",
                 )
 
     def _is_acknowledged(self, node: ObservedNode, core: Logship, history: History, last: Entry) -> None:
@@ -385,8 +384,8 @@ class LogshipChecker(InvariantChecker):
         if len(holding) < acks:
             raise Violation(
                 ACKNOWLEDGED,
-                f"{node} commits index {last.index}, which requires {acks} acknowledgement(s), but only the disks {holding} "
-                "have acknowledged it",
+                f"{node} commits index {last.index} with only {len(holding)} of the {acks} required acknowledgements (received "
+                f"from the replicas with storage IDs {holding})",
             )
 
     def _rewrite(self, position: Position, node: ObservedNode) -> None:

@@ -42,7 +42,9 @@ class MultiPaxosInvariants:
         role = core.state.role
         if isinstance(role, Leader) and role.opened > core.state.commit + core.state.options.alpha:
             raise Violation(
-                WINDOW, f"{node} has opened slot {role.opened}, which is more than alpha slots beyond its commit index, {core.state.commit}"
+                WINDOW,
+                f"{node} has opened slot {role.opened} for proposals, but it may be at most {core.state.options.alpha} slots "
+                f"(the 'alpha' option) ahead of its commit index ({core.state.commit})",
             )
 
     def _votes(self, node: ObservedNode, core: MultiPaxos, entry: Entry, promise: int) -> None:

@@ -105,7 +105,7 @@ class ZabInvariants:
             raise Violation(
                 ESTABLISHED,
                 f"{node} serves epoch {role.epoch} before a majority of the voters {sorted(voters)} has stored the epoch's "
-                f"initial history; only {holders} have",
+                f"initial history; the history is stored only on {holders}",
             )
 
     def _holds(self, node: ObservedNode, epoch: int, index: int, term: int) -> bool:

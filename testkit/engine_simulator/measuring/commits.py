@@ -114,7 +114,8 @@ def _measure_round(harness: Harness, asked: list[Node], kind: str, apart_ns: int
             request = again
         if not request.done:
             raise MeasurementError(
-                f"{harness.engine.name}: a {kind} on {request.operation.node} had the outcome {request.outcome} in a healthy cluster"
+                f"{harness.engine.name}: a {kind} request to {request.operation.node} did not succeed although the cluster was "
+                f"healthy (outcome: {request.outcome})"
             )
     harness.advance(max(begun_ns + apart_ns - harness.now, 0))
     spent = harness.counts.since(before)

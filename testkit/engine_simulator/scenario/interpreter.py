@@ -64,7 +64,7 @@ class Scenario:
                 execute(self._context, command.split())
             except CommandError as error:
                 usage = f"; usage: {error.usage}" if error.usage else ""
-                raise ScenarioError(f"{where}: {error}, in: {command}{usage}") from None
+                raise ScenarioError(f"{where}: {error} (in the command {command!r}){usage}") from None
             except ExpectationFailed as failure:
                 raise ScenarioError(f"{where}: {command}: {failure}") from None
             except Violation as violation:

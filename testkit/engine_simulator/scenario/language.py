@@ -95,7 +95,7 @@ class Arguments:
         """Consumes the next argument as a node, which must be running."""
         node = self.node()
         if node.core is None:
-            raise CommandError(f"{node.name} is down")
+            raise CommandError(f"{node.name} is down, but this command requires a running node")
         return node
 
     def names(self) -> list[NodeId]:

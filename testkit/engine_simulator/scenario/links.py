@@ -85,7 +85,7 @@ def waiting(context: ScenarioContext, arguments: Arguments) -> None:
 def cut(context: ScenarioContext, arguments: Arguments) -> None:
     """Silently drops all messages that are sent on the given links from now on. Messages already in flight still arrive."""
     if not arguments.more:
-        raise CommandError("cut requires at least one LINK argument")
+        raise CommandError("`cut` requires at least one LINK argument")
     context.world.network.cut(arguments.pairs())
 
 
