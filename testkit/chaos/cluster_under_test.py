@@ -143,7 +143,9 @@ class ClusterUnderTest:
             raise UnsuitableCluster(f"faults are already active: {', '.join(active)}; run `quorate chaos heal` to end them")
         healed = await self._control("POST", "/heal", {})
         if not isinstance(healed, dict) or not healed.get("healed"):
-            raise UnsuitableCluster(f"some links of the fault proxy are not open; the proxy responded with {healed!r:.300}")
+            raise UnsuitableCluster(
+                f"the run cannot start, because some links of the fault proxy are not open; the proxy responded with {healed!r:.300}"
+            )
 
     async def _faulty_links(self) -> list[str]:
         """Returns descriptions of the proxy's active faults and of the links that have Toxiproxy-style toxics."""
@@ -194,7 +196,7 @@ class ClusterUnderTest:
             ):
                 answered: object = await response.json()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise UnsuitableCluster(f"the fault proxy at {self.control} is not responding: {error or 'timed out'}") from None
+            raise UnsuitableCluster(f"the fault proxy at {self.control} is not responding: {str(error) or 'timed out'}") from None
         if response.status >= 400:
             raise UnsuitableCluster(f"the fault proxy rejected the request for {path}: {answered!r:.300}")
         return answered

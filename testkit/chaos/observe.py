@@ -62,7 +62,7 @@ class NodeConnection:
                         self._connection = await self._open()
                 return await self._connection.call(method, params, NO_DEADLINE_MS)
         except (OSError, TimeoutError) as error:
-            raise Unavailable(f"{self._address} did not respond: {error or 'timed out'}") from None
+            raise Unavailable(f"{self._address} did not respond: {str(error) or 'timed out'}") from None
 
     async def _open(self) -> Connection:
         made = Connection(on_notification=lambda *_: None, on_closed=lambda *_: None)

@@ -165,7 +165,7 @@ class ChaosRun:
         await self._cluster.check_healthy()
         problem = await self._cluster.converge(self._observer, self._options.scenario.expect.converge_within_s)
         if problem:
-            raise Broken(f"the cluster is not healthy: {problem}; nothing was injected")
+            raise Broken(f"the cluster is not healthy: {problem}; no faults were injected")
         await self._cluster.keep_frames(self._options.duration_s)
         return await self._cluster.calibration()
 

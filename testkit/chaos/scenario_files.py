@@ -112,7 +112,8 @@ def from_text(text: str, source: str) -> Scenario:
     faults = [step.fault for step in made.schedule] + ([fault for _, fault in made.random.faults] if made.random is not None else [])
     if not made.expect.control and any(map(forges_frames, faults)):
         raise top.error(
-            "forged frames require `expect: {control: true}`, which marks the run as expected to fail; no engine tolerates a malicious node"
+            "a fault that forges frames requires `expect: {control: true}`, which marks the run as expected to fail, because "
+            "no consensus engine tolerates a malicious node"
         )
     return made
 
@@ -201,7 +202,10 @@ def _step(node: YamlValue, nodes: tuple[str, ...], *, first: bool) -> Step:
     if "every" in given:
         moment["every"] = _seconds(given["every"])
         if moment["every"] < for_s:
-            raise given["every"].error(f"the interval must be at least the fault's duration of {for_s:g}s, or repetitions would overlap")
+            raise given["every"].error(
+                f"the `every` interval must be at least the fault's duration of {for_s:g}s, got {moment['every']:g}s; otherwise the "
+                "repetitions would overlap"
+            )
     return Step(
         _fault(given["fault"], nodes),
         given["fault"].text(),

@@ -65,7 +65,7 @@ def schedule(scenario: Scenario, seed: int, duration_s: float) -> list[PlannedFa
         faults += _plan_random(scenario.random, Dice(f"{seed}/schedule"), duration_s)
     if len(faults) > FAULTS_MAX:
         given = format_duration(duration_s * 1_000, "parseable")
-        raise Unplannable(f"{scenario.name} would have more than {FAULTS_MAX:,} faults in {given}; use several shorter runs")
+        raise Unplannable(f"scenario {scenario.name} would inject more than {FAULTS_MAX:,} faults in {given}; use several shorter runs")
     rng = Dice(f"{seed}/faults")
     faults.sort(key=lambda each: each.at_s)
     plan = [replace(each, number=number, seed=rng.getrandbits(SEED_BITS)) for number, each in enumerate(faults, 1)]

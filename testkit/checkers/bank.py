@@ -181,7 +181,7 @@ class BankModel(Model):
         argument = operation.argument
         if operation.function == "transfer":
             if not (isinstance(argument, tuple) and len(argument) == 3 and type(argument[2]) is int):
-                raise self._bad(operation.line, f"the argument of transfer must be (from, to, amount), got {argument!r}")
+                raise self._bad(operation.line, f"the argument of `transfer` must be (from, to, amount), got {argument!r}")
             if argument[2] < 0:
                 raise self._bad(
                     operation.line, f"the amount of a transfer must be at least 0, got {argument[2]}; swap the two accounts instead"
@@ -199,7 +199,7 @@ class BankModel(Model):
                 raise self._bad(line, f"balances must be ((account, balance), ...), got {value!r}")
         found = dict(pairs)
         if len(found) < len(pairs):
-            raise self._bad(line, f"an account appears twice in {value!r}")
+            raise self._bad(line, f"an account appears twice in the balances {value!r:.200}; list each account once")
         return found
 
     def _bad(self, line: int, problem: str) -> BadHistory:

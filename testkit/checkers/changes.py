@@ -221,7 +221,8 @@ def _step(access: Access, step: tuple[object, ...], result: object) -> None:
             _range(access, prefix(encoded(as_key(beginning))), result)
         case _:
             raise ValueError(
-                f"a transaction step must be a put, get, delete, range, prefix or delete_range with its arguments, got {step!r:.100}"
+                "a transaction step must be `put`, `get`, `delete`, `range`, `prefix` or `delete_range`, followed by its "
+                f"arguments, got {step!r:.100}"
             )
 
 

@@ -280,7 +280,9 @@ def watchers(history: History) -> list[Watcher]:
             ranges = [_bounds(as_tuple(selector))]
             subscription = _subscription(operation) if operation.outcome is Outcome.OK else None
         except (TypeError, ValueError, IndexError):
-            raise BadHistory(history.source, operation.line, f"cannot parse {operation!r:.200}: watch must have the form {FORM}") from None
+            raise BadHistory(
+                history.source, operation.line, f"cannot parse {operation!r:.200}: a `watch` operation must have the form {FORM}"
+            ) from None
         watcher = found.setdefault(name, Watcher(name, ranges))
         if watcher.ranges != ranges:
             raise BadHistory(

@@ -63,7 +63,7 @@ async def calibrate(timing: PreciseTiming, rounds: int, frame_bytes: int) -> Cal
             child.stdin.write(f"{port.address.rpartition(':')[2]}\n".encode())
             measured = json.loads(await child.stdout.readline())
     except (TimeoutError, OSError, ValueError) as problem:
-        raise Unavailable(f"the calibration did not finish: {problem or 'timed out'}") from None
+        raise Unavailable(f"the fault proxy's latency calibration did not finish: {str(problem) or 'timed out'}") from None
     finally:
         if child.returncode is None:
             child.kill()
@@ -96,7 +96,7 @@ def _round_us(connection: socket.socket, frame: bytes) -> float:
     while left:
         received = len(connection.recv(left))
         if not received:
-            raise OSError("the connection was closed")
+            raise OSError("the calibration connection was closed before the whole frame was echoed back")
         left -= received
     return (perf_counter_ns() - began) / 1_000
 

@@ -106,7 +106,7 @@ class RpcFramer:
                 frames.append(self._describe(piece, value))
         except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as problem:
             # The frames before the error are not forwarded either, because the connection is about to be reset.
-            raise FramingError(f"not msgpack-RPC: {problem!r:.200}") from None
+            raise FramingError(f"the received data is not msgpack-RPC: {problem!r:.200}") from None
         if at < len(data):
             self._begun.append(bytes(data[max(at, 0) :]))
         return frames

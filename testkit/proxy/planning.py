@@ -44,10 +44,10 @@ def plan_faults(
         for pair in pairs:
             name = ">".join(pair)
             if pair in faults:
-                raise BadRequest(f"link {name} appears twice in this transaction; combine its settings in one fault")
+                raise BadRequest(f"link {name} appears twice in this fault transaction; combine its settings in one fault")
             payload.check_link(name, modes[pair], is_peer_link=CLIENT not in pair)
             fault = payload.fault(modes[pair])
             faults[pair] = replace(fault, rule=replace(fault.rule, cut=True)) if payload.shape is not None and fault.is_none else fault
     if (steps := sum(len(schedule.steps) for schedule in schedules)) > STEPS_MAX:
-        raise BadRequest(f'a transaction must have at most {STEPS_MAX} steps, got {steps}; reduce the "count" field')
+        raise BadRequest(f'a fault transaction must have at most {STEPS_MAX} steps, got {steps}; reduce the "count" field')
     return faults, schedules

@@ -80,7 +80,7 @@ def value_to_json(value: object) -> Json:
             return [value_to_json(item) for item in value]
         case Mapping():
             return {str(name): value_to_json(item) for name, item in value.items()}
-    raise TypeError(f"a history cannot hold a {type(value).__name__}: {value!r}")
+    raise TypeError(f"cannot convert the history value {value!r:.100} to JSON, because a history cannot hold a {type(value).__name__}")
 
 
 # From JSON
@@ -112,7 +112,7 @@ def _edge_from_json(document: object, by_call: Mapping[int, Operation]) -> Edge:
         called = fields.get(end)
         if not isinstance(called, int) or called not in by_call:
             raise ValueError(
-                f"the {end} of a cycle edge must equal the `called` field of an operation in the same finding, got {called!r:.40}"
+                f'the "{end}" field of a cycle edge must match the "called" field of an operation in the same finding, got {called!r:.40}'
             )
         fields[end] = by_call[called]
     return _parsed(Edge, _EDGE, fields)
@@ -127,7 +127,7 @@ def _object(document: object, what: str) -> dict[str, object]:
 def _list(fields: Mapping[str, object], name: str) -> list[object]:
     items = fields.get(name)
     if not isinstance(items, list):
-        raise ValueError(f"{name} must be a list, got {items!r:.60}")
+        raise ValueError(f'the "{name}" field must be a list, got {items!r:.60}')
     return items
 
 

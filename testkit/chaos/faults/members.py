@@ -201,7 +201,8 @@ class MemberInjector(Injector):
         groups = {group: status for hosted in ready.values() for group, status in hosted.items()}
         if DEFAULT_GROUP not in groups:
             raise Unavailable(
-                "cannot destroy a disk now, because no node is ready, so it is unknown whether the remaining nodes would form a quorum"
+                "cannot destroy a disk now, because no node is ready to confirm that the remaining nodes would form a quorum; "
+                "wait for a node to become ready, or run `quorate chaos heal`"
             )
         for group, status in groups.items():
             voters = [member.name for member in status.members if member.voter]

@@ -89,7 +89,9 @@ def _slicer(given: Arguments) -> Fault:
 def _kill(given: Arguments) -> Fault:
     lose, torn = given.flag("lose-unsynced"), given.flag("torn-tail")
     if lose and torn:
-        raise NotAFault("kill: give either --lose-unsynced (loses all unsynced data) or --torn-tail (loses the end of it), not both")
+        raise NotAFault(
+            "kill: give either --lose-unsynced (discards all unsynced data) or --torn-tail (discards only the last part), not both"
+        )
     return faults.Kill(given.nodes(), lose, torn)
 
 

@@ -184,7 +184,7 @@ class QueuesWorkload(PrimitivesWorkload):
                     while await self._take(self._backends[name], number, process):
                         pass
             except TimeoutError:
-                raise Unavailable(f"{name}: queue {number} could not be emptied within {timeout_s:g} s") from None
+                raise Unavailable(f"the final read through {name} could not drain queue {number} within {timeout_s:g} s") from None
 
     async def _take(self, on: Client | Backend, number: int, process: RecordedProcess) -> bool:
         """Takes and completes one job. Returns False if the queue was empty."""

@@ -65,7 +65,12 @@ def log_events(lines: Iterable[tuple[int, str]], source: str) -> Iterator[Event]
             raise BadHistory(source, line, f"expected a process, type, function and value, got {match[0].strip()!r:.80}")
         kind, function, value, *_ = fields
         if len(match["process"]) > PROCESS_DIGITS_MAX:
-            raise BadHistory(source, line, f"the process number {match['process'][:PROCESS_DIGITS_MAX]}... is too large")
+            raise BadHistory(
+                source,
+                line,
+                f"the process number {match['process'][:PROCESS_DIGITS_MAX]}... is too large; it must have at most "
+                f"{PROCESS_DIGITS_MAX} digits",
+            )
         yield translator.event(line, int(match["process"]), kind, function, value, 0)
 
 
@@ -103,8 +108,8 @@ class _Translator:
             raise BadHistory(
                 self._source,
                 line,
-                f"this {function} operation {words[0]}, but the operation on line {self._key_line} {words[1]}; either all "
-                f"values or none must be [key value] pairs, got {value!r:.60}",
+                f"this {function} operation {words[0]}, but the operation on line {self._key_line} {words[1]}; use [key value] "
+                f"pairs in every operation or in none (this operation's value is {value!r:.60})",
             )
         if function == "cas":
             expected = value[1] if is_keyed else value  # type: ignore[index]

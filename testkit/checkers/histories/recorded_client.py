@@ -248,5 +248,6 @@ def encode_operation(operation: Operation) -> object:
         case (codes.RANGE, start, end, limit, 0, 0):
             return "range", start, end, limit
     raise ValueError(
-        f"cannot record the operation {operation!r:.100}; the `kv` model does not support leases, reads of past revisions or other options"
+        f"cannot record the operation {operation!r:.100}; the `kv` model supports only plain puts, gets, deletes and ranges, "
+        "without options such as leases or past revisions"
     )

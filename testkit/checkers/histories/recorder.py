@@ -139,7 +139,9 @@ class Recorder:
         line = json.dumps(fields).encode() + b"\n"
         try:
             if self._file.write(line) != len(line):
-                raise OSError(f"{self.path}: only part of a line could be written")
+                raise OSError(
+                    f"cannot record the history in {self.path}: only part of a line could be written; check whether the disk is full"
+                )
         except OSError as failure:
             self._failure = failure
             raise

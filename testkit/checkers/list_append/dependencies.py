@@ -134,7 +134,7 @@ class Dependencies:
             reason = versions and {WW: self._ww, WR: self._wr, RW: self._rw}[kind](first, second, versions)
             if reason:
                 return reason
-        raise AssertionError(f"no explanation for the edge {first.name} {KIND_NAMES[kind]} {second.name}")
+        raise AssertionError(f"internal checker error: cannot explain the {KIND_NAMES[kind]} dependency from {first.name} to {second.name}")
 
     def _ww(self, first: Transaction, second: Transaction, versions: Versions) -> str:
         writers, values, key = versions.writers, versions.values, versions.key

@@ -117,7 +117,7 @@ class Control:
         """
         asked = request.query.get("since", request.headers.get("Last-Event-ID", ""))
         if asked and not (asked.isdecimal() and len(asked) <= DIGITS_MAX):
-            raise BadRequest(f"since must be an event number, got {asked!r:.40}")
+            raise BadRequest(f'the "since" parameter or Last-Event-ID header must be an event number, got {asked!r:.40}')
         number = int(asked) if asked else self.network.events.count
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"})
         await response.prepare(request)
@@ -160,8 +160,8 @@ class Control:
         bounds = [request.query.get("from_ns", "0"), request.query.get("until_ns", str(self.network.timing.now_ns()))]
         if not all(bound.isdecimal() and len(bound) <= DIGITS_MAX for bound in bounds):
             raise BadRequest(
-                "from_ns and until_ns must be non-negative integers (nanoseconds on this machine's boot clock), got "
-                f"{' and '.join(bounds)!r:.80}"
+                '"from_ns" and "until_ns" must be non-negative integers '
+                f"(nanoseconds on this machine's boot clock), got {' and '.join(bounds)!r:.80}"
             )
         records = tapped.records(*map(int, bounds))
         return web.json_response(

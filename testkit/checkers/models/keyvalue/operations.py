@@ -71,7 +71,7 @@ def validate(operation: Operation) -> None:
     """Raises ValueError if the key, argument or result is invalid for the operation's function."""
     function, argument, result = operation.function, operation.argument, operation.result
     if (function in _KEYED) != _is_text(operation.key):
-        raise ValueError(f"{function} takes {'a string or bytes key' if function in _KEYED else 'no key'}, got {operation.key!r}")
+        raise ValueError(f"`{function}` takes {'a string or bytes key' if function in _KEYED else 'no key'}, got {operation.key!r}")
     if not _ARGUMENTS[function](argument):
         raise ValueError(f"invalid argument {argument!r:.100} for `{function}`, which takes `{FUNCTIONS[function].partition(' ->')[0]}`")
     if operation.outcome is Outcome.OK and not _is_valid_result(operation):

@@ -160,8 +160,8 @@ def test_a_newer_version_is_named() -> None:
         (("checks", 0, "findings", 0, "operations", 0, "outcome"), "good", "checks.0: Operation.outcome: Input should be 'ok'"),
         (("checks", 0, "findings", 0, "operations", 0, "result"), 1.5, "checks.0: invalid history value: 1.5"),
         (("checks", 0, "findings", 0, "colour"), "red", "checks.0: Finding has no field colour"),
-        (("checks", 1, "findings", 0, "cycle", 0, "source"), [1], "checks.1: the source of a cycle edge must be the `called`"),
-        (("checks", 1, "findings"), {}, "checks.1: findings must be a list"),
+        (("checks", 1, "findings", 0, "cycle", 0, "source"), [1], 'checks.1: the "source" field of a cycle edge must match'),
+        (("checks", 1, "findings"), {}, 'checks.1: the "findings" field must be a list'),
     ],
 )
 def test_what_is_wrong_in_a_record_is_named_with_its_place(place: tuple[str | int, ...], value: object, said: str) -> None:

@@ -73,7 +73,7 @@ def test_a_scenario_says_what_its_file_says() -> None:
             "after: 2s",
             r"mine\.yaml:12: schedule\[0\]\.after: the first step cannot use `after`, because there is no previous step",
         ),
-        ("at: 2s", "every: 1s", r"mine\.yaml:12: schedule\[0\]\.every: the interval must be at least the fault's duration"),
+        ("at: 2s", "every: 1s", r"mine\.yaml:12: schedule\[0\]\.every: the `every` interval must be at least the fault's duration"),
         ("at: 2s", "at: 1m", r"mine\.yaml:12: schedule\[0\]: this step ends 61\.5s into the fault phase, but the phase lasts only 60s"),
         ("fault: isolate n5", "for: 1m, fault: isolate n5", r"mine\.yaml:13: schedule\[1\]: this step ends 64s into the fault phase"),
         ("at: 2s", "every: 2s", r"mine\.yaml:13: schedule\[1\]: this step is never reached because the previous step uses `every`"),
@@ -140,7 +140,7 @@ def test_a_fault_that_no_such_cluster_can_have_is_refused_before_one_starts(faul
 def test_forged_frames_are_for_runs_that_must_fail(fault: str) -> None:
     head = "name: x\ndoc: y.\n"
     for text in (f"{head}schedule: [{{at: 0s, fault: '{fault}'}}]\n", f"{head}random: {{faults: ['{fault}']}}\n"):
-        with pytest.raises(BadScenario, match=r"x\.yaml:1: forged frames require .*control: true.*malicious node"):
+        with pytest.raises(BadScenario, match=r"x\.yaml:1: a fault that forges frames requires .*control: true.*malicious node"):
             scenario_files.from_text(text, "x.yaml")
         assert scenario_files.from_text(f"{text}expect: {{control: true}}\n", "x.yaml").expect.control
 

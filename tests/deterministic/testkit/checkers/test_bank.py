@@ -139,7 +139,7 @@ def test_too_many_unknown_transfers_to_tell_are_unknown_and_not_invalid() -> Non
 @pytest.mark.parametrize(
     ("operation", "message"),
     [
-        (Operation(0, "transfer", None, ("a", "b"), None, OK, 0, 1, line=5), "file:5: the argument of transfer must be"),
+        (Operation(0, "transfer", None, ("a", "b"), None, OK, 0, 1, line=5), "file:5: the argument of `transfer` must be"),
         (Operation(0, "transfer", None, ("a", "b", -1), None, OK, 0, 1, line=5), "file:5: the amount of a transfer must be at least 0"),
         (Operation(0, "deposit", None, ("a", 1), None, OK, 0, 1, line=5), "file:5: the bank model has no function 'deposit'"),
         (Operation(0, "read", None, None, (("a", "1"),), OK, 0, 1, line=5, returned_line=6), "file:6: balances must be"),

@@ -248,8 +248,8 @@ def test_keys_that_nothing_joins_are_checked_apart() -> None:
 @pytest.mark.parametrize(
     ("operation", "problem"),
     [
-        (did(1, "put", None, "1"), "put takes a string or bytes key, got None"),
-        (did(1, "range", "x", ("", "", 0), ((), None, None)), "range takes no key, got 'x'"),
+        (did(1, "put", None, "1"), "`put` takes a string or bytes key, got None"),
+        (did(1, "range", "x", ("", "", 0), ((), None, None)), "`range` takes no key, got 'x'"),
         (did(1, "put", "x", 1), "invalid argument 1 for `put`, which takes `key, value`"),
         (did(1, "put", "x", "1", "2"), "the result of `put` must be nothing, or its revision, got '2'"),
         (

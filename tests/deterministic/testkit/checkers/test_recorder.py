@@ -221,7 +221,7 @@ async def test_an_error_leaves_open_what_it_does_not_rule_out(error: BaseExcepti
 async def test_what_a_history_cannot_tell_is_refused() -> None:
     client = RecordedClient(cast(Client, FakeClient(None)), Recorder(now_ns=Clock()))
 
-    with pytest.raises(ValueError, match="does not support leases, reads of past revisions or other options"):
+    with pytest.raises(ValueError, match="without options such as leases or past revisions"):
         await client.transaction([], [commands.put(b"x", b"1", lease=5)])
 
 

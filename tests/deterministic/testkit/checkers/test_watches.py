@@ -148,7 +148,10 @@ def test_bytes_that_are_no_text_are_keys_too() -> None:
 @pytest.mark.parametrize(
     ("operation", "message"),
     [
-        (Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ()), OK, 0, 1, line=7), "file:7: cannot parse .*: watch must have the form"),
+        (
+            Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ()), OK, 0, 1, line=7),
+            "file:7: cannot parse .*: a `watch` operation must have the form",
+        ),
         (Operation(0, "watch", None, ("w", ("all",), 1), (1, 1, (), None), OK, 0, 1, line=7), "file:7: "),
         (Operation(0, "watch", None, ("w", ALL, 1), (1, 1, ((1, "set", "x", "1"),), None), OK, 0, 1, line=7), "file:7: "),
         (Operation(0, "put", "x", "1", "soon", OK, 0, 1, line=7), "file:7: cannot parse .*: put must have the form key, value -> revision"),

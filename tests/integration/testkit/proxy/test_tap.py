@@ -196,7 +196,7 @@ async def test_the_frames_between_nodes_are_kept_from_the_request_on_until_they_
         ("PUT", "/frames", {"keep": 0}, "keep: Input should be greater than or equal to 1"),
         ("PUT", "/frames", {"links": ["n1>n9"]}, "unknown node 'n9'"),
         ("PUT", "/frames", {"colour": "red"}, "colour: no such field"),
-        ("GET", "/frames?from_ns=soon", None, "from_ns and until_ns must be non-negative integers"),
+        ("GET", "/frames?from_ns=soon", None, '"from_ns" and "until_ns" must be non-negative integers'),
     ],
 )
 async def test_a_wrong_request_for_frames_is_answered_with_what_is_wrong(
