@@ -4,6 +4,7 @@ import inspect
 import re
 import sys
 import textwrap
+from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any
 
@@ -11,7 +12,7 @@ from sphinx.application import Sphinx
 from sphinx.pycode import ModuleAnalyzer
 from sphinx.util import logging
 
-from quorate._renamed import ARGUMENTS, MEMBERS
+from quorate._renamed import ARGUMENTS, EXPORTS, MEMBERS
 
 LISTED_NAME = re.compile(r"^- `(quorate[\w.]*)\.(\w+)`$", re.MULTILINE)
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
@@ -27,13 +28,17 @@ def _directive(module: str, name: str) -> str:
     if inspect.isclass(value):
         old_names = [old for base in value.__mro__ for old in MEMBERS.get(base.__name__, ())]
         options = [":members:", ":undoc-members:", f":exclude-members: {', '.join(['code', *old_names])}"]
-        if any(base.__module__.startswith("quorate") and base.__name__ != "RenamedMembers" for base in value.__bases__):
+        if any(map(_is_public, value.__bases__)):
             options.append(":show-inheritance:")
         kind = "autoexception" if issubclass(value, BaseException) else "autoclass"
         return f".. {kind}:: {module}.{name}\n" + textwrap.indent("\n".join(options), "   ")
     if inspect.isroutine(value):
         return f".. autofunction:: {module}.{name}"
     return f".. py:data:: {name}\n   :module: {module}\n\n" + textwrap.indent(_constant_docstring(module, name), "   ")
+
+
+def _is_public(kind: type) -> bool:
+    return any(getattr(import_module(module), kind.__name__, None) is kind for module in (*EXPORTS, "quorate.cluster.local"))
 
 
 def _constant_docstring(module: str, name: str) -> str:
@@ -63,8 +68,16 @@ def hide_old_arguments(app: Sphinx, value: Any, is_bound: bool) -> None:
         vars(value).pop("__signature__", None)
 
 
+def abbreviate_defaults(
+    app: Sphinx, kind: str, name: str, value: Any, options: Any, signature: str | None, returns: str | None
+) -> tuple[str | None, str | None]:
+    """Replaces defaults such as `<function f>` with `...`, because Sphinx only formats a signature that is valid Python."""
+    return signature and re.sub(r"<[^<>]*(<locals>[^<>]*)?(<lambda>)?>", "...", signature), returns
+
+
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("source-read", expand_names)
     app.connect("autodoc-before-process-signature", hide_old_arguments)
+    app.connect("autodoc-process-signature", abbreviate_defaults)
     app.connect("autodoc-process-docstring", convert_markdown, priority=400)  # It must run before Napoleon.
     return {"parallel_read_safe": True}
