@@ -72,7 +72,7 @@ def unpack_heartbeats(tag: int, payload: bytes) -> Iterator[tuple[str, Message]]
     try:
         rows = unpackb(payload, use_list=False, raw=False)
     except ValueError as problem:
-        raise ValueError(f"the heartbeats in the frame are not valid msgpack: {problem or type(problem).__name__}") from None
+        raise ValueError(f"the heartbeats in the frame are not valid msgpack: {str(problem) or type(problem).__name__}") from None
     if type(rows) is not tuple:
         raise ValueError(f"expected a list of heartbeats in the form [group, *fields], got {type(rows).__name__}")
     build = schema_of(kind).build

@@ -51,7 +51,7 @@ def decode(data: bytes) -> Message:
     try:
         row = unpackb(data, use_list=False, raw=False)
     except ValueError as problem:
-        raise ValueError(f"not a msgpack message: {problem or type(problem).__name__}") from None
+        raise ValueError(f"not a msgpack message: {str(problem) or type(problem).__name__}") from None
     if type(row) is not tuple or not row:
         raise ValueError(f"expected [tag, *fields], got {_quote(row)}")
     tag = row[0]
@@ -71,7 +71,7 @@ def unpack_value(kind: type[T], data: bytes) -> T:
     try:
         row = unpackb(data, use_list=False, raw=False)
     except ValueError as problem:
-        raise ValueError(f"the encoded {kind.__name__} is not valid msgpack: {problem or type(problem).__name__}") from None
+        raise ValueError(f"the encoded {kind.__name__} is not valid msgpack: {str(problem) or type(problem).__name__}") from None
     return schema_of(kind).build(row)
 
 

@@ -61,7 +61,7 @@ def decode(data: bytes) -> Packet:
     try:
         rows = unpackb(data, use_list=False, raw=False)
     except ValueError as error:
-        raise ValueError(f"invalid msgpack: {error or type(error).__name__}") from None
+        raise ValueError(f"invalid msgpack: {str(error) or type(error).__name__}") from None
     if type(rows) is not tuple or not rows or rows[0] != FORMAT:
         raise ValueError(f"the packet is not in gossip wire format version {FORMAT}")
     return Packet(tuple(message for row in rows[1:] if (message := _message(row)) is not None))
