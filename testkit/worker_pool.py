@@ -35,7 +35,9 @@ ResultOut = TypeVar("ResultOut", covariant=True)
 
 
 class Work(Protocol[TaskIn, ResultOut]):
-    """The work that a worker performs. This object, the tasks and the results are all sent between processes."""
+    """Defines how a worker process sets itself up and runs each task. This object, the tasks and the results are all sent between
+    processes.
+    """
 
     def begin(self) -> Callable[[TaskIn], ResultOut]:
         """Called once in each worker. Returns the function that runs a task."""

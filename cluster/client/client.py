@@ -252,8 +252,8 @@ class Client(AwaitableClient):
     async def start(self, *, timeout: float | None = None) -> "Client":
         """Connects to the cluster, and reopens the client if it is closed. Awaiting the client has the same effect.
 
-        This method waits for the leader, or for any of the endpoints if `only_given` is set. If nodes respond but no leader is elected
-        before the timeout, the method still succeeds.
+        This method waits for the leader. If the client was created with `only_given=True`, it waits for any endpoint instead. If nodes
+        respond but no leader is elected before the timeout, the method still succeeds.
 
         Args:
             timeout: The timeout in seconds. Defaults to the client's timeout.

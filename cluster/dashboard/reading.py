@@ -36,7 +36,7 @@ class KeyReader:
         self.group = query.get("group", b"").decode("utf-8", "replace") or next(iter(self.groups), DEFAULT_GROUP)
         self._replica = node.replica(self.group)
         if self.group not in with_keys:
-            raise BadRequest(f"group {self.group!r} does not store keys; choose a group whose machine is keyvalue")
+            raise BadRequest(f"group {self.group!r} does not store keys; choose a group whose `machine` setting is keyvalue")
         self._service = node.service_of(self.group)
         self._admitted: list[tuple[bytes, bytes]] = []
         self.is_stale = False

@@ -19,7 +19,9 @@ from quorate.primitives.blocks import time_limit
 from quorate.primitives.errors import Busy
 
 AMOUNT_BITS_MAX = 63
-"""The maximum size of an amount in bits, excluding the sign. Amounts fit into a signed 64-bit integer, but their sum is unbounded."""
+"""The maximum bit length of an amount that is added to a counter, excluding the sign. Amounts fit into a signed 64-bit integer, but their
+sum is unbounded.
+"""
 WATCHED_COUNTS_MAX = 16
 """The remaining count at or below which waiters watch a latch, and are therefore notified of every `count_down` call.
 

@@ -54,11 +54,11 @@ class Storage(Protocol):
     def write(self, effects: Effects, synced: Callable[[int], None]) -> None:
         """Queues one batch for writing.
 
-        A batch with nothing to write acts as a barrier: it causes no disk write, but it is acknowledged in order. After a write has failed,
-        no batch is acknowledged again.
+        A batch with nothing to write acts as a barrier: it causes no disk write, but it is acknowledged in order. After a write fails, no
+        further batches are acknowledged.
 
         Args:
-            effects: The effects that contain the batch.
+            effects: The `Effects` object that holds the batch.
             synced: A callback that receives `effects.serial` once this batch and all earlier ones are durable. It runs in the caller's
                 event loop.
         """

@@ -10,7 +10,7 @@ from quorate.protocols.shared.state import LeaderRole, NodeState
 
 
 class NodeCore:
-    """The properties that all cores share."""
+    """The base class with the properties that the `Core` implementations of all leader-based engines share."""
 
     state: NodeState[LeaderRole]
 

@@ -38,7 +38,7 @@ class Rules(LeaseRules):
         return True
 
     def acks_proposals_after_sync(self) -> bool:
-        """Returns True, because a follower must acknowledge a proposal only when the proposal is durable (broadcast, step f.3.1)."""
+        """Returns True if a follower makes a proposal durable before acknowledging it. ZAB requires this (broadcast, step f.3.1)."""
         return True
 
     def announces_epoch_after_sync(self) -> bool:

@@ -40,7 +40,7 @@ from quorate.transactions import Coordinator, Database, Refused, RolledBack
 
 ACCOUNT, CENTS = 1, 100
 TOO_FEW = -2 * BALANCE
-"""A credit that the shop refuses, because its balance would become negative."""
+"""A negative amount that would overdraw the shop's account, so the shop refuses it."""
 SERVICE_S = 0.2
 Service = Callable[[], Awaitable[None]]
 

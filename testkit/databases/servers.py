@@ -26,7 +26,7 @@ from quorate.errors import Unavailable
 
 KEEPER = Path(__file__).with_name("server_keeper.py")
 USER = "nobody" if os.getuid() == 0 else ""
-"""The operating system user that runs the servers when the current user is root, because neither server can run as root. For any other
+"""The operating system user that runs PostgreSQL and MariaDB when the current user is root, because neither can run as root. For any other
 current user, this is an empty string.
 """
 START_S_MAX = 60.0

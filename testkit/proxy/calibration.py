@@ -47,7 +47,7 @@ class Calibration:
 
 
 async def calibrate(timing: PreciseTiming, rounds: int, frame_bytes: int) -> Calibration:
-    """Measures the overhead on a dedicated link. Raises Unavailable if the measuring process fails."""
+    """Measures the latency that the proxy adds, using a dedicated link. Raises Unavailable if the measuring process fails."""
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __name__, str(rounds), str(frame_bytes), stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
     )

@@ -159,6 +159,8 @@ class TransactionContext(RenamedMembers, ABC):
     """True if a local commit can decide the transaction.
 
     This requires that the transaction is not in the coordinator's log and that no other process has joined it.
+
+    :meta private:
     """
     lock_s: float | None = None
     """How long to wait for a global row lock, in seconds. None means that the database's own setting applies."""

@@ -65,7 +65,8 @@ class PendingResponse:
     async def start(self, status: int) -> None:
         """Ends the open transactions and sessions, innermost first. If one of them cannot commit, its error is raised.
 
-        A 5xx status rolls them all back, because a timeout middleware might have produced that status while the handler was still working.
+        An HTTP response with a 5xx status rolls them all back, because a timeout middleware might have produced that status while the
+        handler was still working.
         """
         self.has_started = True
         if self.blocks:

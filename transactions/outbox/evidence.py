@@ -82,7 +82,7 @@ class FailureClassifier:
 
     @property
     def failing_count(self) -> int:
-        """The number of different messages that have failed since the last success."""
+        """The number of distinct messages that have failed since the last success."""
         return len(self._failing)
 
     def begin(self) -> int:

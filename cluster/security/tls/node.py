@@ -22,7 +22,7 @@ from quorate.cluster.wire.tcp import Address, AnyProtocol
 from quorate.errors import BadRequest
 
 CHECK_S = 1.0
-"""The interval for checking the files and the certificate expiry times. The files are also checked for each new connection."""
+"""The interval between checks for changed TLS files and expiring certificates. The files are also checked for each new connection."""
 WARNING_S = 10.0
 """The minimum interval between log entries for handshakes that fail for the same reason. Without this limit, a client that retries many
 times a second would flood the log.
@@ -157,7 +157,9 @@ class NodeTls:
         """Raises BadRequest unless the remote end of this connection is allowed to identify itself as the node `peer`."""
         presented = certificate_of(transport)
         if self.is_required if presented is None else not presented.names_node(peer, self._hosts_of(peer)):
-            needed = f"the URI {NODE_URI}{peer} or, if it has no URI, the host that members.{peer}.peer specifies on {self._node}"
+            needed = (
+                f"the URI {NODE_URI}{peer} or, if it has no URI, must match the host that members.{peer}.peer specifies on {self._node}"
+            )
             raise BadRequest(
                 f"the peer claiming to be {peer} presented {presented or 'no certificate'}; its certificate must have {needed}"
             )

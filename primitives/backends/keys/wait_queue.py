@@ -19,8 +19,8 @@ from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.waiter import contender_of
 
 SAMPLE_COUNT = 2
-"""The number of queue keys that a new contender reads along with the queue's length. If the queue is longer, the contender queries the
-leader.
+"""The number of queue keys that a new contender reads along with the queue's length. If the queue is longer, the contender asks the leader
+for the queue's state.
 """
 
 

@@ -57,5 +57,5 @@ class Ledger:
                 self._possible[write.key].add(write.value)
 
     def explains(self, number: int, value: bytes | None) -> bool:
-        """Returns True if the recorded writes allow the key to hold `value`."""
+        """Returns True if `value` is a possible value of the key, given the recorded writes."""
         return value in self._possible[number]

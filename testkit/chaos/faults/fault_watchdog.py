@@ -47,7 +47,7 @@ class FaultWatchdog:
         self._process = spawn(__name__, directory, injection.id, str(owed), str(injection.seed), nodes)
 
     def release(self) -> None:
-        """Dismisses the watchdog after the fault has ended or has failed to start."""
+        """Disarms the watchdog after the fault has ended or has failed to start."""
         if self._process is not None:
             self._process.communicate(RELEASED)
 

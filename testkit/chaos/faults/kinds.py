@@ -584,7 +584,7 @@ class Pause(ProcessFault):
 
 @dataclass(frozen=True, slots=True)
 class DeviceFault(NodeFault):
-    """The base class of clock and disk faults, which are set inside the running node."""
+    """The base class of clock and disk faults, which are injected inside the running node."""
 
 
 @dataclass(frozen=True, slots=True)

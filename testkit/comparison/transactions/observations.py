@@ -1,4 +1,4 @@
-"""Observes transfers from outside: as a competing writer, as a reader, and after a crash."""
+"""Measures how transfers affect a competing writer and a reader, and how they recover from a crash."""
 
 import asyncio
 import json

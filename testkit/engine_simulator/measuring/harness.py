@@ -30,7 +30,7 @@ MessageSize = Callable[[Message], int]
 
 
 class MeasurementError(Exception):
-    """An expected event did not happen in time. The engine either has a bug or needs an operator."""
+    """An expected event did not happen in time. The engine either has a bug or requires manual intervention."""
 
 
 @dataclass(frozen=True, slots=True)

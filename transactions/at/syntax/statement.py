@@ -145,6 +145,6 @@ class Modification(Write):
     This requires that the condition has no function call or subquery and does not read the current time.
     """
     search: str
-    """The FROM and WHERE clauses of a SELECT that finds the same rows."""
+    """The FROM and WHERE clauses of a SELECT that finds the rows affected by this statement."""
     order: str
     """The ORDER BY and LIMIT clauses."""

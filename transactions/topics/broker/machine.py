@@ -59,7 +59,9 @@ HELD_MAX = 100_000
 HELD_ROWS_MAX = 1_000
 """The maximum number of messages in one transaction."""
 HOLD_MS_MAX = 40 * 24 * 3_600_000
-"""The maximum delay before the first status check. It is longer than any transaction can last."""
+"""The maximum time that a half message is held before the outcome of its transaction is first checked. It is longer than any transaction
+can last.
+"""
 TOPICS_MAX, GROUPS_MAX = 1_000, 100
 """The maximum number of topics, and of consumer groups per topic."""
 NAME_LENGTH_MAX = 100

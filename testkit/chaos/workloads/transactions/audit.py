@@ -47,7 +47,7 @@ class Transfer:
         return f"transfer {self.number} of {self.amount} from {self.source} to {self.target}"
 
     def contradiction(self, places: Sequence[str]) -> str:
-        """Checks that the transfer's reported outcome agrees with the participants in which it took effect (`places`).
+        """Checks that the transfer's reported outcome is consistent with its effects. `places` lists the participants that applied it.
 
         Returns a description of the violation, or an empty string if there is none.
         """
