@@ -61,7 +61,7 @@ class Record:
     def checked(cls, arguments: list[object]) -> Self:
         """Builds a command from its decoded fields. Raises Refusal unless they have exactly the declared types."""
         if tuple(map(type, arguments)) != cls.types:
-            raise Refusal(f"invalid {cls.tag.name} command: its arguments must have the types {_names(cls.types)}")
+            raise Refusal(f"the arguments of {cls.tag.name} are {_names(cls.types)}")
         return cls(*arguments)
 
     @classmethod
@@ -155,7 +155,7 @@ def row_reader(kind: type[N], field_count: int | None = None) -> Callable[[objec
 
     def read(row: object) -> N:
         if type(row) is not list or tuple(map(type, row)) != types:
-            raise Refusal(f"malformed record: expected a list with the types {_names(types)}, got {row!r:.100}")
+            raise Refusal(f"not a row of {_names(types)}: {row!r:.100}")
         return new(kind, row + defaults if defaults else row)
 
     return read

@@ -155,7 +155,7 @@ class TopicsMachine(StateMachine):
     def _apply_one(self, now_ms: int, row: object) -> tuple[object, ...]:
         try:
             if type(row) is not list or not row or row[0] not in _OPERATIONS:
-                raise Refusal(f"the topics service received an unknown or malformed operation: {row!r:.100}")
+                raise Refusal(f"not an operation of topics: {row!r:.100}")
             return self._carry_out(now_ms, _OPERATIONS[row[0]].checked(row[1:]))
         except Refusal as refusal:
             return Rejected(str(refusal)).row
