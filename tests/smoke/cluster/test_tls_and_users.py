@@ -19,7 +19,7 @@ def test_openssl_is_served_at_each_port_as_its_certificate_deserves(cluster, str
     ports = {  # what is no request makes the node close the connection
         node.client: (pack((0, 1, "status", [])) + b"\xc1", b"Forbidden", b"uptime_ms"),
         node.http: (b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n", b"401 Unauthorized", b"200 OK"),
-        node.peer: (pack((0, 0, "hello", hello)), b"", b"shows a certificate of user admin"),
+        node.peer: (pack((0, 0, "hello", hello)), b"", b"presented a certificate for user admin"),
     }
     for address, (request, to_nobody, to_user) in ports.items():
         for kind, name in strangers.items():

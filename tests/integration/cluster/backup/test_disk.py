@@ -23,7 +23,7 @@ def test_a_log_counts_up_to_its_first_gap_and_the_command_says_so(tmp_path: Path
     command = [Path(sys.executable).with_name("quorate"), "backup", tmp_path / "backup", "--data", tmp_path / "data", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
 
-    assert "Group default: 2 votes after the first gap in its log left out." in done.stderr
+    assert "Group default: omitted 2 votes after the first gap in its log." in done.stderr
     assert [2] == [group["index"] for group in json.loads(done.stdout)["groups"]]
     assert "`quorate backup merge OUT FILE...`" in done.stderr
 

@@ -76,9 +76,9 @@ async def test_only_the_expected_number_of_nodes_forms_a_cluster(tmp_path: Path,
         n1, n2, n3, n4 = nodes
         await all_wait(nodes, "does not contain an answer")
         names.nodes = [n1, n2, n2]
-        await all_wait(nodes, "names n1, n2, but discover.expect is 3")
+        await all_wait(nodes, "lists n1, n2, but discover.expect is 3")
         names.nodes = nodes
-        await all_wait(nodes, "names n1, n2, n3, n4, but discover.expect is 3")
+        await all_wait(nodes, "lists n1, n2, n3, n4, but discover.expect is 3")
         names.nodes = [n3, n1, n2]
         await until(lambda: all(node.is_serving for node in names.nodes) and "quorate member add n4" in n4.ready()[1])
 
@@ -109,7 +109,7 @@ async def test_a_file_is_waited_for_until_it_is_whole(tmp_path: Path) -> None:
         ]
         await all_wait(nodes, "No such file")
         file.write_text(f"[members]\n{rows[0]}")
-        await all_wait(nodes, "names n1, but discover.expect is 2")
+        await all_wait(nodes, "lists n1, but discover.expect is 2")
         file.write_text(f"[members]\n{rows[0]}{rows[1]}")
 
         await until(lambda: all(node.is_serving for node in nodes))

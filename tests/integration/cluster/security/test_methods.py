@@ -142,7 +142,7 @@ async def test_each_method_lets_in_those_who_have_its_rights_and_nobody_else(tmp
         with pytest.raises(BadRequest) as unknown:
             await lines["ada"]("unknown")
 
-        assert set(unknown.value.message.partition("known: ")[2].split(", ")) == {request[0] for _, request in TABLE}
+        assert set(unknown.value.message.partition("the available methods are ")[2].split(", ")) == {request[0] for _, request in TABLE}
         for allowed, request in TABLE:
             assert allowed | {"ada"} == {name for name, call in lines.items() if await is_let_in(call, request)}, request
 
