@@ -1,11 +1,7 @@
 """Measures the guarantees of each transaction mode.
 
-Every mode runs the same payment: it debits 100 at the bank, calls a service that takes 0.2 s, and credits 100 at the shop. Sample output:
-
-    MODE             OTHERS WAIT  WRONG TOTAL  REFUSED  CUT OFF
-    no coordination  37 ms        209 ms       1,900    16 ms
-    two phases       256 ms       0 ms         2,000    1,038 ms
-    ...
+Every mode runs the same payment: it debits 100 at the bank, calls a service that takes 0.2 s, and credits 100 at the shop. The output has
+one row per mode, with these columns:
 
     OTHERS WAIT   the longest wait of another customer who updates the same row or key at the bank
     WRONG TOTAL   how long a reader of both balances sees a total other than 2,000
@@ -209,12 +205,12 @@ async def modes(setup: BankAndShop, seconds: float) -> None:
         urls = setup.url("bank"), setup.url("shop")
         all_payments = {
             "no coordination": InDatabases(UncoordinatedTransfers(coordinator, *urls)),
-            "two phases": InDatabases(TwoPhaseTransfers(coordinator, *urls)),
-            "three phases": InDatabases(ThreePhaseTransfers(coordinator, *urls)),
+            "two-phase commit": InDatabases(TwoPhaseTransfers(coordinator, *urls)),
+            "three-phase commit": InDatabases(ThreePhaseTransfers(coordinator, *urls)),
             "keys": InGroups(coordinator, setup, running),
             "AT mode": InDatabases(AtTransfers(coordinator, *urls)),
-            "reservations (TCC)": InDatabases(TccTransfers(coordinator, *urls)),
-            "steps (saga)": InDatabases(SagaTransfers(coordinator, *urls)),
+            "TCC": InDatabases(TccTransfers(coordinator, *urls)),
+            "saga": InDatabases(SagaTransfers(coordinator, *urls)),
             "messages": ByMessage(TransactionalMessageTransfers(coordinator, *urls)),
         }
         await running.enter_async_context(coordinator)
