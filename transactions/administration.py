@@ -1,4 +1,4 @@
-"""The operator's client of the coordinator: lists unfinished transactions, retries branches and resolves heuristic outcomes."""
+"""An administrative client for the coordinator. It lists unfinished transactions, retries branches and resolves heuristic outcomes."""
 
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -25,8 +25,8 @@ class RoleTransitions:
         self.shipping = shipping
 
     def begin(self, *, fresh: bool) -> None:
-        """Restores the node's role at startup. A node that was the primary remains the primary, and a node that had handed over remains
-        retired.
+        """Restores the node's role at startup. A node that was the primary remains the primary, and a node that gave up that role in a
+        switchover remains retired.
         """
         state = self.state
         if state.primary == state.node:

@@ -25,7 +25,7 @@ from quorate.transactions import Coordinator, RolledBack, Transaction
 
 DEADLINE_S = 1
 BEGINNING_S = 0.1
-"""The time that the payment needs to update the row."""
+"""How long the payment takes to update the row."""
 
 
 async def add(session: AsyncSession, cents: int) -> None:

@@ -53,7 +53,9 @@ def format_cell(cell: Cell | None, row: Row) -> str:
 
 
 def text(results: Results, width: int) -> Iterator[str]:
-    """Yields the lines of the tables, the claims and the missing measurements. Prose is wrapped to `width`."""
+    """Yields the report line by line: the tables, the claims that were tested, and a list of missing measurements. Prose is wrapped to
+    `width`.
+    """
     for section, rows in results.sections():
         columns = results.columns(rows)
         yield from ("", section.title, *_wrap(section.about, width))

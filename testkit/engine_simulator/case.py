@@ -91,7 +91,7 @@ def format_numbers(numbers: frozenset[int]) -> str:
 
 
 def parse_numbers(text: str) -> frozenset[int]:
-    """Parses the format of `format_numbers`. Raises ValueError if the text is invalid."""
+    """Parses a string produced by `format_numbers`. Raises ValueError if the text is invalid."""
     if text == NONE:
         return frozenset()
     found: set[int] = set()

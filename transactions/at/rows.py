@@ -22,7 +22,7 @@ UNLIMITED = 2**62
 _COMPARABLE = re.compile(r"(^|\.)((small|medium|big)?int(\d|eger)?|uuid|text|varchar|date|datetime|timestamptz)$", re.IGNORECASE)
 
 Row = dict[str, Any]
-"""The image of a row, which maps each column name to the image of its value."""
+"""A row image: a mapping from column names to serialized values."""
 Identity = tuple[tuple[str, Any], ...]
 """The names and values of the columns that identify a row."""
 

@@ -10,7 +10,9 @@ from enum import Enum
 from quorate.errors import QuorateError
 
 NUMBER_BITS_MAX = 1_000
-"""The maximum size, in bits, of an integer in a history. Larger integers overflow a float, and Python refuses to print their sums."""
+"""The maximum size, in bits, of an integer in a history. Larger integers cannot be converted to float, and their sums can exceed Python's
+limit on integer-to-string conversion.
+"""
 DEPTH_MAX = 100
 """The maximum nesting depth of tuples. It is limited because printing and comparing tuples is recursive."""
 

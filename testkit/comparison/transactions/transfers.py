@@ -211,7 +211,9 @@ class OutboxTransfers(MessageDrivenTransfers):
 
 
 class TransactionalMessageTransfers(MessageDrivenTransfers):
-    """Runs transfers with a transactional message. The message is stored in the cluster's log and becomes visible when the bank commits."""
+    """Runs transfers with a transactional message. The message is stored in the cluster's log and becomes visible when the sender's
+    database transaction commits.
+    """
 
     name = "messages"
     topic = "compare.transfers"

@@ -29,7 +29,9 @@ class Operator:
         self._keeping = False
 
     def promote(self, injection: Injection) -> bool:
-        """Promotes a replica that cannot reach the primary or, occasionally, any replica. Returns False if no promotion was requested."""
+        """Promotes a replica that cannot reach the primary. Occasionally it promotes an arbitrary replica instead. Returns False if no
+        promotion was requested.
+        """
         world = self._world
         primary = world.leader()
         replicas = [node for node in world.nodes.values() if node.core is not None and not node.paused and not node.leads]

@@ -293,7 +293,7 @@ class LogshipChecker(InvariantChecker):
             if former in self._histories:
                 self._check_switchover(node, former)
         elif history.primary != node.storage:
-            raise Violation(ONE_PRIMARY, f"{node} is the primary of generation {term}, which already had the primary {history.primary}")
+            raise Violation(ONE_PRIMARY, f"{node} is the primary of generation {term}, but {history.primary} was already its primary")
 
     def _check_switchover(self, node: ObservedNode, former: int) -> None:
         """Checks that the new primary holds everything that the previous generation committed, and marks the previous
