@@ -151,7 +151,7 @@ def main() -> int:
             print(f"export QUORATE_LOCAL={demo.directory} PATH={QUORATE.parent}:$PATH\nquorate down --wipe --yes")
         else:
             clean_up(demo)
-    narrate("Next, follow the tour in README.md.")
+    narrate("Next, try the lock and the transaction in README.md.")
     return 0
 
 
