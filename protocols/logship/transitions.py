@@ -170,7 +170,7 @@ class RoleTransitions:
                 self.advance()
             case Primary(switchover=Switchover() as switchover) as me if state.timer >= switchover.deadline:
                 me.switchover = None
-                self._fail(switchover.token, f"{switchover.to} did not get everything in time; {state.node} goes on")
+                self._fail(switchover.token, f"{switchover.to} did not catch up in time; {state.node} remains the primary")
             case Retired() as retired:
                 if state.timer - retired.notified_at >= state.options.heartbeat_ticks:
                     self._send_take_over(retired)

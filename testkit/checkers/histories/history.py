@@ -10,8 +10,8 @@ from enum import Enum
 from quorate.errors import QuorateError
 
 NUMBER_BITS_MAX = 1_000
-"""The maximum size, in bits, of an integer in a history. Larger integers cannot be converted to float, and their sums can exceed Python's
-limit on integer-to-string conversion.
+"""The maximum size, in bits, of an integer in a history. The limit keeps integers within the range of a float, and keeps their sums
+below Python's limit on integer-to-string conversion.
 """
 DEPTH_MAX = 100
 """The maximum nesting depth of tuples. It is limited because printing and comparing tuples is recursive."""
