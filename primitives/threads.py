@@ -5,18 +5,19 @@ block while the thread is running another object's code. Separate locks could th
 performs I/O.
 """
 
-import os
 from collections import deque
 from collections.abc import Iterator
 from threading import RLock
 from typing import TypeVar
+
+from quorate.forks import register_at_fork
 
 T = TypeVar("T")
 
 STATE_LOCK = RLock()
 
 # A forked child must inherit neither a half-finished change nor a lock whose owner does not exist in the child.
-os.register_at_fork(before=STATE_LOCK.acquire, after_in_parent=STATE_LOCK.release, after_in_child=STATE_LOCK.release)
+register_at_fork(before=STATE_LOCK.acquire, after_in_parent=STATE_LOCK.release, after_in_child=STATE_LOCK.release)
 
 
 def drained(items: deque[T]) -> Iterator[T]:

@@ -5,9 +5,16 @@ process IDs on every use of such a resource.
 """
 
 import os
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Protocol
+from typing import Protocol, TypedDict, Unpack
 from weakref import WeakSet
+
+
+class _Hooks(TypedDict, total=False):
+    before: Callable[[], object]
+    after_in_parent: Callable[[], object]
+    after_in_child: Callable[[], object]
 
 
 class Forkable(Protocol):
@@ -16,6 +23,12 @@ class Forkable(Protocol):
 
 
 _registered: WeakSet[Forkable] = WeakSet()
+
+
+def register_at_fork(**hooks: Unpack[_Hooks]) -> None:
+    """Calls `os.register_at_fork`, except on Windows, where processes cannot fork and that function does not exist."""
+    if register := getattr(os, "register_at_fork", None):
+        register(**hooks)
 
 
 def call_in_forked_child(owner: Forkable) -> None:
@@ -29,4 +42,4 @@ def _call_all() -> None:
             calls.callback(owner._on_forked)
 
 
-os.register_at_fork(after_in_child=_call_all)
+register_at_fork(after_in_child=_call_all)
