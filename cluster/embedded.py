@@ -163,7 +163,7 @@ class EmbeddedClient(Client):
             await asyncio.wait([running])
         finally:
             self._network.closed_because = (
-                "this client is closed and its embedded node has stopped; reopen it with `await client` or `async with client`"
+                "this client is closed and its embedded node has stopped; reopen it with `await client.start()` or `async with client`"
             )
             self.abort()
             node.stop()
@@ -184,7 +184,7 @@ class EmbeddedClient(Client):
 
     async def _connect_pair(self, make_protocol: Callable[[], Connection], _: Sequence[Address]) -> tuple[asyncio.Transport, Connection]:
         if self._node is None or self._running is None or self._running.done():
-            raise OSError("the embedded node is not running; start it with `await client` or `async with client`")
+            raise OSError("the embedded node is not running; start it with `await client.start()` or `async with client`")
         client_end, node_end = socket.socketpair()
         try:
             await self._node.ports.attach(node_end)

@@ -120,7 +120,10 @@ class BlockPolicy(Policy):
         Raises BadRequest if the policy supports only asynchronous functions.
         """
         if not isinstance(self, AbstractContextManager):
-            raise BadRequest(f"{name_of(function)} is synchronous, so it cannot wait for {self!r}; declare it with `async def`")
+            raise BadRequest(
+                f"{name_of(function)} is synchronous, so it cannot wait for {self!r}; declare it with `async def`, or import the decorator "
+                "from `quorate.sync`"
+            )
         return lambda: self
 
     def _around_async(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[object, object, R]]:

@@ -134,7 +134,7 @@ class Network:
         """The index of the endpoint that `any_connection` last returned."""
         self.is_sweeping = False
         self.is_closed = False
-        self.closed_because = "this client is closed; reopen it with `await client` or `async with client`"
+        self.closed_because = "this client is closed; reopen it with `await client.start()` or `async with client`"
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the connections belong to, or None before the first connection attempt."""
 

@@ -359,8 +359,10 @@ class RateLimiter(WaitingLimiter):
             RateLimited: The request cannot be admitted within the timeout. The error is raised as soon as that is certain.
             Overloaded: 100,000 tasks are already waiting for this key.
         """
-        if self.allow(key, cost):
-            return
+        if not self.allow(key, cost):
+            await self._wait_after_refusal(key, cost, timeout)
+
+    async def _wait_after_refusal(self, key: str, cost: int, timeout: float | None) -> None:
         if cost > self._algorithm.burst or timeout == 0:
             raise self._refusal(key, cost)
         await self._wait_in_queue(key, cost, timeout)

@@ -289,7 +289,8 @@ class DistributedRateLimiter(WaitingLimiter, RenamedMembers):
 
     def _around_sync(self, function: Function) -> Function:
         raise BadRequest(
-            f"{name_of(function)} is synchronous, so it cannot wait for the cluster; declare it with `async def`, or use a RateLimiter"
+            f"{name_of(function)} is synchronous, so it cannot wait for the cluster; declare it with `async def`, or import the limiter "
+            "from `quorate.sync`"
         )
 
     def _on_forked(self) -> None:

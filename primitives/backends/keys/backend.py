@@ -80,6 +80,10 @@ def backend_of(on: Client | Backend) -> Backend:
     """
     if isinstance(on, Backend):
         return on
+    if not isinstance(on, Client):
+        raise BadRequest(
+            f"`on` must be an asyncio client or backend, got {on!r:.80}; for a synchronous one, import the primitive from `quorate.sync`"
+        )
     internals = internals_of(on)
     backend = internals.kept.get(KeyBackend)
     if not isinstance(backend, KeyBackend):

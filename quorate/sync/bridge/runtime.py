@@ -1,0 +1,183 @@
+"""The background event loop of the synchronous API. Each process has one, and starts it on first use.
+
+Invariants:
+
+- A forked child never runs, cancels or finalizes anything that belongs to its parent's loop. It gets a new `Runtime`.
+- The cleanup at interpreter exit is bounded, whatever the state of the cluster or of the application's threads.
+"""
+
+import asyncio
+import atexit
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from enum import Enum, auto
+from queue import Empty
+from typing import ParamSpec, TypeVar
+
+from quorate.errors import BadRequest, Unavailable
+from quorate.forks import register_at_fork
+from quorate.sync.bridge.threads import SystemThreads, threads_in_use
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+EXIT_STAGE_S = 1.5
+"""The time limit of each `ExitStage`. A healthy cluster needs milliseconds, and anything that is not released expires after its TTL."""
+
+
+class ExitStage(Enum):
+    """The stages of the cleanup at interpreter exit, in order. Each stage still needs what the later stages close."""
+
+    WORK = auto()
+    """Waits are cancelled, open `with` blocks are left, and locks are released."""
+    SERVICES = auto()
+    CONNECTIONS = auto()
+
+
+class Runtime:
+    """The event loop and the threads of one process."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        """The lock under which asyncio objects are constructed, because their constructors share state through the client."""
+        self.is_exiting = False
+        self.loop: asyncio.AbstractEventLoop
+        self.threads: SystemThreads
+        self._started_with: type[SystemThreads] | None = None
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._closers: dict[ExitStage, dict[object, Callable[[], Awaitable[object]]]] = {stage: {} for stage in ExitStage}
+
+    @property
+    def is_inherited(self) -> bool:
+        """True in a forked child process, where this runtime's loop does not run."""
+        return self is not _current
+
+    def prepare_call(self) -> None:
+        """Starts the loop if necessary. Raises an error if the calling thread cannot wait for the loop."""
+        if asyncio._get_running_loop() is not None:
+            raise BadRequest(
+                "quorate.sync would block the event loop that is running in this thread; use the asyncio API instead "
+                "(`from quorate import connect, Lock`), or make this call in another thread with `asyncio.to_thread`"
+            )
+        if self.is_exiting or sys.is_finalizing():
+            self.check_not_exiting()
+        if self._started_with is not threads_in_use():
+            self._start()
+
+    def check_not_exiting(self) -> None:
+        """Ends a daemon thread that calls Quorate while the interpreter exits. The main thread's exit handlers can still make calls."""
+        if sys.is_finalizing():
+            raise Unavailable("quorate.sync cannot be used while the interpreter is shutting down")
+        if self.is_exiting and threading.current_thread() is not threading.main_thread():
+            raise SystemExit  # The threading module ignores this exception, so the thread ends without a traceback.
+
+    def _start(self) -> None:
+        with self.lock:
+            kind = threads_in_use()
+            if self._started_with is None:
+                self.threads = kind()
+                self.loop = self.threads.new_loop()
+                self.loop.set_default_executor(_Executor(self.threads))
+                self.threads.start_loop_thread(self._run)
+                self._started_with = kind
+            elif self._started_with is not kind:
+                raise BadRequest(
+                    "gevent patched this process after quorate.sync had started its thread; call gevent.monkey.patch_all() before the "
+                    "first Quorate call"
+                )
+
+    def _run(self) -> None:
+        loop = self.loop
+        while True:
+            # asyncio stops the loop if a task raises one of these, as it does when an application's function calls sys.exit().
+            with suppress(KeyboardInterrupt, SystemExit):
+                loop.run_forever()
+
+    def spawn(self, work: Coroutine[object, object, T], name: str | None = None) -> asyncio.Task[T]:
+        """Starts a task that is cancelled at interpreter exit. This method must be called on the loop."""
+        task = self.loop.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def close_at_exit(self, stage: ExitStage, key: object, close: Callable[[], Awaitable[object]]) -> None:
+        """Registers a coroutine function that runs at interpreter exit, unless `forget` is called with the same key."""
+        self._closers[stage][key] = close
+
+    def forget(self, key: object) -> None:
+        for closers in self._closers.values():
+            closers.pop(key, None)
+
+    def _on_exit(self) -> None:
+        if self._started_with is None:
+            return
+        self.is_exiting = True
+        finished = self.threads.mailbox()
+        asyncio.run_coroutine_threadsafe(self._close_all(), self.loop).add_done_callback(finished.put)
+        with suppress(Empty, KeyboardInterrupt):
+            finished.get(timeout=EXIT_STAGE_S * (len(ExitStage) + 1))
+
+    async def _close_all(self) -> None:
+        unwinding = set(self._tasks)
+        for task in unwinding:
+            task.cancel()
+        for stage in ExitStage:
+            unwinding.update(self.spawn(_close_quietly(close)) for close in list(self._closers[stage].values()))
+            if unwinding:
+                await asyncio.wait(unwinding, timeout=EXIT_STAGE_S)
+            unwinding.clear()
+
+    def _leave_to_parent(self) -> None:
+        """Keeps the parent's tasks from being garbage-collected in a forked child, which would run their cleanup code.
+
+        This object itself is never collected in the child, because the stack of the parent's loop thread still refers to it.
+        """
+        if self._started_with is not None:
+            self._tasks |= asyncio.all_tasks(self.loop)
+
+
+async def _close_quietly(close: Callable[[], Awaitable[object]]) -> None:
+    with suppress(Exception):
+        await close()
+
+
+class _Executor(ThreadPoolExecutor):
+    """The loop's default executor. The standard executor rejects work once the main thread has ended, even if other threads still run."""
+
+    def __init__(self, threads: SystemThreads) -> None:
+        super().__init__()
+        self._start_worker = threads.start_worker
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(*args, **kwargs))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        self._start_worker(run)
+        return future
+
+
+_current = Runtime()
+
+
+def current_runtime() -> Runtime:
+    """Returns the runtime of this process."""
+    return _current
+
+
+def _on_forked() -> None:
+    global _current
+    parent, _current = _current, Runtime()
+    parent._leave_to_parent()
+
+
+register_at_fork(after_in_child=_on_forked)
+atexit.register(lambda: _current._on_exit())

@@ -1,0 +1,122 @@
+"""The threads and mailboxes of the synchronous API, from the operating system or from gevent.
+
+Invariant: the event loop has an operating system thread to itself, even under gevent. asyncio tracks the running loop for each such thread,
+so every greenlet that shared the thread would appear to run inside the loop.
+"""
+
+import asyncio
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from typing import Any, Protocol
+
+from quorate.errors import BadRequest
+
+IDLE_S = 60.0
+"""How long an idle worker thread is kept. Reusing a thread also reuses its thread-local database connections."""
+
+Job = Callable[[], object]
+
+
+class Mailbox(Protocol):
+    """A queue that any thread can write to and that the thread that created it reads."""
+
+    def put(self, item: Any, /) -> None: ...
+
+    def get(self, *, timeout: float | None) -> Any:
+        """Returns the oldest item. Raises `queue.Empty` after the timeout."""
+
+
+class SystemThreads:
+    """The threads of the operating system. They are daemon threads, so they never delay interpreter exit."""
+
+    def __init__(self) -> None:
+        self.mailbox: Callable[[], Mailbox] = SimpleQueue
+        self._idle: dict[SimpleQueue[Job], bool] = {}
+
+    def new_loop(self) -> asyncio.AbstractEventLoop:
+        try:
+            import uvloop
+        except ImportError:
+            return asyncio.SelectorEventLoop()  # The default loop of Windows lacks `add_reader`, which psycopg needs.
+        return uvloop.new_event_loop()
+
+    def start_loop_thread(self, run: Job) -> None:
+        threading.Thread(target=run, name="quorate", daemon=True).start()
+
+    def start_worker(self, job: Job) -> None:
+        """Runs the job in an idle worker thread or in a new one. The callers limit the number of concurrent jobs."""
+        try:
+            inbox, _ = self._idle.popitem()
+        except KeyError:
+            inbox = SimpleQueue()
+            threading.Thread(target=self._work, args=(inbox,), name="quorate-worker", daemon=True).start()
+        inbox.put(job)
+
+    def _work(self, inbox: SimpleQueue[Job]) -> None:
+        while True:
+            try:
+                inbox.get(timeout=IDLE_S)()
+                self._idle[inbox] = True
+            except Empty:
+                if self._idle.pop(inbox, False):  # Otherwise `start_worker` has just chosen this thread.
+                    return
+
+
+class GeventThreads(SystemThreads):
+    """The threads of a process that gevent has patched. Workers are greenlets, and a waiting greenlet lets the other greenlets run."""
+
+    def __init__(self) -> None:
+        from gevent import get_hub
+
+        self.mailbox = GeventMailbox
+        self._hub = get_hub()
+
+    def new_loop(self) -> asyncio.AbstractEventLoop:
+        from gevent.selectors import GeventSelector
+
+        # The threads that code on the loop starts are greenlets of the loop's thread. They run only while the loop waits in gevent.
+        return asyncio.SelectorEventLoop(GeventSelector())
+
+    def start_loop_thread(self, run: Job) -> None:
+        from gevent.monkey import get_original
+
+        get_original("_thread", "start_new_thread")(run, ())
+
+    def start_worker(self, job: Job) -> None:
+        from gevent import spawn
+
+        self._hub.loop.run_callback_threadsafe(spawn, job)
+
+
+class GeventMailbox:
+    def __init__(self) -> None:
+        from gevent import get_hub
+        from gevent.event import Event
+
+        self._hub = get_hub()
+        self._items: deque[object] = deque()
+        self._has_items = Event()
+
+    def put(self, item: object, /) -> None:
+        self._items.append(item)
+        self._hub.loop.run_callback_threadsafe(self._has_items.set)
+
+    def get(self, *, timeout: float | None) -> object:
+        while not self._items:
+            self._has_items.clear()
+            # Without a timer, gevent would conclude that nothing can wake this greenlet, and raise LoopExit.
+            if not self._has_items.wait(timeout or IDLE_S) and timeout is not None:
+                raise Empty
+        return self._items.popleft()
+
+
+def threads_in_use() -> type[SystemThreads]:
+    """Returns the kind of threads that the application uses. Raises BadRequest under eventlet."""
+    if (monkey := sys.modules.get("gevent.monkey")) is not None and monkey.is_module_patched("threading"):
+        return GeventThreads
+    if (patcher := sys.modules.get("eventlet.patcher")) is not None and patcher.is_monkey_patched("thread"):
+        raise BadRequest("quorate.sync needs an operating system thread, but eventlet has replaced threads; use threads or gevent instead")
+    return SystemThreads

@@ -1,0 +1,257 @@
+"""The parts from which the synchronous classes are built. Each class wraps one asyncio object and has no logic of its own.
+
+Invariant: a method that `blocking` or `on_loop` creates has the signature and the docstring of the asyncio method, both at run time and for
+type checkers, so the two cannot diverge.
+"""
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from types import TracebackType
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+
+from quorate.errors import BadRequest
+from quorate.primitives.blocks import Blocks
+from quorate.primitives.decorators import ASYNC_KINDS, BlockPolicy, kind_of, name_of
+from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without_await
+from quorate.sync.bridge.runtime import Runtime, current_runtime
+
+A = TypeVar("A", covariant=True)
+F = TypeVar("F", bound=Callable[..., object])
+P = ParamSpec("P")
+T = TypeVar("T")
+V = TypeVar("V")
+
+
+class Wrapper(Generic[A]):
+    """The base class of the synchronous classes that remain usable after a fork.
+
+    The asyncio object is created at once, so that invalid arguments are reported where they are passed. It is created again on first use in
+    a forked child, which therefore shares no connection, session or lock with its parent.
+    """
+
+    def __init__(self, make: Callable[[], A]) -> None:
+        self._make = make
+        self._runtime: Runtime
+        self._object: A
+        self._create()
+
+    def _create(self) -> None:
+        runtime = current_runtime()
+        with runtime.lock:
+            if getattr(self, "_runtime", None) is not runtime:
+                self._object = self._make()
+                self._runtime = runtime
+
+    @property
+    def _inner(self) -> A:
+        """The asyncio object of this process."""
+        if self._runtime is not current_runtime():
+            self._create()
+        return self._object
+
+    def __repr__(self) -> str:
+        return repr(self._object)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"a {type(self).__name__} cannot be pickled or copied; create it in each process, for example at import time")
+
+
+class Handle(Wrapper[A]):
+    """The base class of the synchronous classes that belong to one process, such as grants and leases."""
+
+    def __init__(self, inner: A) -> None:
+        self._object = inner
+        self._runtime = current_runtime()
+
+    def _create(self) -> None:
+        raise self._inherited_error()
+
+    def _inherited_error(self) -> Exception:
+        return BadRequest(f"this {type(self).__name__} was created before fork() and belongs to the parent process; create another one")
+
+
+class Attribute(Generic[T]):
+    """A read-only attribute whose value is the asyncio object's attribute of the same name. Reading it must be thread-safe."""
+
+    def __init__(self, doc: str) -> None:
+        self.__doc__ = doc
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    @overload
+    def __get__(self, wrapper: None, owner: type) -> Self: ...
+
+    @overload
+    def __get__(self, wrapper: Wrapper[object], owner: type) -> T: ...
+
+    def __get__(self, wrapper: Wrapper[object] | None, owner: type) -> T | Self:
+        return self if wrapper is None else cast(T, getattr(wrapper._object, self._name))
+
+    def __set__(self, wrapper: Wrapper[object], value: NoReturn) -> None:
+        raise AttributeError(f"{type(wrapper).__name__}.{self._name} is read-only")
+
+
+def documented_like(original: Callable[..., object]) -> Callable[[F], F]:
+    """Returns a decorator that gives a handwritten method the docstring of its asyncio counterpart."""
+
+    def document(function: F) -> F:
+        function.__doc__ = without_await(inspect.getdoc(original) or "").replace(" await ", " ")
+        return function
+
+    return document
+
+
+def _like(method: Callable[..., object], wrapper: Callable[..., object], returns: object = None) -> Any:
+    # `functools.wraps` would set `__wrapped__`, from which decorators and frameworks conclude that the method must be awaited.
+    signature = inspect.signature(method)
+    vars(wrapper)["__signature__"] = signature if returns is None else signature.replace(return_annotation=returns)
+    wrapper.__name__, wrapper.__qualname__ = method.__name__, method.__qualname__
+    return documented_like(method)(wrapper)
+
+
+def blocking(method: Callable[Concatenate[T, P], Awaitable[V]]) -> Callable[Concatenate[Wrapper[T], P], V]:
+    """Returns the synchronous version of a coroutine method."""
+    name = method.__name__
+
+    def wrapper(self: Wrapper[T], /, *args: object, **kwargs: object) -> object:
+        return run(partial(getattr(self._inner, name), *args, **kwargs))
+
+    return cast("Callable[Concatenate[Wrapper[T], P], V]", _like(method, wrapper))
+
+
+def on_loop(method: Callable[Concatenate[T, P], V]) -> Callable[Concatenate[Wrapper[T], P], V]:
+    """Returns the thread-safe version of a plain method."""
+    name = method.__name__
+
+    def wrapper(self: Wrapper[T], /, *args: object, **kwargs: object) -> object:
+        return run_on_loop(partial(getattr(self._inner, name), *args, **kwargs))
+
+    return cast("Callable[Concatenate[Wrapper[T], P], V]", _like(method, wrapper))
+
+
+def iterating(method: Callable[Concatenate[T, P], AsyncIterator[V]]) -> Callable[Concatenate[Wrapper[T], P], Generator[V, None, None]]:
+    """Returns the synchronous version of a method that returns an asynchronous iterator."""
+    name = method.__name__
+
+    def wrapper(self: Wrapper[T], /, *args: object, **kwargs: object) -> object:
+        return iterate(lambda: getattr(self._inner, name)(*args, **kwargs))
+
+    returns = cast(Any, Generator)[inspect.signature(method).return_annotation.__args__[0], None, None]
+    return cast("Callable[Concatenate[Wrapper[T], P], Generator[V, None, None]]", _like(method, wrapper, returns))
+
+
+def iterate(make: Callable[[], AsyncIterator[T]]) -> Generator[T, None, None]:
+    """Yields the items of the asynchronous iterator that `make` returns on the loop. Closing the generator closes that iterator."""
+    runtime = current_runtime()
+    iterator: AsyncIterator[T] | None = None
+
+    async def advance() -> T:
+        nonlocal iterator
+        iterator = iterator or make()
+        return await anext(iterator)
+
+    try:
+        with suppress(StopAsyncIteration):
+            while not runtime.is_inherited:
+                yield run(advance)
+            raise BadRequest("this iteration began before fork() and belongs to the parent process; start another one")
+    finally:
+        if (close := getattr(iterator, "aclose", None)) is not None:
+            clean_up(runtime, close)
+
+
+class BlockWrapper(Wrapper[A], Generic[A, V]):
+    """The base class of the synchronous context managers. Any number of threads can be inside one of them at the same time."""
+
+    def __init__(self, make: Callable[[], A]) -> None:
+        super().__init__(make)
+        self._blocks: Blocks[Block] = Blocks()
+
+    def __enter__(self) -> V:
+        block = Block()
+        value = block.enter(cast("AbstractAsyncContextManager[object]", self._inner))
+        self._blocks.begin(block)
+        return self._entered(value)
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        block = self._blocks.end()
+        block.exit(error)
+        if block.is_inherited and error is None:
+            self._on_inherited_exit()
+
+    def _entered(self, value: Any) -> V:
+        """Returns the target of the `with` statement, given the target of the `async with` statement."""
+        return cast(V, self)
+
+    def _on_inherited_exit(self) -> None:
+        """Handles the normal end of a block in a child process that was forked inside the block."""
+
+
+class SyncPolicy(BlockPolicy):
+    """The base class of the synchronous context managers that are also decorators. It refuses asynchronous functions."""
+
+    def _around_async(self, function: Callable[..., Any]) -> NoReturn:
+        raise BadRequest(
+            f"{name_of(function)} is asynchronous, so waiting for {self!r} would block its event loop; import the decorator from `quorate` "
+            "instead of `quorate.sync`"
+        )
+
+    _around_async_generator = _around_async
+
+
+def check_plain(function: Callable[..., object], argument: str) -> None:
+    """Raises BadRequest unless the function is callable and synchronous."""
+    if not callable(function):
+        raise BadRequest(f"{argument} must be a function, got {function!r:.80}; pass the function itself, without calling it")
+    if kind_of(function) in ASYNC_KINDS:
+        raise BadRequest(
+            f"{argument} must be a plain function in quorate.sync, but {name_of(function)} is asynchronous; remove `async`, or use the "
+            "asyncio API"
+        )
+
+
+class Event:
+    """A read-only flag, such as `Grant.lost`, that a thread can check or wait for as it would with a `threading.Event`."""
+
+    def __init__(self, runtime: Runtime, is_set: Callable[[], bool], *events: asyncio.Event) -> None:
+        self._runtime = runtime
+        self._is_set = is_set
+        self._events = events
+
+    def __repr__(self) -> str:
+        return f"<Event {'set' if self.is_set() else 'unset'}>"
+
+    def __bool__(self) -> bool:
+        return self.is_set()
+
+    def is_set(self) -> bool:
+        """Returns True if the flag is set. The flag is never cleared, and it is always set in a forked child process."""
+        return self._runtime.is_inherited or self._runtime.is_exiting or self._is_set()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Blocks until the flag is set or the timeout expires.
+
+        Args:
+            timeout: The maximum time to wait in seconds. None waits forever.
+
+        Returns:
+            True if the flag is set.
+        """
+        if not self.is_set():
+            run(partial(self._wait, timeout))
+        return self.is_set()
+
+    async def _wait(self, timeout: float | None) -> None:
+        waits = [asyncio.create_task(event.wait()) for event in self._events]
+        try:
+            await asyncio.wait(waits, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            if not self._runtime.is_exiting:
+                raise
+        finally:
+            for wait in waits:
+                wait.cancel()

@@ -1,0 +1,124 @@
+"""Synchronous leader election.
+
+Invariant: a candidate gives up its leadership voluntarily only after its leader function has returned, and it runs one leader function at
+a time.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from quorate.logs import application_logger
+from quorate.primitives.coordination import election as aio
+from quorate.primitives.coordination.locks import TTL_S
+from quorate.primitives.errors import LeadershipLost, LockLost
+from quorate.sync.backends import Backend, asyncio_backend, release_at_exit
+from quorate.sync.bridge.calls import call_in_thread, run
+from quorate.sync.bridge.wrappers import BlockWrapper, Event, Wrapper, blocking, check_plain, documented_like, iterating, on_loop
+from quorate.sync.client import Client
+from quorate.sync.locks import Grant
+
+
+class LeaderTerm(Grant):
+    """One period of leadership. It is a `Grant` whose loss raises `LeadershipLost`. See `quorate.LeaderTerm`."""
+
+    def __init__(self, inner: aio.LeaderTerm) -> None:
+        super().__init__(inner)
+        self._term = inner
+        self._is_ending = asyncio.Event()
+
+    @property
+    def lost(self) -> Event:
+        """An event that is set when the leadership may have been lost, or when the candidate resigns. The leader function must then
+        return.
+        """
+        inner = self._term
+        return Event(self._runtime, lambda: inner._may_be_lost or self._is_ending.is_set(), inner.lost, self._is_ending)
+
+    @documented_like(aio.LeaderTerm.loss)
+    def loss(self) -> LockLost:
+        if self._is_ending.is_set() and not self._term._may_be_lost:
+            return LeadershipLost(f"{self.wanted}: this candidate is resigning, so its leader function must return")
+        return super().loss()
+
+    @documented_like(aio.LeaderTerm.proclaim)
+    def proclaim(self, note: str) -> None:
+        if self._runtime.is_inherited:
+            raise self.loss()
+        run(partial(self._term.proclaim, note))
+
+
+class Candidacy(BlockWrapper[aio.Candidacy, "Candidacy"]):
+    """A context manager that campaigns for leadership while its `with` block runs. Use `Election.leading` to create one.
+
+    The end of the block resigns, and waits for the leader function to return. If the leader function raises an exception, the candidate
+    resigns and logs the exception at once, and the end of the block raises it.
+    """
+
+    resume = on_loop(aio.Candidacy.resume)
+    resign = blocking(aio.Candidacy.resign)
+    resign.__doc__ = """Sets `term.lost`, waits for the leader function to return, and gives up the leadership until `resume` is called."""
+
+
+class Election(Wrapper[aio.Election]):
+    """A leader election among processes. The arguments are those of `quorate.Election`.
+
+    Example:
+        ```python
+        def schedule(term: LeaderTerm) -> None:
+            while not term.lost.wait(60):
+                send_reminders(fence=term.token)
+
+        with Election("scheduler", on=client).leading(schedule):
+            serve_forever()
+        ```
+    """
+
+    def __init__(self, name: str, *, on: Client | Backend, ttl: float = TTL_S) -> None:
+        super().__init__(lambda: aio.Election(name, on=asyncio_backend(on), ttl=ttl))
+
+    def leading(self, function: Callable[[LeaderTerm], object]) -> Candidacy:
+        """Returns a context manager that campaigns for leadership, and calls the function in a background thread for each term.
+
+        Args:
+            function: The leader function. A thread cannot be cancelled, so the function must return when `term.lost` is set. If it returns
+                earlier, this process remains the leader.
+
+        Raises:
+            BadRequest: The function is asynchronous.
+        """
+        check_plain(function, "the leader function")
+
+        async def lead(inner: aio.LeaderTerm) -> None:
+            term = LeaderTerm(inner)
+            await call_in_thread(partial(_call_leader_function, function, term), in_worker=True, on_cancel=term._is_ending.set)
+
+        return Candidacy(lambda: self._inner.leading(lead))
+
+    def campaign(self) -> LeaderTerm:
+        """Waits until this process is the leader.
+
+        Returns:
+            The term. The caller must watch its `lost` event and `release` it. Interpreter exit also releases it.
+        """
+        inner = self._inner
+
+        async def campaign() -> aio.LeaderTerm:
+            term = await inner.campaign()
+            release_at_exit(term.hold)
+            return term
+
+        return LeaderTerm(run(campaign, undo=lambda term: self._runtime.spawn(term.release())))
+
+    observe = iterating(aio.Election.observe)
+    events = iterating(aio.Election.events)
+
+
+def _call_leader_function(function: Callable[[LeaderTerm], object], term: LeaderTerm) -> None:
+    try:
+        function(term)
+    except Exception as error:
+        if not (isinstance(error, LeadershipLost) and term.lost.is_set()):
+            # The exception is raised only when the `with` block ends, which in a server might be never.
+            application_logger().error("the leader function failed", name=term.name, reason=repr(error))
+        raise

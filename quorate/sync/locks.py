@@ -1,0 +1,210 @@
+"""Synchronous locks, semaphores and read-write locks.
+
+Invariant: a `with` block whose lock may have been lost never completes successfully. A thread cannot be cancelled, so the block runs to its
+end and then raises LockLost. Until then, `grant.lost` and the fencing token are the only protection.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from quorate.errors import BadRequest
+from quorate.primitives.backends.interface import LockRequest
+from quorate.primitives.coordination import locks as aio
+from quorate.primitives.coordination.locks import TTL_S, OnLoss
+from quorate.primitives.decorators import AsyncBlockFactory
+from quorate.primitives.errors import LockLost
+from quorate.sync.backends import Backend, LockHandle, asyncio_backend, release_at_exit
+from quorate.sync.bridge.calls import run
+from quorate.sync.bridge.wrappers import Attribute, BlockWrapper, Event, Handle, SyncPolicy, documented_like
+from quorate.sync.client import Client
+
+
+class Grant(Handle[aio.Grant]):
+    """An acquired lock or semaphore permit, which is renewed in the background until it is released or lost. See `quorate.Grant`.
+
+    In a forked child process, the grant counts as lost, and releasing it has no effect.
+    """
+
+    name = Attribute[str]("The name of the lock.")
+    wanted = Attribute[LockRequest]("The `LockRequest` with which the lock was acquired.")
+    is_released = Attribute[bool]("True once `release` has been called.")
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is larger than all earlier tokens of this lock.
+
+        Send the token with each write, and make the resource reject smaller tokens.
+
+        Raises:
+            LockLost: Another holder may have acquired the lock.
+        """
+        if self.lost.is_set():
+            raise self.loss()
+        return self._object.token
+
+    @property
+    def lost(self) -> Event:
+        """An event that is set when the lock may have been lost. Long work should check it between steps."""
+        inner = self._object
+        return Event(self._runtime, lambda: inner._may_be_lost, inner.lost)
+
+    @property
+    def hold(self) -> LockHandle:
+        """The backend's `LockHandle`."""
+        hold = LockHandle(self._object.hold)
+        hold._runtime = self._runtime
+        return hold
+
+    @documented_like(aio.Grant.loss)
+    def loss(self) -> LockLost:
+        if self._runtime.is_inherited:
+            return self._object.error(f"{self.wanted} was acquired before fork() and is held by the parent process, not by this child")
+        if self._runtime.is_exiting:
+            return self._object.error(f"{self.wanted} was released because the interpreter is exiting")
+        return self._object.loss()
+
+    @documented_like(aio.Grant.release)
+    def release(self) -> None:
+        if not self._runtime.is_inherited:
+            run(self._object.release)
+            self._runtime.forget(self._object.hold)
+
+    def _inherited_error(self) -> Exception:
+        return self.loss()
+
+
+class BaseLock(BlockWrapper[aio.BaseLock, Grant], SyncPolicy):
+    """The base class of `Lock` and `Semaphore`, and the type of the read side of a `ReadWriteLock`.
+
+    Use it in a `with` statement, which returns a `Grant`, or as a decorator of a plain function or a generator. Any number of threads can
+    share one object. The lock is not reentrant unless the grant is passed as `owner`.
+    """
+
+    def __init__(self, make: Callable[[aio.Grant | None], aio.BaseLock], owner: Grant | None) -> None:
+        if not isinstance(owner, Grant | None):
+            raise BadRequest(f"`owner` must be a grant from quorate.sync, got {owner!r:.80}")
+        self._owner = owner
+        super().__init__(lambda: make(None if owner is None else owner._inner))
+
+    def acquire(self) -> Grant:
+        """Acquires the lock without a `with` block. Check the grant's `lost` event and use its `token`.
+
+        Returns:
+            The grant. The caller must `release` it. Interpreter exit also releases it.
+
+        Raises:
+            Busy: The timeout expired.
+            LockLost: This process lost its position in the wait queue, or the `owner` grant is no longer valid.
+        """
+        inner = self._inner
+        if self._owner is not None:
+            return self._entered(run(inner.acquire))
+
+        async def acquire() -> aio.Grant:
+            grant = await inner.acquire()
+            release_at_exit(grant.hold)
+            return grant
+
+        return Grant(run(acquire, undo=lambda grant: self._runtime.spawn(grant.release())))
+
+    def _entered(self, value: aio.Grant) -> Grant:
+        return self._owner or Grant(value)
+
+    def _on_inherited_exit(self) -> None:
+        if self._object._on_loss == "cancel":
+            raise LockLost(f"{self._object._wanted} was acquired before fork() and is held by the parent process, not by this child")
+
+
+class Lock(BaseLock):
+    """A fair distributed lock with fencing tokens. The arguments are those of `quorate.Lock`.
+
+    The lock is renewed in the background, however long the `with` block runs. If the lock is lost, `grant.lost` is set, `grant.token`
+    raises `LockLost`, and so does the end of the block. With `on_loss="event"`, the end of the block raises nothing.
+
+    Raises:
+        BadRequest: An argument is invalid.
+        Busy: The timeout expired before the lock was acquired.
+        LockLost: The lock may have been lost while the `with` block ran, or this process lost its position in the wait queue.
+
+    Example:
+        ```python
+        with Lock("invoice/42", on=client, ttl=10, timeout=2) as grant:
+            charge(invoice, fence=grant.token)
+        ```
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        on: Client | Backend,
+        ttl: float = TTL_S,
+        timeout: float | None = None,
+        delay: float = 0,
+        owner: Grant | None = None,
+        on_loss: OnLoss = "cancel",
+    ) -> None:
+        super().__init__(
+            lambda held: aio.Lock(name, on=asyncio_backend(on), ttl=ttl, timeout=timeout, delay=delay, owner=held, on_loss=on_loss), owner
+        )
+
+    @staticmethod
+    def all(*names: str, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> "AllLocks":
+        """Returns a context manager and decorator that holds several locks. It acquires them in sorted order, which prevents deadlocks.
+
+        The `with` statement returns the grants in the order of `names`. The arguments are those of `quorate.Lock.all`.
+        """
+        return AllLocks(lambda: aio.Lock.all(*names, on=asyncio_backend(on), ttl=ttl, timeout=timeout))
+
+
+class AllLocks(BlockWrapper[AsyncBlockFactory[Any], tuple[Grant, ...]], SyncPolicy):
+    """The context manager that `Lock.all` returns."""
+
+    def _entered(self, value: tuple[aio.Grant, ...]) -> tuple[Grant, ...]:
+        return tuple(map(Grant, value))
+
+    def _on_inherited_exit(self) -> None:
+        raise LockLost("the locks were acquired before fork() and are held by the parent process, not by this child")
+
+
+class Semaphore(BaseLock):
+    """A fair distributed semaphore, which is used like a `Lock`. The arguments are those of `quorate.Semaphore`."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        permits: int,
+        on: Client | Backend,
+        ttl: float = TTL_S,
+        timeout: float | None = None,
+        owner: Grant | None = None,
+        on_loss: OnLoss = "cancel",
+    ) -> None:
+        super().__init__(
+            lambda held: aio.Semaphore(
+                name, permits=permits, on=asyncio_backend(on), ttl=ttl, timeout=timeout, owner=held, on_loss=on_loss
+            ),
+            owner,
+        )
+
+
+class ReadWriteLock:
+    """A fair distributed read-write lock, which admits many readers or one writer. The arguments are those of `quorate.ReadWriteLock`."""
+
+    def __init__(
+        self, name: str, *, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None, on_loss: OnLoss = "cancel"
+    ) -> None:
+        self._name, self._on, self._ttl, self._timeout, self._on_loss = name, on, ttl, timeout, on_loss
+
+    @documented_like(aio.ReadWriteLock.read)
+    def read(self, *, owner: Grant | None = None) -> BaseLock:
+        def make(held: aio.Grant | None) -> aio.BaseLock:
+            lock = aio.ReadWriteLock(self._name, on=asyncio_backend(self._on), ttl=self._ttl, timeout=self._timeout, on_loss=self._on_loss)
+            return lock.read(owner=held)
+
+        return BaseLock(make, owner)
+
+    @documented_like(aio.ReadWriteLock.write)
+    def write(self, *, owner: Grant | None = None) -> Lock:
+        return Lock(self._name, on=self._on, ttl=self._ttl, timeout=self._timeout, owner=owner, on_loss=self._on_loss)

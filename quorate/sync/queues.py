@@ -1,0 +1,101 @@
+"""The synchronous work queue."""
+
+from functools import partial
+from types import TracebackType
+from typing import Self
+
+from quorate.primitives.coordination import queue as aio
+from quorate.primitives.coordination.locks import TTL_S
+from quorate.primitives.coordination.queue.queue import BACKOFF_S, BACKOFF_S_MAX, SIZE_MAX
+from quorate.primitives.errors import JobLost
+from quorate.sync.backends import Backend, asyncio_backend
+from quorate.sync.bridge.calls import Block, run
+from quorate.sync.bridge.wrappers import Attribute, Handle, Wrapper, blocking, documented_like, on_loop
+from quorate.sync.client import Client
+
+
+class Job(Handle[aio.Job]):
+    """A job that this process has taken from a `Queue`. Process it inside `with job:`. See `quorate.Job`.
+
+    The job is removed from the queue when the block ends normally, and is retried if the block raises an exception. If another worker may
+    have taken the job in the meantime, `token` raises `JobLost`, and so does the end of the block.
+    """
+
+    value = Attribute[bytes]("The content of the job.")
+    attempt = Attribute[int]("The number of times that the job has been taken, including this time.")
+    requeue = on_loop(aio.Job.requeue)
+
+    @property
+    def token(self) -> int:
+        """The fencing token of this attempt.
+
+        Raises:
+            JobLost: Another worker may have taken the job.
+        """
+        return self._inner.token
+
+    def __enter__(self) -> Self:
+        self._block = Block()
+        self._block.enter(self._inner)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._block.exit(error)
+        if self._block.is_inherited and error is None:
+            raise self._inherited_error()
+
+    def _inherited_error(self) -> Exception:
+        return JobLost("the job was taken before fork() and belongs to the parent process")
+
+
+class Queue(Wrapper[aio.Queue]):
+    """A distributed work queue with at-least-once delivery. The arguments are those of `quorate.Queue`.
+
+    Example:
+        ```python
+        for job in Queue("emails", on=client):
+            with job:
+                send(job.value)
+        ```
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        on: Client | Backend,
+        maxsize: int = SIZE_MAX,
+        ttl: float = TTL_S,
+        max_attempts: int | None = None,
+        backoff: float = BACKOFF_S,
+        backoff_max: float = BACKOFF_S_MAX,
+    ) -> None:
+        super().__init__(
+            lambda: aio.Queue(
+                name, on=asyncio_backend(on), maxsize=maxsize, ttl=ttl, max_attempts=max_attempts, backoff=backoff, backoff_max=backoff_max
+            )
+        )
+
+    name = Attribute[str]("The name of the queue.")
+    maxsize = Attribute[int]("The maximum number of jobs in the queue.")
+    ttl = Attribute[float]("The time in seconds after which the job of a dead worker is delivered again.")
+    max_attempts = Attribute[int | None]("The number of failed attempts after which a job becomes a dead letter, or None.")
+    backoff = Attribute[float]("The delay before the first retry of a failed job, in seconds.")
+    backoff_max = Attribute[float]("The maximum delay before a retry, in seconds.")
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Job:
+        return self.get()
+
+    @documented_like(aio.Queue.get)
+    def get(self, *, timeout: float | None = None) -> Job:
+        return Job(run(partial(self._inner.get, timeout=timeout), undo=aio.Job.requeue))
+
+    put = blocking(aio.Queue.put)
+    size = blocking(aio.Queue.size)
+    stats = blocking(aio.Queue.stats)
+    dead_letters = blocking(aio.Queue.dead_letters)
+    revive = blocking(aio.Queue.revive)
+    drop = blocking(aio.Queue.drop)
