@@ -19,6 +19,7 @@ from .errors import (
     RollingBack as RollingBack,
 )
 from .outbox.jetstream import JetStream as JetStream
+from .outbox.kafka import Kafka as Kafka
 from .outbox.message import MessageRejected as MessageRejected, OutboxMessage as OutboxMessage
 from .outbox.outbox import Outbox as Outbox
 from .outbox.publisher import Publisher as Publisher

@@ -144,12 +144,15 @@ class Broker(Publisher, Generic[C]):
         self._url = url
         self._connection: C | None = None
         self._connecting = asyncio.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     async def connection(self) -> C:
         """Returns the open connection, and connects first if necessary.
 
         :meta private:
         """
+        if (loop := asyncio.get_running_loop()) is not self._loop:  # A lock is bound to one event loop.
+            self._loop, self._connecting = loop, asyncio.Lock()
         async with self._connecting:
             if self._connection is not None and self._is_lost(self._connection):
                 await self.close()

@@ -13,19 +13,21 @@ from redis.asyncio import Redis
 
 from quorate.errors import Unavailable
 from quorate.transactions.outbox.jetstream import JetStream
+from quorate.transactions.outbox.kafka import Kafka
 from quorate.transactions.outbox.message import OutboxMessage, encode
 from quorate.transactions.outbox.outbox import Outbox
-from quorate.transactions.outbox.publisher import Publisher
+from quorate.transactions.outbox.publisher import Broker, Publisher
 from quorate.transactions.outbox.rabbitmq import RabbitMQ
 from quorate.transactions.outbox.redis_streams import RedisStreams
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.sql.connections import Connections
 from tests.support.brokers import NatsServer, nats_server, rabbitmq_server
 from tests.support.databases import Server, running
+from tests.support.kafka import MockKafka, consume, kafka_server
 from tests.support.lock_servers import redis_server
 from tests.support.transactions.outbox.backlog import send, until_empty
 
-__all__ = ["nats_server", "rabbitmq_server", "redis_server"]
+__all__ = ["kafka_server", "nats_server", "rabbitmq_server", "redis_server"]
 
 Arrived = tuple[str, bytes, str]
 """Id, data, and a header."""
@@ -57,6 +59,11 @@ async def in_redis(url: str, topic: str) -> list[Arrived]:
     return [(entry[b"id"].decode(), entry[b"body"], "Ada" if b'"Ada"' in entry[b"headers"] else "") for _, entry in entries]
 
 
+async def in_kafka(url: str, topic: str) -> list[Arrived]:
+    records = [(dict(record.headers()), record.value()) for record in consume(url, topic)]
+    return [(headers["message-id"].decode(), data, headers["who"].decode()) for headers, data in records]
+
+
 async def new_queue(url: str, topic: str) -> None:
     async with await aio_pika.connect(url) as connection:
         await (await connection.channel()).declare_queue(topic, durable=True)
@@ -74,14 +81,17 @@ async def nothing(url: str, topic: str) -> None:
 
 Prepare = Callable[[str, str], Awaitable[None]]
 Read = Callable[[str, str], Awaitable[list[Arrived]]]
-BROKERS: dict[str, tuple[type[RabbitMQ] | type[JetStream] | type[RedisStreams], Prepare, Read]] = {
+BROKERS: dict[str, tuple[type[Broker], Prepare, Read]] = {
+    "kafka_server": (Kafka, nothing, in_kafka),
     "rabbitmq_server": (RabbitMQ, new_queue, in_rabbitmq),
     "nats_server": (JetStream, new_stream, in_jetstream),
     "redis_server": (RedisStreams, nothing, in_redis),
 }
 
 
-def address(server: Server) -> str:
+def address(server: Server | MockKafka) -> str:
+    if isinstance(server, MockKafka):
+        return server.servers
     return f"redis://{server.url('', '')}" if server.kind == "redis" else server.url("", "")
 
 
@@ -108,10 +118,8 @@ async def test_a_message_arrives_as_it_was_sent(broker: str, request: pytest.Fix
 
 
 @pytest.mark.parametrize("kind", [kind for kind, _, _ in BROKERS.values()])
-async def test_a_broker_that_is_away_says_nothing_about_the_message(
-    kind: type[RabbitMQ] | type[JetStream] | type[RedisStreams], unused_tcp_port: int
-) -> None:
-    scheme = {RabbitMQ: "amqp", JetStream: "nats", RedisStreams: "redis"}[kind]
+async def test_a_broker_that_is_away_says_nothing_about_the_message(kind: type[Broker], unused_tcp_port: int) -> None:
+    scheme = {Kafka: "plaintext", RabbitMQ: "amqp", JetStream: "nats", RedisStreams: "redis"}[kind]
     with pytest.raises((Unavailable, ConnectionError)):
         await publish(kind(f"{scheme}://127.0.0.1:{unused_tcp_port}"), "orders", OutboxMessage("1", "orders", b"1"))
 
