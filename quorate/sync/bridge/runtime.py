@@ -79,22 +79,14 @@ class Runtime:
             kind = threads_in_use()
             if self._started_with is None:
                 self.threads = kind()
-                self.loop = self.threads.new_loop()
-                self.loop.set_default_executor(_Executor(self.threads))
-                self.threads.start_loop_thread(self._run)
+                self.loop = self.threads.start_loop()
+                self.loop.set_default_executor(_Executor(self))
                 self._started_with = kind
             elif self._started_with is not kind:
                 raise BadRequest(
                     "gevent patched this process after quorate.sync had started its thread; call gevent.monkey.patch_all() before the "
                     "first Quorate call"
                 )
-
-    def _run(self) -> None:
-        loop = self.loop
-        while True:
-            # asyncio stops the loop if a task raises one of these, as it does when an application's function calls sys.exit().
-            with suppress(KeyboardInterrupt, SystemExit):
-                loop.run_forever()
 
     def spawn(self, work: Coroutine[object, object, T], name: str | None = None) -> asyncio.Task[T]:
         """Starts a task that is cancelled at interpreter exit. This method must be called on the loop."""
@@ -133,7 +125,8 @@ class Runtime:
     def _leave_to_parent(self) -> None:
         """Keeps the parent's tasks from being garbage-collected in a forked child, which would run their cleanup code.
 
-        This object itself is never collected in the child, because the stack of the parent's loop thread still refers to it.
+        This object itself is never collected in the child: the stack of the parent's loop thread still refers to the loop, whose executor
+        refers to this object.
         """
         if self._started_with is not None:
             self._tasks |= asyncio.all_tasks(self.loop)
@@ -147,9 +140,9 @@ async def _close_quietly(close: Callable[[], Awaitable[object]]) -> None:
 class _Executor(ThreadPoolExecutor):
     """The loop's default executor. The standard executor rejects work once the main thread has ended, even if other threads still run."""
 
-    def __init__(self, threads: SystemThreads) -> None:
+    def __init__(self, runtime: Runtime) -> None:
         super().__init__()
-        self._start_worker = threads.start_worker
+        self._runtime = runtime
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -161,7 +154,7 @@ class _Executor(ThreadPoolExecutor):
                 except BaseException as error:
                     future.set_exception(error)
 
-        self._start_worker(run)
+        self._runtime.threads.start_worker(run)
         return future
 
 

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
@@ -36,15 +37,16 @@ class SystemThreads:
         self.mailbox: Callable[[], Mailbox] = SimpleQueue
         self._idle: dict[SimpleQueue[Job], bool] = {}
 
-    def new_loop(self) -> asyncio.AbstractEventLoop:
+    def start_loop(self) -> asyncio.AbstractEventLoop:
+        """Starts an event loop in a new thread, and returns the loop."""
         try:
             import uvloop
         except ImportError:
-            return asyncio.SelectorEventLoop()  # The default loop of Windows lacks `add_reader`, which psycopg needs.
-        return uvloop.new_event_loop()
-
-    def start_loop_thread(self, run: Job) -> None:
-        threading.Thread(target=run, name="quorate", daemon=True).start()
+            loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop()  # Windows' default loop lacks `add_reader`, which psycopg needs.
+        else:
+            loop = uvloop.new_event_loop()
+        threading.Thread(target=_run_forever, args=(loop,), name="quorate", daemon=True).start()
+        return loop
 
     def start_worker(self, job: Job) -> None:
         """Runs the job in an idle worker thread or in a new one. The callers limit the number of concurrent jobs."""
@@ -74,16 +76,27 @@ class GeventThreads(SystemThreads):
         self.mailbox = GeventMailbox
         self._hub = get_hub()
 
-    def new_loop(self) -> asyncio.AbstractEventLoop:
+    def start_loop(self) -> asyncio.AbstractEventLoop:
+        from gevent.monkey import get_original
         from gevent.selectors import GeventSelector
 
-        # The threads that code on the loop starts are greenlets of the loop's thread. They run only while the loop waits in gevent.
-        return asyncio.SelectorEventLoop(GeventSelector())
+        start_new_thread, allocate_lock = get_original("_thread", ["start_new_thread", "allocate_lock"])
+        loops: list[asyncio.AbstractEventLoop] = []
+        created = allocate_lock()
 
-    def start_loop_thread(self, run: Job) -> None:
-        from gevent.monkey import get_original
+        def run() -> None:
+            # The threads that code on the loop starts are greenlets of the loop's thread, and run only while the loop waits in gevent. A
+            # gevent selector must be created in the thread that uses it.
+            try:
+                loops.append(asyncio.SelectorEventLoop(GeventSelector()))
+            finally:
+                created.release()
+            _run_forever(loops[0])
 
-        get_original("_thread", "start_new_thread")(run, ())
+        created.acquire()
+        start_new_thread(run, ())
+        created.acquire()
+        return loops[0]
 
     def start_worker(self, job: Job) -> None:
         from gevent import spawn
@@ -111,6 +124,13 @@ class GeventMailbox:
             if not self._has_items.wait(timeout or IDLE_S) and timeout is not None:
                 raise Empty
         return self._items.popleft()
+
+
+def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        # asyncio stops the loop if a task raises one of these, as it does when an application's function calls sys.exit().
+        with suppress(KeyboardInterrupt, SystemExit):
+            loop.run_forever()
 
 
 def threads_in_use() -> type[SystemThreads]:
