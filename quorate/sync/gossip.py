@@ -138,12 +138,12 @@ class Gossip(BlockWrapper[aio.Gossip, "Gossip"]):
 
     @documented_like(aio.Gossip.map)
     def map(self, name: str) -> GossipMap:
-        return GossipMap(self._inner.map(name))
+        return GossipMap(run_on_loop(partial(self._inner.map, name)))
 
     @documented_like(aio.Gossip.counter)
     def counter(self, name: str) -> GossipCounter:
-        return GossipCounter(self._inner.counter(name))
+        return GossipCounter(run_on_loop(partial(self._inner.counter, name)))
 
     @documented_like(aio.Gossip.set)
     def set(self, name: str) -> GossipSet:
-        return GossipSet(self._inner.set(name))
+        return GossipSet(run_on_loop(partial(self._inner.set, name)))

@@ -15,7 +15,7 @@ from quorate.primitives.decorators import AsyncBlockFactory
 from quorate.primitives.errors import LockLost
 from quorate.sync.backends import Backend, LockHandle, asyncio_backend, release_at_exit
 from quorate.sync.bridge.calls import run
-from quorate.sync.bridge.wrappers import Attribute, BlockWrapper, Event, Handle, SyncPolicy, documented_like
+from quorate.sync.bridge.wrappers import Attribute, BlockWrapper, Event, Handle, SyncPolicy, Wrapper, documented_like
 from quorate.sync.client import Client
 
 
@@ -28,6 +28,7 @@ class Grant(Handle[aio.Grant]):
     name = Attribute[str]("The name of the lock.")
     wanted = Attribute[LockRequest]("The `LockRequest` with which the lock was acquired.")
     is_released = Attribute[bool]("True once `release` has been called.")
+    error = Attribute[type[LockLost]]("The exception class that reports the loss of the grant.")
 
     @property
     def token(self) -> int:
@@ -189,22 +190,20 @@ class Semaphore(BaseLock):
         )
 
 
-class ReadWriteLock:
+class ReadWriteLock(Wrapper[aio.ReadWriteLock]):
     """A fair distributed read-write lock, which admits many readers or one writer. The arguments are those of `quorate.ReadWriteLock`."""
 
     def __init__(
         self, name: str, *, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None, on_loss: OnLoss = "cancel"
     ) -> None:
-        self._name, self._on, self._ttl, self._timeout, self._on_loss = name, on, ttl, timeout, on_loss
+        super().__init__(lambda: aio.ReadWriteLock(name, on=asyncio_backend(on), ttl=ttl, timeout=timeout, on_loss=on_loss))
 
     @documented_like(aio.ReadWriteLock.read)
     def read(self, *, owner: Grant | None = None) -> BaseLock:
-        def make(held: aio.Grant | None) -> aio.BaseLock:
-            lock = aio.ReadWriteLock(self._name, on=asyncio_backend(self._on), ttl=self._ttl, timeout=self._timeout, on_loss=self._on_loss)
-            return lock.read(owner=held)
-
-        return BaseLock(make, owner)
+        return BaseLock(lambda held: self._inner.read(owner=held), owner)
 
     @documented_like(aio.ReadWriteLock.write)
     def write(self, *, owner: Grant | None = None) -> Lock:
-        return Lock(self._name, on=self._on, ttl=self._ttl, timeout=self._timeout, owner=owner, on_loss=self._on_loss)
+        lock = Lock.__new__(Lock)
+        BaseLock.__init__(lock, lambda held: self._inner.write(owner=held), owner)
+        return lock
