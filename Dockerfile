@@ -15,7 +15,9 @@ RUN python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))
  && pip install -r requirements.txt
 
 COPY . ./
-RUN pip wheel --no-deps --wheel-dir wheel . && pip install --no-deps wheel/*.whl && rm -rf /build/*
+# Git on Windows checks out a symbolic link as a text file that holds the link's target.
+RUN cp --remove-destination docs/operations/runbooks.md cluster/dashboard/templates/runbooks.md \
+ && pip wheel --no-deps --wheel-dir wheel . && pip install --no-deps wheel/*.whl && rm -rf /build/*
 
 WORKDIR /data
 USER quorate

@@ -18,6 +18,7 @@ from quorate.cli.output import discard_output, error_line
 from quorate.cli.plain_arguments import parse_plain
 from quorate.cluster.node.process.startup import resume_garbage_collection
 from quorate.errors import QuorateError
+from quorate.platforms import require_node_support, require_unix
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -55,6 +56,10 @@ COMMANDS = {
     "transactions.unfinished": ("transactions",),
 }
 """Maps each module of this package to the subcommands that its `add_to` function registers. The help lists them in this order."""
+NODE_COMMANDS = ("up", "down", "start", "kill", "logs", "node", "restore")
+"""The subcommands that run or manage nodes on this machine, which Windows cannot do."""
+UNIX_COMMANDS = ("proxy", "chaos", "sim", "compare")
+"""The test tools that depend on Unix processes and signals."""
 PLUGINS = "quorate.commands"
 """The entry-point group for additional subcommands. Each entry is a typer.Typer, or a function that receives the application."""
 SERVICE_COMMANDS = "quorate.service_commands"
@@ -175,6 +180,7 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
     """Runs one command and returns its exit code. KeyboardInterrupt propagates to `main`."""
 
     def invoke() -> int:
+        _check_platform(words)
         try:
             app, here = application_for(words), invocation or Invocation()
             if not _run_plain(app, words, here):
@@ -186,6 +192,15 @@ def run(words: Sequence[str], invocation: Invocation | None = None) -> int:
         return Exit.OK
 
     return run_and_report(invoke)
+
+
+def _check_platform(words: Sequence[str]) -> None:
+    """Raises UnsupportedPlatform if the subcommand cannot run on this system. Its help is available everywhere."""
+    name = "" if "--help" in words or "-h" in words else next(iter(_without_root_options(words)), "")
+    if name in NODE_COMMANDS:
+        require_node_support()
+    elif name in UNIX_COMMANDS:
+        require_unix(f"`quorate {name}`")
 
 
 def _run_plain(app: typer.Typer, words: Sequence[str], invocation: Invocation) -> bool:

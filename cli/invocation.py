@@ -14,10 +14,9 @@ from typing import TYPE_CHECKING, TypeVar
 from quorate.cli import output
 from quorate.cli.exits import HintedError, UsageError
 from quorate.errors import NotLeader, QuorateError, Unavailable
+from quorate.platforms import new_fast_loop
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
-
     from quorate.cluster.client import Client
     from quorate.cluster.local import LocalCluster
     from quorate.cluster.security.tls.credentials import Credentials
@@ -199,8 +198,8 @@ class Invocation:
     def with_client(self, work: "Callable[[Client], Awaitable[T]]", *, heavy: bool = False, only_named: bool = False) -> T:
         """Connects a client, calls `work` with the client, closes the client, and returns the result of `work`.
 
-        If `heavy` is true, the call runs on uvloop, which is faster than asyncio's event loop but slow to import. If `only_named` is true
-        and the user specified endpoints, the client connects only to those endpoints.
+        If `heavy` is true, the call runs on uvloop where that exists. It is faster than asyncio's event loop but slow to import. If
+        `only_named` is true and the user specified endpoints, the client connects only to those endpoints.
         """
         import asyncio
 
@@ -212,13 +211,7 @@ class Invocation:
                 return await work(client.group(self.group) if self.group else client)
 
         try:
-            with asyncio.Runner(loop_factory=_fast_loop if heavy else None) as runner:
+            with asyncio.Runner(loop_factory=new_fast_loop if heavy else None) as runner:
                 return runner.run(working())
         except QuorateError as error:
             raise HintedError(error, self.hint(error)) from None
-
-
-def _fast_loop() -> "AbstractEventLoop":
-    import uvloop
-
-    return uvloop.new_event_loop()

@@ -37,6 +37,7 @@ from quorate.cluster.node.node import Node
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Address
 from quorate.errors import BadRequest
+from quorate.platforms import require_node_support
 from quorate.protocols.core import Configuration, Core, Idling, Recovered
 from quorate.protocols.raft import RaftOptions, raft
 
@@ -76,6 +77,7 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
 
     Raises:
         BadRequest: An argument is invalid.
+        UnsupportedPlatform: The system is Windows, which cannot run a node.
 
     Example:
         ```python
@@ -94,6 +96,7 @@ class EmbeddedClient(Client):
     """The client that `embedded` returns. Its node runs from `start` until `close`."""
 
     def __init__(self, data: Path, *, timeout: float, exactly_once: bool, quota_mib: int | None = None) -> None:
+        require_node_support()
         try:
             self._store_settings = load_values(StoreConfig, {"quota_mib": quota_mib})
         except ValueError as error:

@@ -57,6 +57,7 @@ from .errors import (
     TooLarge as TooLarge,
     Unavailable as Unavailable,
     Uncertain as Uncertain,
+    UnsupportedPlatform as UnsupportedPlatform,
 )
 from .primitives.backends.interface import Contender as Contender, LockHandle as LockHandle, Backend as Backend, LockRequest as LockRequest
 from .primitives.backends.memory import InMemoryBackend as InMemoryBackend

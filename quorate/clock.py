@@ -1,11 +1,12 @@
 """Clocks and timers, including the system clocks, a skewed clock for fault injection, and a manual clock for tests.
 
 Other modules do not import `time`. An import contract in pyproject.toml enforces this rule and lists the standalone modules that are
-exempt. Leases and elections use the boot clock (CLOCK_BOOTTIME), which is monotonic and keeps counting while the machine is suspended.
+exempt. Leases and elections use the boot clock, which is monotonic and keeps counting while the machine is suspended.
 
 asyncio is imported only where it is used, because commands such as `quorate logs` load this module and need no event loop.
 """
 
+import sys
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -22,10 +23,14 @@ if TYPE_CHECKING:
 NS_PER_MS, NS_PER_S = 1_000_000, 1_000_000_000
 TIMEOUT_S_MAX = 24 * 3600.0
 """The maximum timeout in seconds. A longer timeout is rejected, because the caller probably meant milliseconds."""
-_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 # These are aliases rather than wrappers, because they are called on hot paths.
-boot_ns = partial(time.clock_gettime_ns, _BOOTTIME)
+boot_ns: Callable[[], int]
+if sys.platform != "win32" and hasattr(time, "clock_gettime_ns"):
+    # macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC counts the time asleep, unlike that of Linux and unlike `time.monotonic`.
+    boot_ns = partial(time.clock_gettime_ns, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+else:
+    boot_ns = time.perf_counter_ns  # On Windows this is QueryPerformanceCounter, which counts the time in standby and hibernation.
 monotonic = time.monotonic
 perf_counter = time.perf_counter
 perf_counter_ns = time.perf_counter_ns
@@ -44,7 +49,7 @@ def utc_now() -> datetime:
 
 def utc_date(at_unix_s: float) -> str:
     """Returns the UTC date of a Unix timestamp, such as "2031-04-09"."""
-    return time.strftime("%F", time.gmtime(at_unix_s))
+    return time.strftime("%Y-%m-%d", time.gmtime(at_unix_s))
 
 
 class Clock(Protocol):
@@ -91,13 +96,13 @@ class PreciseTiming(Protocol):
 
 
 class BootClock:
-    """A clock that reads the machine's CLOCK_BOOTTIME."""
+    """A clock that reads the machine's boot clock, which keeps counting while the machine is suspended."""
 
     def now_ms(self) -> int:
-        return time.clock_gettime_ns(_BOOTTIME) // 1_000_000
+        return boot_ns() // 1_000_000
 
     def now_ns(self) -> int:
-        return time.clock_gettime_ns(_BOOTTIME)
+        return boot_ns()
 
 
 class LoopTiming:

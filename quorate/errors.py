@@ -12,6 +12,7 @@
     │   ├── Compacted            the revision has been compacted
     │   ├── LeaseNotFound        the lease has expired, was revoked, or was never granted
     │   ├── BadRequest           the request is malformed or invalid; do not retry it
+    │   ├── UnsupportedPlatform  the feature does not exist on this operating system
     │   └── Unavailable          there is no leader, or no node responded; nothing was sent
     └── not definite
         ├── Uncertain            the operation may have taken effect, or may still do so
@@ -134,6 +135,10 @@ class LeaseNotFound(QuorateError):
 
 class BadRequest(QuorateError):
     """The request is malformed or invalid. Retrying it will not help."""
+
+
+class UnsupportedPlatform(QuorateError):
+    """The feature does not exist on this operating system. For example, Windows cannot run a node. The message names an alternative."""
 
 
 class Unavailable(QuorateError):

@@ -151,7 +151,8 @@ def create(
         with new_file(Path(file).absolute()) as new:
             write_to(new)
             new.seek(0)
-            os.nice(NICENESS)
+            if sys.platform != "win32":
+                os.nice(NICENESS)
             made = verify(new.read, file)
         _show(file, made, json=invocation.json)
         contents = made.contents
@@ -170,7 +171,7 @@ def _protect_standard_output() -> None:
     except OSError:  # Standard output has no file descriptor.
         return
     mode = os.fstat(descriptor).st_mode
-    if stat.S_ISREG(mode) and mode & 0o077:
+    if sys.platform != "win32" and stat.S_ISREG(mode) and mode & 0o077:
         try:
             os.fchmod(descriptor, stat.S_IMODE(mode) & 0o700)
         except OSError as error:

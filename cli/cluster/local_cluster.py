@@ -26,6 +26,7 @@ from quorate.cli.options import common_options
 from quorate.cli.output import Json
 from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.overview.polling import view_local, view_started
+from quorate.platforms import existing_signals
 from quorate.text import counted
 from quorate.units import LENGTH_MAX
 
@@ -43,7 +44,7 @@ ENGINE_HELP = (
     "The consensus engine of a new cluster: raft, zab, kraft, multipaxos or fastpaxos. logship is also accepted, but it is not "
     "a consensus engine and can lose acknowledged writes.  [default: raft]"
 )
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = existing_signals("SIGINT", "SIGTERM", "SIGHUP")
 
 
 class _StopRequested(BaseException):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorate.cli.exits import UsageError
 from quorate.cluster.node.process.startup import hiding_module
 from quorate.cluster.node.process.termination import exit_when_stdin_closes
+from quorate.platforms import require_node_support
 
 if TYPE_CHECKING:
     from quorate.cluster.config.loading import LoadedConfig
@@ -66,6 +67,7 @@ def load_config(options: NodeOptions) -> "LoadedConfig":
 
 def run_node(options: NodeOptions) -> int:
     """Runs a node until it is stopped, and returns the exit code."""
+    require_node_support()
     if options.until_stdin_closes:
         exit_when_stdin_closes()
     # If Rich and Pygments are available, structlog imports them to render tracebacks. A node logs plain tracebacks and needs neither.

@@ -14,6 +14,7 @@ from quorate.cli.output import Column, Json
 from quorate.cli.primitives.locks import CommandExit
 from quorate.cluster.node.process.hangup import surviving_hangup
 from quorate.errors import BadRequest, QuorateError
+from quorate.platforms import USE_WSL, require_unix
 from quorate.text import visible
 from quorate.units import parse_whole_duration
 
@@ -91,6 +92,7 @@ def register(
                 return await run_bound(command, environment=os.environ, signals=signals)
 
     try:
+        require_unix("running a registered command", f"use `Registration` in Python, or {USE_WSL}")
         code = invocation.with_client(work)
     except (HintedError, QuorateError) as raised:
         error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")

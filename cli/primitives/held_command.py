@@ -18,6 +18,7 @@ from types import TracebackType
 from typing import NamedTuple
 
 from quorate.clock import BootClock
+from quorate.cluster.local.process import is_paused
 from quorate.primitives.backends.keys.recipe import KeyHandle
 
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
@@ -156,9 +157,8 @@ def _resume_if_stopped(command: int) -> None:
     The shell is not notified of the suspension, so it does not regain control of the terminal. If the command stayed suspended, the
     terminal would hang.
     """
-    with suppress(ChildProcessError):  # The command has exited.
-        if os.waitid(os.P_PID, command, os.WSTOPPED | os.WNOHANG) is not None:
-            _signal(command, signal.SIGCONT)
+    if is_paused(command):
+        _signal(command, signal.SIGCONT)
 
 
 @contextmanager
@@ -179,7 +179,8 @@ def _start(
     def prepare() -> None:
         # The guard is notified before the exec, because the parent may be killed at any moment.
         os.write(guard, b"%d %d %d\n" % (os.getpid(), *deadlines))
-        _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        if sys.platform == "linux":  # Elsewhere, only the guard kills the command when this process dies.
+            _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:
             os._exit(128 + signal.SIGKILL)  # The parent died before the death signal was set up.
         if takes_terminal:

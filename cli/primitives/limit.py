@@ -104,9 +104,14 @@ def _exec(command: list[str]) -> None:
     caller.
     """
     sys.stdout.flush()
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would otherwise inherit that setting.
     try:
-        os.execvp(command[0], command)
+        if sys.platform == "win32":  # There, `os.execvp` starts a new process and exits without waiting for it.
+            import subprocess
+
+            raise ExitWith(subprocess.call(command))
+        else:  # noqa: RET506  # mypy needs the branch.
+            signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # Python ignores SIGPIPE, and the command would otherwise inherit that setting.
+            os.execvp(command[0], command)
     except OSError as error:
         output.error_line(f"error: {command[0]}: {system_error(error)}")
         raise ExitWith(CommandExit.NOT_FOUND if isinstance(error, FileNotFoundError) else CommandExit.NOT_RUNNABLE) from None

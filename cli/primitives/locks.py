@@ -18,6 +18,7 @@ from quorate.cli.options import common_options
 from quorate.cli.output import Column, Json
 from quorate.clock import unix_ms
 from quorate.errors import BadRequest, QuorateError
+from quorate.platforms import USE_WSL, require_unix
 from quorate.primitives.errors import Busy
 from quorate.text import visible
 from quorate.units import format_duration
@@ -277,6 +278,7 @@ def _run(
                 await backend.sessions.close()
 
     try:
+        require_unix("running a command under a lock", f"use `Lock` or `Election` in Python, or {USE_WSL}")
         code = invocation.with_client(working)
     except (HintedError, QuorateError) as raised:
         error, hint = (raised.error, raised.hint) if isinstance(raised, HintedError) else (raised, "")

@@ -5,7 +5,6 @@ same syntax.
 """
 
 import asyncio
-import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import cache
@@ -21,6 +20,7 @@ from quorate.cli.option_values import with_value_parsers
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
 from quorate.inputs.values import folded
+from quorate.platforms import existing_signals
 from quorate.testkit.chaos.faults import units
 from quorate.testkit.chaos.faults.kinds import Fault, LinkFault, NodeFault
 from quorate.testkit.chaos.faults.vocabulary import SYNONYMS, VERBS, parse, usage
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from quorate.testkit.chaos.faults.injector import FaultInjector
 
 TTL = "30s"
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = existing_signals("SIGTERM", "SIGHUP")
 """The signals that are handled like Ctrl-C. A foreground command that receives one ends its fault and then exits."""
 
 

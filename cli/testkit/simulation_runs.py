@@ -1,6 +1,5 @@
 """Implements `quorate sim`: runs many seeds on a worker pool, or traces or shrinks one seed. The options are in simulation.py."""
 
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -14,6 +13,7 @@ from quorate.cli.testkit import seed_summary
 from quorate.cli.testkit.seed_summary import SeedTotals
 from quorate.cli.testkit.seeds import SeedJob, SeedOutcome, run_in_process, until
 from quorate.clock import monotonic, unix_ms
+from quorate.platforms import usable_core_count
 from quorate.testkit.engine_simulator.campaign import Result
 from quorate.testkit.engine_simulator.case import Case
 from quorate.testkit.engine_simulator.shrink import RUNS_MAX, ShrinkResult, shrink
@@ -49,10 +49,6 @@ def fresh_seed() -> int:
     return unix_ms()
 
 
-def cores() -> int:
-    return len(os.sched_getaffinity(0))
-
-
 @contextmanager
 def outcomes(job: SeedJob, seeds: Iterable[int], workers: int) -> Iterator[Iterator[SeedOutcome]]:
     """Provides an iterator that yields the outcome of each seed as it completes. With one worker, the seeds run in this process."""
@@ -66,7 +62,7 @@ def outcomes(job: SeedJob, seeds: Iterable[int], workers: int) -> Iterator[Itera
 def run_many(job: SeedJob, first: int, seeds: int | None, workers: int | None, seconds: float | None, *, small: bool, json: bool) -> None:
     """Runs consecutive seeds starting at `first`, and reports the results."""
     wanted: Iterable[int] = count(first) if seeds is None else range(first, first + seeds)
-    workers = min(workers or cores(), seeds or workers or cores())
+    workers = min(workers or usable_core_count(), seeds or workers or usable_core_count())
     totals, began, problem, interrupted = SeedTotals(job), monotonic(), None, False
     with progress(seconds or seeds or 1, silent=json) as show:
         try:

@@ -22,6 +22,7 @@ from quorate.cluster.storage.errors import WrongDirectory
 from quorate.cluster.storage.files import ReadOnlyFiles
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
+from quorate.platforms import require_unix
 from quorate.protocols.core import Kind, Recovered
 from quorate.protocols.core.values import original
 
@@ -62,6 +63,7 @@ def take_from_disk(
     contain user accounts, `before_secrets` is called before anything is written.
     """
     machines = groups_of_services()
+    require_unix("reading a node's data directory")
     files = ReadOnlyFiles()
     directory, identity = DataDirectory.examine(path, files)
     with directory:

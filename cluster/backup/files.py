@@ -8,7 +8,7 @@ from errno import EEXIST
 from pathlib import Path
 from typing import BinaryIO
 
-from quorate.cluster.storage.files import RealFiles
+from quorate.cluster.storage.system_calls import sync_directory, sync_file
 
 
 @contextmanager
@@ -23,12 +23,12 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
         with open(descriptor, "w+b") as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         _publish(partial, path)
     finally:
         with suppress(FileNotFoundError):
             os.unlink(partial)
-    RealFiles().sync_directory(str(path.parent))
+    sync_directory(str(path.parent))
 
 
 def _publish(partial: str, path: Path) -> None:

@@ -25,6 +25,7 @@ from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.storage.backups import BackupHeader, BackupReader, BackupWriter, GroupHeader
 from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.system_calls import sync_file
 
 FILE_MODE = 0o640
 """The permissions of the restored file, which match those of the other files in a data directory."""
@@ -49,7 +50,7 @@ def restore(read: Callable[[int], bytes], name: str, config: NodeConfig, *, with
             with open(partial, "xb", opener=lambda path, flags: os.open(path, flags, FILE_MODE)) as file:
                 origin = _copy_groups(backup, config, BackupWriter(file.write, backup.header), contents, with_users=with_users)
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             directory.record_restored(partial, origin, cluster=config.cluster, node=config.node, engine=config.engine)
         finally:
             with suppress(FileNotFoundError):

@@ -47,6 +47,7 @@ from quorate.errors import QuorateError
 from quorate.forks import call_in_forked_child
 from quorate.inputs.files import expand_path
 from quorate.inputs.values import merged
+from quorate.platforms import require_node_support
 
 READY_S = 30.0
 """The default readiness timeout. It is long enough for three Python processes to start and replay their logs on a busy two-core machine."""
@@ -140,7 +141,9 @@ class LocalCluster(RenamedMembers):
 
         Raises:
             LocalError: `nodes` is out of range, or the directory is unusable or already contains a cluster.
+            UnsupportedPlatform: The system is Windows, which cannot run a node.
         """
+        require_node_support()
         if not 1 <= nodes <= NODES_MAX:
             raise LocalError(f"nodes must be from 1 to {NODES_MAX} for a local cluster, got {nodes}")
         files = Directory(expand_path(directory, marker="cluster.json"))
@@ -168,7 +171,9 @@ class LocalCluster(RenamedMembers):
 
         Raises:
             NoLocalCluster: The directory does not contain a cluster.
+            UnsupportedPlatform: The system is Windows, which cannot run a node.
         """
+        require_node_support()
         files = Directory(expand_path(directory, marker="cluster.json"))
         files.read()
         return cls(files, attached=attached, command=command)

@@ -11,7 +11,6 @@
 """
 
 import contextlib
-import fcntl
 import json
 import os
 import shutil
@@ -24,6 +23,7 @@ from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import QuorateError
 from quorate.inputs.values import merged
+from quorate.platforms import lock_file
 
 FORMAT = 1
 NODES_MAX = 15
@@ -93,7 +93,7 @@ class NodeRecord:
     def paused(self) -> bool:
         """True if the node's process is paused by SIGSTOP."""
         identity = self.identity
-        return identity is not None and self.running and is_paused(identity)
+        return identity is not None and self.running and is_paused(identity.pid)
 
 
 @dataclass(slots=True)
@@ -264,7 +264,7 @@ class Directory:
         except OSError as error:
             raise LocalError(f"{self.path}: {error.strerror}; choose another directory with --data") from None
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX)
+            lock_file(handle, wait=True)
             yield
         finally:
             os.close(handle)
@@ -273,7 +273,7 @@ class Directory:
         """Acquires the `quorate up` lock for this directory. The lock is held until `release_up_lock` is called or this process exits."""
         handle = os.open(self.path / "up.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(handle, wait=False)
         except BlockingIOError:
             os.close(handle)
             raise LocalError(
@@ -305,7 +305,7 @@ class Directory:
         except OSError:
             return False
         try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(handle, wait=False)
         except BlockingIOError:
             return True
         finally:

@@ -5,20 +5,20 @@ machine-wide by a symbolic link that is named after the port. The link points to
 lasts as long as that file exists.
 """
 
-import fcntl
 import os
 import random
 import socket
 from pathlib import Path
 
 from quorate.errors import QuorateError
+from quorate.platforms import lock_file
 
 PORTS = range(21_000, 32_000)
-"""The range from which ports are allocated. It is below the Linux ephemeral range, which starts at 32768, so outgoing connections never
-take a reserved port.
+"""The range from which ports are allocated. It is below the ephemeral ranges of Linux (from 32768) and macOS (from 49152), so outgoing
+connections never take a reserved port.
 """
 ATTEMPTS_MAX = 10_000
-RESERVATIONS = Path(f"/tmp/quorate-ports-{os.getuid()}")
+RESERVATIONS = Path(f"/tmp/quorate-ports-{os.getuid() if hasattr(os, 'getuid') else ''}")
 """The directory of reservations. It is shared across the machine and does not depend on TMPDIR."""
 
 
@@ -33,7 +33,7 @@ def free_ports(count: int, owner: Path) -> list[int]:
     RESERVATIONS.mkdir(mode=0o700, exist_ok=True)
     lock = os.open(RESERVATIONS, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        lock_file(lock, wait=True)
         found: list[int] = []
         # Choose ports at random, because other users of the machine have separate reservations.
         for port in random.SystemRandom().choices(PORTS, k=ATTEMPTS_MAX):

@@ -8,7 +8,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -40,7 +41,7 @@ def identity_of(pid: int) -> Identity | None:
     try:
         text = Path(f"/proc/{pid}/stat").read_text("utf-8", "replace")
     except OSError:
-        return None if Path("/proc/self/stat").exists() else _identity_by_ps(pid)
+        return None if _has_proc() else _identity_by_ps(pid)
     # The command name is in parentheses and can itself contain spaces and parentheses, so split at the last closing parenthesis.
     fields = text.rpartition(")")[2].split()
     # The main thread may have exited while other threads, which still hold sockets and locks, are shutting down.
@@ -50,16 +51,28 @@ def identity_of(pid: int) -> Identity | None:
 
 
 def process_of(config: Path) -> Identity | None:
-    """Finds the running process that was started with this configuration file. This works only on Linux."""
-    wanted = str(config).encode()
-    for path in Path("/proc").glob("[0-9]*"):
-        try:
-            # A node is a session leader, unlike a process that merely reads or edits the file.
-            if wanted in (path / "cmdline").read_bytes().split(b"\0") and os.getsid(pid := int(path.name)) == pid:
+    """Finds the running process that was started with this configuration file."""
+    for pid in _pids_with_argument(str(config)):
+        with suppress(OSError):  # The process has exited.
+            if os.getsid(pid) == pid:  # A node is a session leader, unlike a process that merely reads or edits the file.
                 return identity_of(pid)
-        except OSError:
-            continue  # The process has exited.
     return None
+
+
+def _pids_with_argument(argument: str) -> Iterator[int]:
+    if _has_proc():
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):  # The process has exited.
+                if os.fsencode(argument) in (path / "cmdline").read_bytes().split(b"\0"):
+                    yield int(path.name)
+    else:
+        for line in _ps("-A", "-ww", "-o", "pid=", "-o", "args=").splitlines():
+            if f" {argument} " in f"{line} ":
+                yield int(line.split()[0])
+
+
+def _has_proc() -> bool:
+    return Path("/proc/self/stat").exists()
 
 
 def _boot_id() -> str:
@@ -67,9 +80,19 @@ def _boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
 
 
+def _ps(*options: str) -> str:
+    """Runs `ps`, which is the source of facts about processes on macOS.
+
+    The start time is part of a process's identity, so its text must not depend on the caller's language or time zone. psutil is no
+    alternative, because it adjusts start times when the clock is set.
+    """
+    environment = {"PATH": os.defpath, "TZ": "UTC0", "LC_CTYPE": "UTF-8" if sys.platform == "darwin" else "C.UTF-8"}
+    # In its own session, `ps` is not interrupted by Ctrl-C. Its empty output would make a running node look stopped.
+    return os.fsdecode(subprocess.run(["ps", *options], env=environment, capture_output=True, check=False, start_new_session=True).stdout)
+
+
 def _identity_by_ps(pid: int) -> Identity | None:
-    """Identifies a process with `ps` on systems that have no /proc, such as macOS and BSD."""
-    shown = subprocess.run(["ps", "-o", "stat=,lstart=", "-p", str(pid)], capture_output=True, text=True, check=False).stdout.split()
+    shown = _ps("-o", "stat=", "-o", "lstart=", "-p", str(pid)).split()
     if not shown or shown[0].startswith("Z"):
         return None
     return Identity(pid, " ".join(shown[1:]))
@@ -79,10 +102,12 @@ def is_running(identity: Identity | None) -> bool:
     return identity is not None and identity_of(identity.pid) == identity
 
 
-def is_paused(identity: Identity) -> bool:
-    """Returns whether the process is paused by SIGSTOP."""
+def is_paused(pid: int) -> bool:
+    """Returns whether the process is paused by a signal, such as SIGSTOP."""
+    if not _has_proc():
+        return _ps("-o", "stat=", "-p", str(pid)).strip().startswith("T")
     try:
-        return Path(f"/proc/{identity.pid}/stat").read_text("utf-8", "replace").rpartition(")")[2].split()[0] == "T"
+        return Path(f"/proc/{pid}/stat").read_text("utf-8", "replace").rpartition(")")[2].split()[0] == "T"
     except OSError:
         return False
 

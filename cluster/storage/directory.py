@@ -51,8 +51,8 @@ START_TIME_SEPARATOR = "+"
 The time comes before `BACKUP_SEPARATOR`.
 """
 
-IGNORED_ENTRIES = ("lock", "lost+found")
-"""The file names that are ignored when checking whether a directory is empty."""
+IGNORED_ENTRIES = ("lock", "lost+found", ".DS_Store")
+"""The file names that are ignored when checking whether a directory is empty. The Finder of macOS creates .DS_Store."""
 
 Fields = Mapping[str, str | int | bool]
 
@@ -84,6 +84,7 @@ class DataDirectory:
         self._release: Callable[[], None] | None = release
         self._has_journal = False
         self._identity: Fields = {}
+        self._groups_by_lower_case: dict[str, str] = {}
 
     @property
     def cluster_id(self) -> str:
@@ -288,6 +289,14 @@ class DataDirectory:
     def snapshots_path(self, group: str) -> str:
         """Returns the directory of the group's SnapshotStore."""
         make_directory(self.files, self._path("snapshots"))
+        other = self._groups_by_lower_case.setdefault(group.lower(), group)
+        # By default, macOS ignores case in file names. Two groups in one directory would delete each other's snapshots.
+        if other != group and self.files.exists(self._path("SNAPSHOTS")):
+            raise WrongDirectory(
+                f"the file system of {self.path} ignores case, so it cannot store both of the groups {other!r} and {group!r}; "
+                "rename one of them, or use a case-sensitive volume",
+                path=self.path,
+            )
         return os.path.join(self.path, "snapshots", group)
 
     def _identify(self, cluster: str, node: str, engine: str, unix_ms: int) -> None:

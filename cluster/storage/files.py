@@ -4,16 +4,19 @@ Data becomes durable when `sync` or `write_synced` is called. A file's name beco
 directory. Paths are absolute, and errors are raised as OSError.
 """
 
-import fcntl
 import os
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from errno import EINVAL, ENOSYS, EOPNOTSUPP, EROFS
 
+from quorate.cluster.storage import system_calls
+from quorate.platforms import lock_file
+
 Buffer = bytes | bytearray | memoryview
 
-# The maximum number of buffers in one write call (IOV_MAX is 1024 on Linux). More buffers are joined first.
+# The maximum number of buffers in one write call (IOV_MAX is 1024 on Linux and macOS). More buffers are joined first.
 PIECES_MAX = 512
 # The file systems on which pwritev is known to honour RWF_DSYNC. Others, including 9p and some network and FUSE file systems, silently
 # ignore it.
@@ -50,7 +53,7 @@ class File(ABC):
 
     @abstractmethod
     def allocate(self, size: int) -> None:
-        """Reserves space up to `size` bytes, so that a full disk is detected immediately."""
+        """Extends the file to at least `size` bytes. On Linux this reserves the space, so that a full disk is detected immediately."""
 
     @abstractmethod
     def truncate(self, size: int) -> None: ...
@@ -178,13 +181,13 @@ class RealFile(File):
         self._write(pieces, offset, 0)
 
     def sync(self) -> None:
-        os.fdatasync(self._fd)
+        system_calls.sync_data(self._fd)
 
     def write_synced(self, pieces: Sequence[Buffer], offset: int) -> None:
         # With one call instead of two, this thread releases and reacquires the GIL only once.
         if self._one_call is None:
             self._one_call = _supports_dsync(_file_system(self._fd))
-        if self._one_call:
+        if sys.platform == "linux" and self._one_call:
             try:
                 self._write(pieces, offset, os.RWF_DSYNC)
                 return
@@ -193,10 +196,10 @@ class RealFile(File):
                     raise
                 self._one_call = False  # The kernel does not support the flag, and nothing was written.
         self._write(pieces, offset, 0)
-        os.fdatasync(self._fd)
+        system_calls.sync_data(self._fd)
 
     def allocate(self, size: int) -> None:
-        os.posix_fallocate(self._fd, 0, size)
+        system_calls.allocate(self._fd, size)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
@@ -246,11 +249,7 @@ class RealFiles(Files):
         os.unlink(path)
 
     def sync_directory(self, directory: str) -> None:
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        system_calls.sync_directory(directory)
 
     def sync_method(self, directory: str) -> str:
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -258,12 +257,13 @@ class RealFiles(Files):
             file_system = _file_system(fd)
         finally:
             os.close(fd)
-        return f"{'RWF_DSYNC' if _supports_dsync(file_system) else 'fdatasync'} on {file_system or 'an unknown file system'}"
+        call = "RWF_DSYNC" if _supports_dsync(file_system) else system_calls.sync_data_call()
+        return f"{call} on {file_system or 'an unknown file system'}"
 
     def claim(self, path: str) -> Callable[[], None]:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(fd, wait=False)
         except BlockingIOError as taken:
             holder = os.pread(fd, 32, 0).decode(errors="replace").strip() or "unknown"
             os.close(fd)

@@ -209,9 +209,10 @@ def set_keepalive(transport: asyncio.BaseTransport, after_s: int) -> None:
         return
     with suppress(OSError):  # The connection is already closed, and its owner is about to be notified.
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        # These options exist on Linux. Other systems use their default timeouts.
+        # Only Linux has TCP_USER_TIMEOUT. Other systems apply their own timeout while sent data is unacknowledged.
         for name, value in (
             ("TCP_KEEPIDLE", after_s),
+            ("TCP_KEEPALIVE", after_s),  # This is the name of TCP_KEEPIDLE on macOS.
             ("TCP_KEEPINTVL", max(1, after_s // PROBE_COUNT)),
             ("TCP_KEEPCNT", PROBE_COUNT),
             ("TCP_USER_TIMEOUT", after_s * 1_000),

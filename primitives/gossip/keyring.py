@@ -22,6 +22,7 @@ from quorate.clock import unix_ms
 from quorate.errors import BadRequest
 from quorate.inputs.files import TEXT_BYTES_MAX, expand_path, read_bytes, read_lines
 from quorate.logs import application_logger
+from quorate.platforms import permissions_of_others
 
 MARK = b"\xc1"
 """The first byte of an encrypted packet. An unencrypted packet never begins with this byte, because no msgpack value does."""
@@ -103,7 +104,7 @@ def _cipher(key: bytes, salt: bytes) -> AESGCM:
 def _read_keys(path: str | os.PathLike[str]) -> list[bytes]:
     try:
         with open(expand_path(path), "rb") as file:
-            if os.fstat(file.fileno()).st_mode & 0o006:
+            if permissions_of_others(os.fstat(file.fileno()).st_mode) & 0o006:
                 raise BadRequest(f"the key file {path} is accessible to all users; run `chmod 600 {path}`")
             text = read_lines(BytesIO(read_bytes(file, bytes_max=TEXT_BYTES_MAX)), line_length_max=TEXT_BYTES_MAX, errors="replace")
             lines = [line.partition("#")[0].strip().encode() for line in text]

@@ -7,10 +7,11 @@ request arrived. A connection that is idle for IDLE_S is closed, so a peer that 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from errno import EADDRINUSE
+from errno import EACCES, EADDRINUSE
 from typing import Protocol, cast
 
 from quorate.cluster.wire.tcp import connect, join_address, resolve, split_address
+from quorate.platforms import ignore_undeliverable_datagrams
 
 FRAME_BYTES_MAX = 16 << 20
 """The maximum size of a frame. Even a full member list or a `Delta` message with shared data is far smaller."""
@@ -25,7 +26,7 @@ STREAMS_MAX = 500
 FRAMES_WAITING_MAX = 10
 """The maximum number of frames that are queued for one peer while the connection to it is being established."""
 PORTS_TRIED = 20
-"""The number of ports to try, because a port that is free for TCP may be in use for UDP."""
+"""The number of ports to try, because a port that is free for TCP may be in use for UDP, or reserved by Windows (EACCES)."""
 
 Receive = Callable[[str, bytes, bool], None]
 """The callback for incoming data. It takes the sender's address, the data, and whether the data arrived on a stream."""
@@ -71,9 +72,10 @@ class Sockets:
                 transport, _ = await loop.create_datagram_endpoint(lambda: Datagrams(self), local_addr=(host, port))
             except OSError as error:
                 self._server.close()
-                if wanted_port or error.errno != EADDRINUSE or tried == PORTS_TRIED - 1:
+                if wanted_port or error.errno not in (EADDRINUSE, EACCES) or tried == PORTS_TRIED - 1:
                     raise
                 continue
+            ignore_undeliverable_datagrams(transport)
             self._datagrams = transport
             return join_address(host, port)
         raise AssertionError("unreachable: the last attempt to bind a port must return or raise")

@@ -5,13 +5,13 @@ results.
 """
 
 import gc
-import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 from quorate.cluster.config.settings import TICK_MS
+from quorate.platforms import usable_core_count
 from quorate.testkit.comparison.engines import (
     REFERENCE,
     SimulatedEngine,
@@ -307,7 +307,7 @@ def simulate(steps: Sequence[Step], results: Results, show: ShowProgress, worker
     """Runs all steps and stores their measurements in `results`."""
     found: dict[Step, tuple[Cells, list[str]]] = {}
     done = 0.0
-    with _run_all(steps, min(workers or len(os.sched_getaffinity(0)), len(steps))) as answers:
+    with _run_all(steps, min(workers or usable_core_count(), len(steps))) as answers:
         for step, answer in answers:
             found[step] = answer
             done += step.weight

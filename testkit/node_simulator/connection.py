@@ -70,7 +70,7 @@ class SimulatedSocket:
         return -1  # There is no real file descriptor.
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
-        if (level, option) == (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
+        if (level, option) == (socket.IPPROTO_TCP, getattr(socket, "TCP_USER_TIMEOUT", None)):
             self._end.set_keepalive(value * MILLISECOND)
 
 

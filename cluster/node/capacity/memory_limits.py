@@ -4,12 +4,14 @@ Sources: cgroups(7), the kernel's Documentation/admin-guide/cgroup-v2.rst, proc_
 """
 
 import os
-import resource
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
+
+with suppress(ImportError):  # Windows lacks this module. It runs no node, but programs there may import `quorate.embedded`.
+    import resource
 
 LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}
 """The names of the files that hold memory limits, by cgroup file system type.

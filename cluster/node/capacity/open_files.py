@@ -5,17 +5,21 @@ that number is too close to the limit, the connection is refused. The remaining 
 connections.
 """
 
-import resource
 from asyncio import get_running_loop
 from contextlib import suppress
 
 from quorate.logs import logger
+
+with suppress(ImportError):  # Windows lacks this module. It runs no node, but programs there may import `quorate.embedded`.
+    import resource
 
 RESERVED_MAX = 1_000
 """The base number of file descriptors that are reserved and unavailable to client connections.
 
 One more descriptor per group is reserved for snapshot files. The total reserve is capped at a quarter of the open file limit.
 """
+MACOS_FILES_MAX = 10_240
+"""The limit on open files that every version of macOS grants (OPEN_MAX). Its hard limit is reported as unlimited, which is not true."""
 BACKLOG_MAX = 100
 RESERVED_PARTS = {"client": 1.0, "http": 0.75, "peer": 0.5}
 """For each port, the fraction of the reserved file descriptors that must stay free when the port accepts a connection.
@@ -28,11 +32,12 @@ WARNING_INTERVAL_S = 10.0
 
 
 def raise_limit() -> None:
-    """Raises the soft limit on open files to the hard limit. About a thousand clients would exhaust the usual soft limit of 1,024."""
+    """Raises the soft limit on open files to the hard limit. Clients would soon exhaust the usual soft limit of 1,024, or 256 on macOS."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        with suppress(ValueError, OSError):  # Some systems report "unlimited" but enforce a lower limit.
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    wanted = MACOS_FILES_MAX if hard == resource.RLIM_INFINITY else hard
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(ValueError, OSError):  # The kernel enforces a lower limit than it reports.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 class ConnectionLimit:

@@ -7,11 +7,14 @@ Quorate's own processes use this module. An embedded node leaves signal handling
 import os
 import signal
 import stat
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 STANDARD_OUTPUT, STANDARD_ERROR = 1, 2
+MACOS_PATH_BYTES_MAX = 1024
+"""The size of the buffer that F_GETPATH fills (MAXPATHLEN)."""
 LOG_MODE = 0o640
 """The permissions of a new log file. Audit records contain user names and keys, so the file is not world-readable."""
 
@@ -27,8 +30,9 @@ def block_signal() -> None:
 
     New threads and child processes inherit the signal mask, so SIGHUP cannot kill them either.
     """
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
-    _remember_log_path()
+    if hasattr(signal, "pthread_sigmask"):
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+        _remember_log_path()
 
 
 def log_to(path: "os.PathLike[str]") -> None:
@@ -65,9 +69,9 @@ def surviving_hangup() -> Iterator[None]:
     """Installs a SIGHUP handler that reopens the log file, for the duration of the `with` block.
 
     This is meant for servers other than nodes. No handler is installed if the server logs to a terminal, so such a server still exits when
-    the terminal closes.
+    the terminal closes. Windows has no SIGHUP.
     """
-    if os.isatty(STANDARD_ERROR) or threading.current_thread() is not threading.main_thread():
+    if not hasattr(signal, "SIGHUP") or os.isatty(STANDARD_ERROR) or threading.current_thread() is not threading.main_thread():
         yield
         return
 
@@ -91,7 +95,16 @@ def _remember_log_path() -> None:
         with suppress(OSError):
             found = os.fstat(STANDARD_ERROR)
             if stat.S_ISREG(found.st_mode) and found.st_nlink:
-                _log_path = os.readlink(f"/proc/self/fd/{STANDARD_ERROR}")
+                _log_path = _path_of(STANDARD_ERROR)
+
+
+def _path_of(descriptor: int) -> str:
+    if sys.platform == "darwin":
+        import fcntl
+
+        return os.fsdecode(fcntl.fcntl(descriptor, fcntl.F_GETPATH, bytes(MACOS_PATH_BYTES_MAX)).partition(b"\0")[0])
+    else:
+        return os.readlink(f"/proc/self/fd/{descriptor}")
 
 
 def _redirect(path: str, descriptors: list[int]) -> None:

@@ -9,8 +9,8 @@ import signal
 import threading
 from types import FrameType
 
-KILLED = 128 + signal.SIGKILL
-"""The exit status that shells and container engines report for a killed process."""
+KILLED = 137
+"""The exit status that shells and container engines report for a killed process: 128 plus the number of SIGKILL."""
 STOP_TIMEOUT_S = 20.0
 """How long a process is given to stop before it is killed."""
 

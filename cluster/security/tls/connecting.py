@@ -68,15 +68,21 @@ class Connector(NamedTuple):
         handshake directly would make uvloop log a traceback.
         """
         loop = asyncio.get_running_loop()
-        with connected:
+        try:
+            # The event loop gets the original. On Windows, it cannot use a duplicate of a socket that it has connected.
+            duplicate = connected.dup()
+        except OSError:
+            connected.close()
+            raise
+        with duplicate:
             handshaking = loop.create_task(
-                loop.create_connection(lambda: protocol, sock=connected.dup(), ssl=self.context, server_hostname=self.hosts[0])
+                loop.create_connection(lambda: protocol, sock=connected, ssl=self.context, server_hostname=self.hosts[0])
             )
             try:
                 await asyncio.wait([handshaking])
             except asyncio.CancelledError:
                 with suppress(OSError):
-                    connected.shutdown(socket.SHUT_RDWR)
+                    duplicate.shutdown(socket.SHUT_RDWR)
                 with suppress(OSError):
                     (await handshaking)[0].abort()
                 raise

@@ -14,6 +14,7 @@ from typing import Generic, NamedTuple, NoReturn, TypeVar
 
 from quorate.cluster.security.tls.pem import CERTIFICATE, KEY, PemFile
 from quorate.errors import BadRequest
+from quorate.platforms import permissions_of_others
 
 T = TypeVar("T")
 
@@ -62,7 +63,7 @@ class TlsFiles(NamedTuple):
                 chain, keys = PemFile.read(self.certificate, CERTIFICATE), PemFile.read(key, KEY)
                 with chain.for_openssl(chain.leaf_first()) as chain_file, keys.for_openssl(keys.of_kind(KEY)) as key_file:
                     context.load_cert_chain(chain_file, key_file, password=_refuse_passphrase)
-                if key.stat().st_mode & stat.S_IROTH:
+                if permissions_of_others(key.stat().st_mode) & stat.S_IROTH:
                     raise BadRequest(f"the key {key} is world-readable: run `chmod o-r {key}`")
         return context
 

@@ -215,6 +215,9 @@ def _set_low_water_mark(connection: socket.socket, byte_count: int) -> None:
 
 
 def _has_disconnected(accepted: socket.socket) -> bool:
+    """Returns True if the client has closed its end. Only Linux reports this while received data is still unread."""
+    if not hasattr(select, "POLLRDHUP"):
+        return False
     polling = select.poll()
     polling.register(accepted, select.POLLRDHUP)
     return bool(polling.poll(0))

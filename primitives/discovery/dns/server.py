@@ -29,6 +29,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.wire.tcp import join_address, split_address
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import application_logger
+from quorate.platforms import ignore_undeliverable_datagrams
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.discovery.directory import directory_of
@@ -270,6 +271,7 @@ class Datagrams(asyncio.DatagramProtocol):
 
     # The signature follows the asyncio documentation.
     def connection_made(self, transport: asyncio.DatagramTransport) -> None:  # type: ignore[override]
+        ignore_undeliverable_datagrams(transport)
         self._transport = transport
 
     def datagram_received(self, data: bytes, address: tuple[str, int]) -> None:

@@ -44,6 +44,7 @@ UNTESTED = {
     ("docs/guides/locks.md", "text"): "a deadlock, as an illustration",
     ("docs/operations/logging.md", "text"): "for logrotate and systemd",
     ("docs/reference/metrics.md", "yaml"): "for Prometheus",
+    ("docs/start/platforms.md", "powershell"): "for Windows, which is not available",
     ("examples/shop/README.md", "text"): "what tests/full/docker/test_shop.py gets, and checks",
 }
 

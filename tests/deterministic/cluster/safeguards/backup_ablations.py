@@ -91,7 +91,7 @@ ABLATIONS = {
     only_whole_files_get_their_name: {
         "WritesInPlace": Ablation([files], "new_file", lambda path: path.open("xb"), 0, "partial backup published"),
         "ReplacesFiles": Ablation([files], "_publish", os.replace, 0, "file replaced"),
-        "NoSync": Ablation([files], "os", SimpleNamespace(**vars(os) | {"fsync": lambda _: None}), 0, "backup not synced"),
+        "NoSync": Ablation([files], "sync_file", lambda _: None, 0, "backup not synced"),
         "ReadableBackup": Ablation([files], "tempfile", SimpleNamespace(mkstemp=readable_file), 0, "backup readable by others"),
     },
     logs_count_up_to_their_first_gap: {
