@@ -21,7 +21,7 @@ from msgpack import packb, unpackb
 from quorate.backoff import Backoff
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
-from quorate.transactions.actions.functions import Function
+from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.errors import RolledBack
@@ -90,7 +90,7 @@ class Action(ABC, Generic[P, T]):
     ) -> None:
         self.name = name
         """The action's name as stored in the log, for example "book", or "shop.reserve" for an action of the database "shop"."""
-        self._function: Function[T] = Function(function, role=f"action {name}", takes_session=self._takes_session)
+        self._function: Function[T] = as_function(function, role=f"action {name}", takes_session=self._takes_session)
         self._current = current
 
     def __repr__(self) -> str:
@@ -100,7 +100,7 @@ class Action(ABC, Generic[P, T]):
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
-        return Function(handler, role=f"the {kind} handler of {self.name}", takes_session=self._takes_session)
+        return as_function(handler, role=f"the {kind} handler of {self.name}", takes_session=self._takes_session)
 
     def described(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> str:
         """Formats a call in Python syntax, for use in error messages."""
@@ -265,9 +265,11 @@ class TccAction(CompensableAction[P, T]):
 
         async def work(session: object) -> None:
             if handler is not None:
+                if handler.runs_in_thread:  # See `Function.call`. Each of the handler's statements still has a timeout.
+                    limit.reschedule(None)
                 await handler(session, *args, **kwargs)
 
-        async with asyncio.timeout(HANDLER_TIMEOUT_S):
+        async with asyncio.timeout(HANDLER_TIMEOUT_S) as limit:
             await self._resource.run(branch, Operation.CONFIRM if commit else Operation.CANCEL, work)
         return BranchState.COMMITTED if commit else BranchState.ROLLED_BACK
 

@@ -52,7 +52,7 @@ class Function(Generic[T]):
     def __init__(self, function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> None:
         if not callable(function):
             raise BadRequest(f"{role} must be a function, got {function!r:.80}; pass the function itself, without calling it")
-        self.name = name_of(function)
+        self.name = self.__name__ = name_of(function)
         self._function = function
         self._role = role
         self._takes_session = takes_session
@@ -108,7 +108,7 @@ class Function(Generic[T]):
             with suppress(RuntimeError):  # The event loop has been closed.
                 loop.call_soon_threadsafe(ended.set)
 
-        future = self._threads.submit(copy_context().run, _call_and_wait, call)
+        future = self._threads.submit(copy_context().run, call_and_wait, call)
         future.add_done_callback(on_ended)
         try:
             await ended.wait()
@@ -135,6 +135,11 @@ class Function(Generic[T]):
             f"{self._role} receives an AsyncSession, but {self.name} is a synchronous function; declare it with `async def` and await the "
             f"session's methods, or call synchronous ORM code from it with `await session.run_sync(...)`"
         )
+
+
+def as_function(function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> Function[T]:
+    """Wraps a callable in a `Function`, unless it already is one. The synchronous API supplies its own subclass."""
+    return function if isinstance(function, Function) else Function(function, role=role, takes_session=takes_session)
 
 
 def name_of(function: Callable[..., object]) -> str:
@@ -171,7 +176,7 @@ def _returns_only_plain_values(function: Callable[..., object]) -> bool:
     )
 
 
-def _call_and_wait(call: Callable[[], object]) -> object:
+def call_and_wait(call: Callable[[], object]) -> object:
     """Calls the function. If the function returns a `concurrent.futures.Future`, as some broker clients do, also waits for that future."""
     result = call()
     return result.result() if isinstance(result, Future) else result

@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from typing import Generic, TypeVar
 
 from quorate.errors import Overloaded, Unavailable, Uncertain
-from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function
+from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function, as_function
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 
 C = TypeVar("C")
@@ -81,7 +81,7 @@ class Destination:
     def __init__(self, publisher: Publisher | Publish) -> None:
         self._publisher = publisher if isinstance(publisher, Publisher) else None
         publish = publisher.publish if isinstance(publisher, Publisher) else publisher
-        self._publish: Function[object] = Function(publish, role="the publisher of an outbox")
+        self._publish: Function[object] = as_function(publish, role="the publisher of an outbox")
         self._free_threads = asyncio.Semaphore(THREAD_COUNT_MAX)
         self._calls: dict[str, asyncio.Task[object]] = {}
         """The `publish` calls that run in worker threads, keyed by message id. A call is kept until an attempt has read its result."""
@@ -124,7 +124,8 @@ class Destination:
         for call in self._calls.values():
             call.cancel()
         if self._publisher is not None:
-            await Function[None](self._publisher.close, role="the close method of a publisher")()
+            close: Function[None] = as_function(self._publisher.close, role="the close method of a publisher")
+            await close()
 
 
 class Broker(Publisher, Generic[C]):

@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from weakref import WeakSet
 
@@ -54,18 +54,33 @@ class Connections:
             raise self.bad(error.message) from None
         self.sessions: Sessions | None = None
         """The application's own session factory, if it has one."""
+        self.check_first: Callable[[AsyncConnection], Awaitable[None]] | None = None
+        """A check that a connection must pass before any connection is used. It is removed once it has succeeded."""
+        self.on_close: Callable[[], Awaitable[None]] | None = None
         install(self.engine)
         self.dialect.install(self.engine)
 
     async def close(self) -> None:
         if self._is_own_engine:
             await self.engine.dispose()
+        if self.on_close is not None:
+            await self.on_close()
 
     async def connect(self, *, timeout: float) -> AsyncConnection:
         """Returns a connection, or raises Unavailable with the reason."""
         try:
             async with asyncio.timeout(timeout):
-                return await self.engine.connect()
+                connection = await self.engine.connect()
+                if self.check_first is not None:
+                    try:
+                        await self.check_first(connection)
+                    except BaseException:
+                        await discard(connection)
+                        raise
+                    self.check_first = None
+                return connection
+        except QuorateError:
+            raise
         except (TimeoutError, PoolTimeout):
             raise Unavailable(
                 f"{self}: timed out after {timeout:g} s waiting for a connection; the database is unreachable, or all connections "

@@ -174,6 +174,16 @@ class OpenTransaction:
             self.stage = Stage.REVOKED
             await discard(self.connection)
 
+    async def time_out(self) -> None:
+        """Releases the transaction's locks by closing its connection. This is for a thread that is still busy at the deadline.
+
+        The session is not touched, because the thread may be using it. The owner still has to call `rollback`.
+        """
+        if self.stage is Stage.OPEN:
+            self.stage, self._end_reason = Stage.GIVEN_UP, "the transaction timed out and was rolled back"
+            with suppress(Exception):
+                await self.connection.invalidate()
+
     def check(self) -> None:
         """Raises Refused if the transaction has ended. This check prevents the application from using an ended transaction."""
         if self.stage is Stage.OPEN and self._has_begun and not self._end_reason and self._dialect.has_left_transaction(*self._driver):

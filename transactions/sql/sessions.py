@@ -14,6 +14,11 @@ from sqlalchemy.orm import Session, sessionmaker
 from quorate.errors import BadRequest
 
 MAKERS = (async_sessionmaker, sessionmaker)
+JOINING = {"join_transaction_mode": "rollback_only", "twophase": False}
+"""The options of a session that joins a transaction.
+
+With another join_transaction_mode, closing the session would discard its writes, or its commit() would end the transaction.
+"""
 
 
 def plain_session(connection: AsyncConnection) -> AsyncSession:
@@ -47,13 +52,16 @@ class Sessions:
     def joining(self, connection: AsyncConnection) -> AsyncSession:
         """Returns a session that joins the transaction that is open on `connection`."""
         binds = {key: connection if bind is connection.engine else bind for key, bind in (self._factory.kw.get("binds") or {}).items()}
-        # With another join_transaction_mode, closing the session would discard its writes, or its commit() would end the transaction.
-        session: AsyncSession = self._factory(bind=connection, binds=binds, join_transaction_mode="rollback_only", twophase=False)
-        event.listen(session.sync_session, "after_begin", _refuse_other_connections, insert=True)
+        session: AsyncSession = self._factory(bind=connection, binds=binds, **JOINING)
+        refuse_other_connections(session.sync_session)
         return session
 
 
-def _refuse_other_connections(session: Session, transaction: object, connection: Connection) -> None:
+def refuse_other_connections(session: Session) -> None:
+    event.listen(session, "after_begin", _check_connection, insert=True)
+
+
+def _check_connection(session: Session, transaction: object, connection: Connection) -> None:
     if connection is not session.bind:
         raise BadRequest(
             "the session's `binds` option or get_bind() method chose a connection outside the transaction. Writes on that "

@@ -1,4 +1,4 @@
-"""Creates an AsyncEngine from a database URL in the form that hosting providers issue.
+"""Creates engines from a database URL in the form that hosting providers issue.
 
 A security parameter is either honoured or refused, never ignored. Sources: "Connection Strings" in the libpq manual, and "Command Options
 for Encrypted Connections" in the MySQL manual.
@@ -6,11 +6,12 @@ for Encrypted Connections" in the MySQL manual.
 
 import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 from urllib.parse import unquote, urlencode
 
-from sqlalchemy import event
+from sqlalchemy import create_engine, event
 from sqlalchemy.engine import URL, Engine, make_url
 from sqlalchemy.engine import Dialect as EngineDialect
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError
@@ -26,6 +27,12 @@ MARIADB = MariaDB()
 POSTGRESQL = PostgreSQL()
 DIALECTS: Mapping[str, Dialect] = {"postgresql": POSTGRESQL, "mariadb": MARIADB, "mysql": MARIADB, "sqlite": SQLite()}
 """The supported dialects, by SQLAlchemy's backend name."""
+SYNC_DRIVERS = {
+    "PostgreSQL": {"psycopg": "psycopg[binary]", "psycopg2": "psycopg2-binary"},
+    "MariaDB": {"pymysql": "pymysql", "mysqldb": "mysqlclient"},
+    "SQLite": {"pysqlite": "pysqlite3"},
+}
+"""The synchronous drivers of each dialect in order of preference, with the packages that provide them."""
 ALIASES = {"postgres": "postgresql", "mysql2": "mysql"}
 OTHER_CLIENTS = frozenset({"connection_limit", "pool_timeout", "reconnect", "supa"})
 """The URL parameters that are ignored. Hosting providers add them for Prisma, for Rails or for usage statistics."""
@@ -46,20 +53,69 @@ def supported(backend: str, driver: str) -> Dialect:
 def make_engine(database: object) -> AsyncEngine:
     """Creates an engine without connecting. Raises BadRequest if the URL is invalid or unsupported."""
     url = _parse(database)
-    backend, _, driver = url.drivername.partition("+")
-    backend = ALIASES.get(backend, backend)
+    backend, driver = _scheme(url)
     if not driver and backend in DIALECTS:
         driver = "psycopg" if backend == "postgresql" and _libpq_only(url) else next(iter(DIALECTS[backend].drivers))
     dialect = supported(backend, driver)
     url = url.set(drivername=f"{backend}+{driver}").difference_update_query(OTHER_CLIENTS)
-    try:
+    with _explaining(dialect.drivers[driver]):
         if dialect is POSTGRESQL:
             return _postgresql_engine(url, driver)
         if dialect is MARIADB:
-            return _mysql_engine(url, driver)
+            url, tls = _take_mysql_tls(url)
+            engine = create_async_engine(url, **MARIADB.engine_options)
+            _configure_mysql_tls(engine.sync_engine, tls)
+            return engine
         return create_async_engine(url, **dialect.engine_options)
+
+
+def with_async_driver(database: str | URL) -> URL:
+    """Returns the URL with its synchronous driver, or its default driver, replaced by the asynchronous driver that is most similar."""
+    url = _parse(database)
+    backend, driver = _scheme(url)
+    dialect = DIALECTS.get(backend)
+    if backend == "sqlite" and (url.database in (None, "", ":memory:", "file::memory:") or url.query.get("mode") == "memory"):
+        raise BadRequest("an in-memory SQLite database cannot be shared between connections; use a file, as in sqlite:///shop.db")
+    if dialect is not None and (not driver or driver in SYNC_DRIVERS[dialect.label]):
+        driver = "psycopg" if dialect is POSTGRESQL else next(iter(dialect.drivers))
+    supported(backend, driver)
+    return url.set(drivername=f"{backend}+{driver}")
+
+
+def make_sync_engine(database: str | URL) -> Engine:
+    """Creates a synchronous engine without connecting. An asynchronous driver in the URL is replaced by the default synchronous driver."""
+    url = _parse(database)
+    backend, given = _scheme(url)
+    dialect = DIALECTS[backend]
+    drivers = SYNC_DRIVERS[dialect.label]
+    driver = given if given in drivers else next(iter(drivers))
+    url = url.set(drivername=f"{backend}+{driver}").difference_update_query(OTHER_CLIENTS)
+    with _explaining(drivers[driver]):
+        if dialect is POSTGRESQL:
+            url, _ = _libpq_url(_without_asyncpg_parameters(url))
+            # Without named prepared statements, the engine also works behind a pooler.
+            return create_engine(url, connect_args=dict(WITHOUT_PREPARED_STATEMENTS.get(driver, {})), **dialect.engine_options)
+        if driver != "pymysql":  # mysqlclient interprets the TLS parameters itself, and rejects those that it does not know.
+            return create_engine(url, **dialect.engine_options)
+        url, tls = _take_mysql_tls(url)
+        engine = create_engine(url, **dialect.engine_options)
+        _configure_mysql_tls(engine, tls)
+        return engine
+
+
+def _scheme(url: URL) -> tuple[str, str]:
+    """Returns the backend and the driver that the URL names. The driver may be an empty string."""
+    backend, _, driver = url.drivername.partition("+")
+    return ALIASES.get(backend, backend), driver
+
+
+@contextmanager
+def _explaining(package: str) -> Iterator[None]:
+    """Translates the errors from creating an engine. `package` provides the engine's driver."""
+    try:
+        yield
     except (ImportError, NoSuchModuleError):
-        raise BadRequest(f'the database driver is not installed; run pip install "{dialect.drivers[driver]}"') from None
+        raise BadRequest(f'the database driver is not installed; run pip install "{package}"') from None
     except (ArgumentError, ValueError) as error:
         raise BadRequest(f"the URL has an invalid parameter: {error}") from None
 
@@ -149,16 +205,29 @@ def _libpq_only(url: URL) -> list[str]:
     ]
 
 
-def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
+def _libpq_url(url: URL) -> tuple[URL, bool | None]:
+    """Returns the URL in the form that libpq accepts, and whether the URL says that it leads to a pooler."""
     url, taken = _take(url, "pgbouncer", "dbname")
     url = url.set(database=taken.get("dbname"))
     if url.query.get("ssl") == "true":  # libpq accepts this spelling for compatibility with JDBC.
         url = url.difference_update_query(["ssl"]).update_query_dict({"sslmode": "require"})
     if url.query.get("sslmode", "prefer") not in SSL_MODES:
         raise BadRequest(f"sslmode must be one of {', '.join(SSL_MODES)}, got {url.query['sslmode']!r}")
+    return url, _is_true(taken["pgbouncer"]) if "pgbouncer" in taken else None
+
+
+def _without_asyncpg_parameters(url: URL) -> URL:
+    """Translates the parameters that only asyncpg knows. Those that merely tune asyncpg are removed."""
+    if url.query.get("ssl") in SSL_MODES:
+        url = url.update_query_dict({"sslmode": str(url.query["ssl"])}).difference_update_query(["ssl"])
+    return url.difference_update_query(["timeout", "command_timeout", "statement_cache_size", "prepared_statement_cache_size"])
+
+
+def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
+    url, is_pooled = _libpq_url(url)
     url, arguments = _asyncpg_arguments(url) if driver == "asyncpg" else (url, {})
     engine = create_async_engine(url, connect_args=arguments, **POSTGRESQL.engine_options)
-    _adapt_to_pooler(engine, _is_true(taken["pgbouncer"]) if "pgbouncer" in taken else None)
+    _adapt_to_pooler(engine, is_pooled)
     return engine
 
 
@@ -217,17 +286,19 @@ NEEDS_TLS = (2061, 3159)
 """The error numbers that mean that TLS is required, either by caching_sha2_password or by require_secure_transport."""
 
 
-def _mysql_engine(url: URL, driver: str) -> AsyncEngine:
+def _take_mysql_tls(url: URL) -> tuple[URL, dict[str, str]]:
+    """Removes the TLS parameters from the URL, and returns their values by normalized name."""
     spelled = {name: plain for name in url.query if (plain := re.sub("[-_]", "", name).lower()) in MYSQL_TLS}
     url, taken = _take(url, *spelled)
-    tls = {spelled[name]: value for name, value in taken.items()}
+    return url, {spelled[name]: value for name, value in taken.items()}
+
+
+def _configure_mysql_tls(engine: Engine, tls: Mapping[str, str]) -> None:
     mode = _mysql_ssl_mode(tls)
-    engine = create_async_engine(url, **MARIADB.engine_options)
     if mode in (None, "PREFERRED"):
         _negotiate_tls(engine, _tls_context("REQUIRED", tls), is_preferred=mode is not None)
     elif mode != "DISABLED":
         _require_tls(engine, _tls_context(mode, tls))
-    return engine
 
 
 def _mysql_ssl_mode(tls: Mapping[str, str]) -> str | None:
@@ -268,25 +339,25 @@ def _tls_context(mode: str | None, tls: Mapping[str, str]) -> ssl.SSLContext:
     return context
 
 
-def _require_tls(engine: AsyncEngine, context: ssl.SSLContext) -> None:
-    @event.listens_for(engine.sync_engine, "do_connect")
+def _require_tls(engine: Engine, context: ssl.SSLContext) -> None:
+    @event.listens_for(engine, "do_connect")
     def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
         connection: Any = dialect.connect(*positional, **{**arguments, "ssl": context})
-        # aiomysql falls back to plain text if the server does not offer TLS.
-        if dialect.driver == "aiomysql" and not connection.driver_connection.server_capabilities & CLIENT_SSL:
+        # aiomysql and PyMySQL fall back to plain text if the server does not offer TLS.
+        if dialect.driver != "asyncmy" and not dialect.get_driver_connection(connection).server_capabilities & CLIENT_SSL:
             connection.close()
             raise ConnectionError("the URL requires TLS, which the server does not offer")
         return connection
 
 
-def _negotiate_tls(engine: AsyncEngine, context: ssl.SSLContext, *, is_preferred: bool) -> None:
+def _negotiate_tls(engine: Engine, context: ssl.SSLContext, *, is_preferred: bool) -> None:
     """Makes the engine negotiate TLS, which the drivers cannot do themselves.
 
     With `is_preferred`, each connection tries TLS first and falls back to plain text. Otherwise, TLS is used only if the server requires
     it.
     """
 
-    @event.listens_for(engine.sync_engine, "do_connect")
+    @event.listens_for(engine, "do_connect")
     def connect(dialect: EngineDialect, record: object, positional: list[Any], arguments: dict[str, Any]) -> Any:
         encrypted = {**arguments, "ssl": context}
         try:

@@ -105,7 +105,7 @@ def documented_like(original: Callable[..., object]) -> Callable[[F], F]:
     return document
 
 
-def _like(method: Callable[..., object], wrapper: Callable[..., object], returns: object = None) -> Any:
+def like(method: Callable[..., object], wrapper: Callable[..., object], returns: object = None) -> Any:
     # `functools.wraps` would set `__wrapped__`, from which decorators and frameworks conclude that the method must be awaited.
     signature = inspect.signature(method)
     vars(wrapper)["__signature__"] = signature if returns is None else signature.replace(return_annotation=returns)
@@ -120,7 +120,7 @@ def blocking(method: Callable[Concatenate[T, P], Awaitable[V]]) -> Callable[Conc
     def wrapper(self: Wrapper[T], /, *args: object, **kwargs: object) -> object:
         return run(partial(getattr(self._inner, name), *args, **kwargs))
 
-    return cast("Callable[Concatenate[Wrapper[T], P], V]", _like(method, wrapper))
+    return cast("Callable[Concatenate[Wrapper[T], P], V]", like(method, wrapper))
 
 
 def on_loop(method: Callable[Concatenate[T, P], V]) -> Callable[Concatenate[Wrapper[T], P], V]:
@@ -130,7 +130,7 @@ def on_loop(method: Callable[Concatenate[T, P], V]) -> Callable[Concatenate[Wrap
     def wrapper(self: Wrapper[T], /, *args: object, **kwargs: object) -> object:
         return run_on_loop(partial(getattr(self._inner, name), *args, **kwargs))
 
-    return cast("Callable[Concatenate[Wrapper[T], P], V]", _like(method, wrapper))
+    return cast("Callable[Concatenate[Wrapper[T], P], V]", like(method, wrapper))
 
 
 def iterating(method: Callable[Concatenate[T, P], AsyncIterator[V]]) -> Callable[Concatenate[Wrapper[T], P], Generator[V, None, None]]:
@@ -141,7 +141,7 @@ def iterating(method: Callable[Concatenate[T, P], AsyncIterator[V]]) -> Callable
         return iterate(lambda: getattr(self._inner, name)(*args, **kwargs))
 
     returns = cast(Any, Generator)[inspect.signature(method).return_annotation.__args__[0], None, None]
-    return cast("Callable[Concatenate[Wrapper[T], P], Generator[V, None, None]]", _like(method, wrapper, returns))
+    return cast("Callable[Concatenate[Wrapper[T], P], Generator[V, None, None]]", like(method, wrapper, returns))
 
 
 def iterate(make: Callable[[], AsyncIterator[T]]) -> Generator[T, None, None]:

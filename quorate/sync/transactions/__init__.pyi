@@ -1,0 +1,27 @@
+# The public names of `quorate.sync.transactions`. Type checkers read this list, and so does __init__.py at run time.
+
+from quorate.sync.transactions.coordinator import Coordinator as Coordinator
+from quorate.sync.transactions.database import Database as Database
+from quorate.sync.transactions.keys import Keys as Keys
+from quorate.sync.transactions.messages import TopicMessage as TopicMessage
+from quorate.sync.transactions.transaction import JoinedTransaction as JoinedTransaction, Transaction as Transaction
+
+# Errors, records and publishers are the same objects in both APIs.
+from quorate.transactions import (
+    Closed as Closed,
+    InDoubt as InDoubt,
+    JetStream as JetStream,
+    Kafka as Kafka,
+    MessageRejected as MessageRejected,
+    Mixed as Mixed,
+    NotJoined as NotJoined,
+    NoTransaction as NoTransaction,
+    OutboxMessage as OutboxMessage,
+    Outcome as Outcome,
+    RabbitMQ as RabbitMQ,
+    RedisStreams as RedisStreams,
+    Refused as Refused,
+    RolledBack as RolledBack,
+    RollingBack as RollingBack,
+    branch_key as branch_key,
+)

@@ -1,0 +1,279 @@
+"""Defines the synchronous `Coordinator`."""
+
+import os
+from collections.abc import Callable, Generator, Iterable
+from contextlib import closing
+from functools import partial
+from secrets import token_hex
+from types import TracebackType
+from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar, overload
+
+from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.errors import BadRequest
+from quorate.sync.bridge.calls import clean_up, run
+from quorate.sync.bridge.runtime import current_runtime
+from quorate.sync.bridge.wrappers import documented_like, iterate
+from quorate.sync.client import Client
+from quorate.sync.transactions.actions import Action
+from quorate.sync.transactions.keys import Keys
+from quorate.sync.transactions.lifetime import Declared, Lifetime
+from quorate.sync.transactions.messages import TopicMessage
+from quorate.sync.transactions.transaction import JoinedTransaction, Transaction, in_transaction
+from quorate.transactions.api import coordinator_client as aio
+from quorate.transactions.errors import Outcome
+from quorate.transactions.log import CALL_TIMEOUT_S
+from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import Session
+
+    from quorate.sync.transactions.database import Database
+    from quorate.sync.transactions.engines import Source
+
+P = ParamSpec("P")
+T = TypeVar("T")
+S = TypeVar("S", bound="Session")
+Mode = Literal["xa", "at", "local"]
+
+
+class Coordinator:
+    """The entry point for distributed transactions in synchronous code. See `quorate.transactions.Coordinator`.
+
+    Create the coordinator and declare its databases and actions at import time. It starts on first use, and is closed at the end of a
+    `with` block, by `close`, or at interpreter exit. All threads can share it. A forked child process gets connections of its own.
+
+    Args:
+        endpoints: The client addresses of a cluster, or a `quorate.sync.Client`. If this is None, an embedded coordinator runs in this
+            process.
+        data: The directory for the log of an embedded coordinator. Only one process can use it at a time.
+        make_id: A function that returns the given number of random bytes as hexadecimal digits. Tests can replace it to get reproducible
+            ids.
+
+    Example:
+        ```python
+        coordinator = Coordinator("127.0.0.1:7001")
+        bank = coordinator.database("bank", "postgresql://...", mode="xa")
+        shop = coordinator.database("shop", "mariadb://...", mode="xa")
+
+        with coordinator.begin(timeout=10):
+            with bank.session() as session:
+                session.execute(debit)
+            with shop.session() as session:
+                session.execute(credit)
+        ```
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | Client | None = None,
+        *,
+        data: str | os.PathLike[str] = aio.DATA,
+        make_id: Callable[[int], str] = token_hex,
+    ) -> None:
+        if not isinstance(endpoints, str | Client | Iterable | None):
+            raise BadRequest(f"endpoints must be addresses, a client from quorate.sync.connect, or None, got {endpoints!r:.80}")
+        cluster = endpoints if isinstance(endpoints, str | Client | None) else list(endpoints)
+        self._lifetime = Lifetime(
+            lambda: aio.Coordinator(cluster._inner if isinstance(cluster, Client) else cluster, data=data, make_id=make_id)
+        )
+
+    # Declarations
+
+    @overload
+    def database(self, name: str, url: "Source", *, mode: Mode) -> "Database[Session]": ...
+
+    @overload
+    def database(self, name: str, url: Callable[..., S], *, mode: Mode) -> "Database[S]": ...
+
+    @overload
+    def database(self, name: str, url: "Source", *, mode: Mode, sessionmaker: Callable[..., S]) -> "Database[S]": ...
+
+    def database(
+        self, name: str, url: "Source | Callable[..., Session]", *, mode: Mode, sessionmaker: "Callable[..., Session] | None" = None
+    ) -> "Database[Session]":
+        """Declares a database that takes part in transactions. `quorate.transactions.Coordinator.database` describes the modes.
+
+        Args:
+            name: The name of the database, which must be the same in every process. It has 1 to 32 letters, digits or underscores, and
+                starts with a letter.
+            url: A database URL with or without a driver, an `Engine`, or a `sessionmaker` that is bound to an engine. Transactions use
+                connections of their own, which are made from the engine's URL. To configure those connections, pass an `AsyncEngine`.
+            mode: `"xa"`, `"at"` or `"local"`.
+            sessionmaker: A `sessionmaker` or a subclass of `Session` that determines the class and options of the sessions. If it is bound
+                to an engine, that engine becomes `Database.engine`.
+
+        Returns:
+            The declared database.
+
+        Raises:
+            BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already started.
+        """
+        from quorate.sync.transactions.database import Database
+
+        return Database(self._lifetime, name, url, mode, sessionmaker)
+
+    def finish_branches_in(self, name: str, url: "Source") -> None:
+        """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the
+        database, but runs no transactions of its own there.
+
+        Args:
+            name: The name under which the other processes declare the database, in any mode.
+            url: A database URL, an `Engine` or an `AsyncEngine`.
+
+        Raises:
+            BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already started.
+        """
+        from quorate.sync.transactions.engines import Engines
+
+        engines = Engines(name, url)
+
+        def declare() -> None:
+            self._lifetime.coordinator.finish_branches_in(name, engines.for_transactions())
+            engines.attach(self._lifetime.coordinator)
+
+        Declared(self._lifetime, f"database {name!r}", declare)
+
+    @documented_like(aio.Coordinator.keys)
+    def keys(self, group: str = DEFAULT_GROUP) -> Keys:
+        return Keys(self._lifetime, f"the key-value group {group!r}", lambda: self._lifetime.coordinator.keys(group))
+
+    def action(self, function: Callable[P, T]) -> Action[P, T]:
+        """Declares a saga step: a function whose effect is outside any declared database.
+
+        Use this method as a decorator, and declare the compensation with the step's `cancel` decorator. The step raises `Refused` to report
+        that it had no effect. After any other exception it is retried, so the step and its compensation must be idempotent; see
+        `branch_key`.
+
+        Args:
+            function: A plain function. It runs in the thread that calls the step.
+
+        Returns:
+            The step. Call it inside a transaction.
+
+        Raises:
+            BadRequest: If `function` is asynchronous or a generator function, its name is already declared, or the coordinator has already
+                started.
+
+        Example:
+            ```python
+            @coordinator.action
+            def book(seat: str) -> None:
+                airline.book(seat, idempotency_key=branch_key())
+
+            @book.cancel
+            def cancel_booking(seat: str) -> None:
+                airline.cancel(idempotency_key=branch_key())
+            ```
+        """
+        return Action(self._lifetime, function, lambda plain: self._lifetime.coordinator.action(plain))
+
+    # Starting and stopping
+
+    def start(self) -> Self:
+        """Starts the coordinator now instead of on first use, and reopens it if it is closed.
+
+        From then on, this process relays the messages of its outboxes and finishes the branches that other processes have left unfinished.
+
+        Returns:
+            This coordinator.
+
+        Raises:
+            Unavailable: If the cluster cannot be reached. The next use tries again.
+            BadRequest: If a database is misconfigured.
+        """
+        self._lifetime.started(reopen=True)
+        return self
+
+    def close(self) -> None:
+        """Stops the background work and closes the coordinator's connections. The coordinator stays closed until `start` is called."""
+        self._lifetime.close()
+
+    def __enter__(self) -> Self:
+        instance = self.start()._lifetime._inner
+        with current_runtime().lock:
+            if instance.is_entered:
+                raise BadRequest("this Coordinator has already been entered; use it without another `with`")
+            instance.is_entered = True
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        instance = self._lifetime._inner
+        instance.is_entered = False
+        if isinstance(error, GeneratorExit):
+            clean_up(self._lifetime._runtime, instance.close)
+        else:
+            self.close()
+
+    # Transactions
+
+    def begin(self, *, timeout: float = aio.TIMEOUT_S, phases: Literal[2, 3] = 2) -> Transaction:
+        """Creates a global transaction, for use as `with coordinator.begin() as tx:`.
+
+        The transaction commits at the end of the `with` block. It rolls back if the block raises an exception or times out. A nested
+        `begin` block joins the outer transaction, and a failure in the nested block rolls back the whole transaction.
+
+        Args:
+            timeout: The maximum duration of the block, in seconds.
+            phases: 2 for two-phase commit, or 3 to run the check handlers of all actions first, without taking locks.
+
+        Returns:
+            The transaction, which is a context manager. See `Transaction` for the errors that the block can raise.
+
+        Raises:
+            BadRequest: If an argument is invalid, or the coordinator has been closed.
+            Unavailable: If this is the coordinator's first use, and the cluster cannot be reached.
+        """
+        return Transaction(self._lifetime.started().begin(timeout=timeout, phases=phases))
+
+    def join(self, header: str) -> JoinedTransaction:
+        """Joins a transaction that another process began.
+
+        Use it as `with coordinator.join(header) as tx:`, and call `tx.vote()` before sending the response. Quorate's HTTP middlewares do
+        this for every request that has a `Quorate-Transaction` header.
+
+        Args:
+            header: The value of the request's `Quorate-Transaction` header.
+
+        Returns:
+            The joined transaction, which is a context manager.
+
+        Raises:
+            BadRequest: If the header is invalid, or the coordinator has been closed.
+            Unavailable: If this is the coordinator's first use, and the cluster cannot be reached.
+        """
+        return JoinedTransaction(self._lifetime.started().join(header))
+
+    @documented_like(aio.Coordinator.outcome)
+    def outcome(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
+        return run(partial(self._lifetime.started().outcome, gid, timeout=timeout))
+
+    # Messages
+
+    @documented_like(aio.Coordinator.send)
+    def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
+        in_transaction(partial(self._lifetime.started().send, topic, body, key=key, id=id))
+
+    def messages(self, topic: str, *, group: str, window: int = WINDOW, lease: float = LEASE_S) -> Generator[TopicMessage, None, None]:
+        """Consumes the messages of a topic. The iteration continues until the caller leaves the loop.
+
+        Each message is delivered to one consumer in each group. A message is redelivered if it is not acknowledged in time, or if this
+        process dies.
+
+        Args:
+            topic: The name of the topic.
+            group: The name of the consumer group, which is created on first use.
+            window: The maximum number of unacknowledged messages that this consumer holds.
+            lease: The time allowed for acknowledging a message, in seconds.
+
+        Returns:
+            An iterator over the messages. It raises `Unavailable` if the coordinator is closed.
+
+        Example:
+            ```python
+            for message in coordinator.messages("orders", group="billing"):
+                bill(message.body)
+                message.ack()
+            ```
+        """
+        with closing(iterate(partial(self._lifetime.started().messages, topic, group=group, window=window, lease=lease))) as messages:
+            yield from map(TopicMessage, messages)

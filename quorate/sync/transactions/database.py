@@ -1,0 +1,144 @@
+"""The synchronous `Database`: the sessions, actions, outbox and engine of a declared database."""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, cast
+
+from sqlalchemy import orm
+from sqlalchemy.engine import Engine
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from quorate.errors import BadRequest
+from quorate.sync.bridge.wrappers import Attribute
+from quorate.sync.transactions.actions import DatabaseAction
+from quorate.sync.transactions.engines import Engines, Source
+from quorate.sync.transactions.lifetime import Declared, Lifetime
+from quorate.sync.transactions.sessions import ThreadSessions
+from quorate.sync.transactions.transaction import transaction_block
+from quorate.transactions.api import declared_database as aio
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # The default keeps the bare annotation `Database` valid. The standard TypeVar supports defaults only from Python 3.13.
+    S = typing_extensions.TypeVar("S", bound=orm.Session, default=orm.Session, covariant=True)
+else:
+    S = TypeVar("S", bound=orm.Session, covariant=True)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
+    """A database that takes part in transactions. Create it with `Coordinator.database`. See `quorate.transactions.Database`.
+
+    The type parameter `S` is the class of its sessions.
+
+    Example:
+        ```python
+        with coordinator.begin(), bank.session() as session:
+            session.get_one(Account, 1).balance -= 100
+        ```
+    """
+
+    name = Attribute[str]("The name under which the database was declared.")
+    mode = Attribute[Literal["xa", "at", "local"]]('`"xa"`, `"at"` or `"local"`.')
+
+    def __init__(
+        self,
+        lifetime: Lifetime,
+        name: str,
+        url: Source | Callable[..., S],
+        mode: Literal["xa", "at", "local"],
+        sessionmaker: Callable[..., S] | None,
+    ) -> None:
+        if isinstance(url, orm.sessionmaker):
+            if url.kw.get("bind") is None:
+                raise BadRequest(
+                    "the sessionmaker is not bound to an engine; pass a URL or an Engine as the `url` argument, and pass the sessionmaker "
+                    "as the `sessionmaker` argument"
+                )
+            sessionmaker, url = sessionmaker or url, url.kw["bind"]
+        sessions = self._sessions = ThreadSessions(sessionmaker)
+        engines = self._engines = Engines(name, cast(Source, url), sessions.maker.kw.get("bind"))
+        sessions.engine = engines.engine
+
+        def declare() -> aio.Database[AsyncSession]:
+            database = lifetime.coordinator.database(name, engines.for_transactions(), mode=mode)
+            engines.attach(lifetime.coordinator).sessions = sessions
+            return database
+
+        super().__init__(lifetime, f"database {name!r}", declare)
+
+    @property
+    def engine(self) -> Engine:
+        """An ordinary SQLAlchemy engine, for work outside global transactions. It is the application's own engine if one was given."""
+        return self._engines.engine
+
+    def session(self) -> AbstractContextManager[S]:
+        """Opens a `Session` that is part of the current transaction.
+
+        Do not commit the session. It commits together with the other branches at the end of the transaction. In AT mode, it commits locally
+        at the end of the session's `with` block. With `mode="local"`, the transaction can contain only this database's session and
+        messages.
+
+        Returns:
+            A context manager that yields the session.
+
+        Raises:
+            NoTransaction: If the session is entered outside a transaction.
+            BadRequest: If a session with `mode="local"` is combined with another participant.
+            Unavailable: If the database cannot be reached.
+        """
+        return _SessionBlock(self)
+
+    @contextmanager
+    def reading_session(self) -> Iterator[S]:
+        """Opens a session for reading that is not part of any global transaction.
+
+        Yields:
+            The session, which is rolled back at the end of the `with` block.
+        """
+        with self._sessions.maker(bind=self.engine) as session:
+            yield session
+
+    def action(self, function: Callable[Concatenate[S, P], T]) -> DatabaseAction[P, T]:
+        """Declares an action that runs in this database. Use this method as a decorator.
+
+        With `mode="local"`, the function is the try phase of a TCC action. Declare the other phases with the action's `confirm` and
+        `cancel` decorators. In the other modes, the function runs in a session of the transaction, and the action's `check` decorator
+        declares the check for three-phase commit.
+
+        Args:
+            function: A plain function that receives a session, followed by the arguments of the call.
+
+        Returns:
+            The action. Call it inside a transaction, without the session argument.
+
+        Raises:
+            BadRequest: If the function is asynchronous, a TCC action with its name is already declared, or the coordinator has already
+                started.
+        """
+        return DatabaseAction(self._lifetime, function, lambda plain: self._inner.action(plain), _with_session, self._with_reading_session)
+
+    def _with_reading_session(self, function: Callable[..., T], _: AsyncSession, /, *args: object, **kwargs: object) -> T:
+        with self.reading_session() as session:
+            return function(session, *args, **kwargs)
+
+
+def _with_session(function: Callable[..., T], session: AsyncSession, /, *args: object, **kwargs: object) -> T:
+    return function(session.sync_session, *args, **kwargs)
+
+
+class _SessionBlock:
+    def __init__(self, database: Database[Any]) -> None:
+        self._database = database
+
+    def __enter__(self) -> Any:
+        inner = self._database._started()
+        self._block = transaction_block()
+        return self._block.enter(inner.session()).sync_session
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._block.exit(error)

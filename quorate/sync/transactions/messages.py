@@ -1,0 +1,22 @@
+"""The messages that a thread consumes from a topic."""
+
+from typing import Any
+
+from quorate.sync.bridge.wrappers import Attribute, Handle, blocking
+from quorate.transactions.topics.client import topics as aio
+
+
+class TopicMessage(Handle[aio.TopicMessage]):
+    """One delivery of a message from a topic, as yielded by `Coordinator.messages`.
+
+    Call `ack` after handling the message, or `nack` to have it redelivered. Any thread can do so.
+    """
+
+    body = Attribute[Any]("The decoded body.")
+    id = Attribute[str]("The message id, which is the same for every redelivery.")
+    key = Attribute[str]("The ordering key, or an empty string. Messages with the same key are delivered one at a time.")
+    sequence = Attribute[int]("The position of the message in its topic, starting at 1.")
+    attempt = Attribute[int]("The number of this delivery attempt, starting at 1.")
+    published = Attribute[float]("The publication time in Unix seconds, on the cluster's clock.")
+    ack = blocking(aio.TopicMessage.ack)
+    nack = blocking(aio.TopicMessage.nack)

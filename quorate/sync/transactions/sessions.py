@@ -1,0 +1,68 @@
+"""Creates the `Session` objects that threads use in transactions.
+
+The asyncio implementation manages each session through an `AsyncSession`, and the thread gets the `Session` inside it.
+
+Invariant: a session is flushed in the application's thread, so the application's ORM listeners and lazy loads never run on the loop.
+"""
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, TypeVar
+
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+
+from quorate.errors import BadRequest
+from quorate.sync.bridge.calls import call_in_thread
+from quorate.sync.transactions.connection import ThreadConnection
+from quorate.sync.transactions.transaction import state_of
+from quorate.transactions.client.context import current
+from quorate.transactions.sql.database import ACTION_TIMEOUT_S
+from quorate.transactions.sql.open_transaction import transaction_of
+from quorate.transactions.sql.sessions import JOINING, Sessions, refuse_other_connections
+
+T = TypeVar("T")
+
+
+class _ThreadSession(AsyncSession):
+    async def run_sync(self, fn: Callable[..., T], *arg: Any, **kw: Any) -> T:
+        """Runs the function in a thread. The asyncio implementation calls this method to flush the session before the commit."""
+        context = current.get()
+        async with nullcontext() if context is None else state_of(context).flushing:
+            return await call_in_thread(partial(fn, self.sync_session, *arg, **kw))
+
+
+class ThreadSessions(Sessions):
+    """The session factory of one database. `maker` creates the sessions that the application sees."""
+
+    def __init__(self, factory: Callable[..., orm.Session] | None) -> None:
+        made: object = factory.class_ if isinstance(factory, orm.sessionmaker) else factory or orm.Session
+        if not (isinstance(made, type) and issubclass(made, orm.Session)):
+            raise BadRequest(f"sessionmaker must be a sessionmaker or a subclass of Session in quorate.sync, got {factory!r:.80}")
+        self.maker: Any = factory if isinstance(factory, orm.sessionmaker) else orm.sessionmaker(class_=made, expire_on_commit=False)
+        self.engine: object = None
+        """The application's synchronous engine. Entries of the sessionmaker's `binds` that name this engine join the transaction."""
+
+    def reading(self, engine: AsyncEngine) -> AsyncSession:
+        """Returns a placeholder that never connects. Check handlers read through the synchronous engine instead."""
+        return AsyncSession(engine)
+
+    def joining(self, connection: AsyncConnection) -> AsyncSession:
+        own = connection.sync_connection
+        assert own is not None, "the connection has been started"
+        context = current.get()
+        is_open = context is not None and not context.is_closed
+        # A transaction's own deadline comes first. This limit is for confirm and cancel handlers, which have no other.
+        ThreadConnection.adopt(own, ACTION_TIMEOUT_S + (context.left if context is not None else 0))
+        if context is not None and is_open:
+
+            async def unlock() -> None:
+                if (transaction := transaction_of(own)) is not None:
+                    await transaction.time_out()
+
+            state_of(context).unlockers.append(unlock)
+        binds = {key: own if bind is self.engine else bind for key, bind in (self.maker.kw.get("binds") or {}).items()}
+        session = self.maker(bind=own, binds=binds, **JOINING)
+        refuse_other_connections(session)
+        return _ThreadSession(connection, sync_session_class=lambda **_: session)  # type: ignore[arg-type]

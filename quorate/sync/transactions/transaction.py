@@ -1,0 +1,154 @@
+"""Transaction blocks that a thread holds.
+
+Invariants:
+
+- All of a thread's transactional calls run in one task, as the statements of one coroutine would.
+- A thread cannot be interrupted at the deadline. Its database locks are released then nevertheless, and its next call raises RolledBack.
+- A forked child is not part of its parent's transaction, and cannot end it.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from types import TracebackType
+from typing import Generic, Self, TypeVar, cast
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from quorate.errors import BadRequest, Unavailable
+from quorate.forks import register_at_fork
+from quorate.sync.bridge.calls import Block, shared_channel
+from quorate.sync.bridge.wrappers import Attribute, Handle, documented_like
+from quorate.transactions.client import joining, transaction
+from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.errors import Outcome, RolledBack
+
+C = TypeVar("C", transaction.Transaction, joining.JoinedTransaction)
+T = TypeVar("T")
+
+register_at_fork(after_in_child=lambda: current.set(None))
+
+
+def interrupted() -> Exception:
+    """Returns the error that a thread gets where a coroutine would have been cancelled."""
+    if (context := current.get()) is None or context.is_closed:
+        return Unavailable("the operation timed out, or it was cancelled because its Coordinator was closed")
+    return RolledBack(f"transaction {context.gid} has timed out or was interrupted, and will be rolled back")
+
+
+def in_transaction(work: Callable[[], Awaitable[T]]) -> T:
+    """Runs a coroutine function as a statement of the calling thread's transaction, if the thread has one."""
+    return shared_channel().run(work, cancelled=interrupted)
+
+
+def transaction_block() -> Block:
+    """Returns a block that is entered in the task of the calling thread's transaction."""
+    return Block(shared_channel(), cancelled=interrupted)
+
+
+class ThreadState:
+    """What the sessions of one transaction have in common. It is used only on the loop."""
+
+    def __init__(self) -> None:
+        self.flushing = asyncio.Lock()
+        """Makes the sessions flush one at a time. Each flush then finds the committing thread free, and runs its listeners there."""
+        self.unlockers: list[Callable[[], Coroutine[object, object, None]]] = []
+        """The functions that release the database locks of each session at the deadline."""
+
+
+_states: WeakKeyDictionary[TransactionContext, ThreadState] = WeakKeyDictionary()
+_entered: WeakValueDictionary[int, "Transaction | JoinedTransaction"] = WeakValueDictionary()
+"""The wrappers by the `id` of their asyncio objects, so that a nested block can return the wrapper of the outer transaction."""
+
+
+def state_of(context: TransactionContext) -> ThreadState:
+    return _states.get(context) or _states.setdefault(context, ThreadState())
+
+
+class _WithDeadline(AbstractAsyncContextManager[TransactionContext]):
+    """Enters a transaction, and releases its database locks if the block is still open at the deadline."""
+
+    def __init__(self, inner: transaction.Transaction | joining.JoinedTransaction) -> None:
+        self._inner = inner
+
+    async def __aenter__(self) -> TransactionContext:
+        context = await self._inner.__aenter__()
+        self._timer = asyncio.get_running_loop().call_at(self._inner.until, self._on_deadline, context)
+        return context
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._timer.cancel()
+        await self._inner.__aexit__(kind, error, trace)
+
+    @staticmethod
+    def _on_deadline(context: TransactionContext) -> None:
+        if not context.is_closed:
+            for unlock in state_of(context).unlockers:
+                context.log.spawn(unlock())
+
+
+class _TransactionBlock(Handle[C], Generic[C]):
+    """The base class of the transactions that this process has begun or joined."""
+
+    gid = Attribute[str]("The id of the global transaction.")
+    outcome = Attribute[Outcome]("The `Outcome`, which is `UNDECIDED` until the block has ended.")
+    differences = Attribute[tuple[str, ...]]("One line for each branch that did not follow the decision or has not been undone yet.")
+
+    def __enter__(self) -> Self:
+        block = transaction_block()
+        context = block.enter(_WithDeadline(self._inner))
+        self._block = block
+        return cast(Self, _entered.setdefault(id(context), cast("Transaction", self)))
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._block.exit(error)
+        if self._block.is_inherited and error is None:
+            raise self._inherited_error()
+
+    def _inherited_error(self) -> Exception:
+        return BadRequest(f"transaction {self.gid} began before fork() and belongs to the parent process; begin another one")
+
+    @documented_like(transaction.Transaction.send)
+    def send(self, topic: str, body: object, *, key: str = "", id: str = "") -> None:
+        in_transaction(partial(self._inner.send, topic, body, key=key, id=id))
+
+
+class Transaction(_TransactionBlock[transaction.Transaction]):
+    """A global transaction that this process began. Create it with `Coordinator.begin`. See `quorate.transactions.Transaction`.
+
+    The transaction commits at the end of the `with` block. An exception in the block, including `KeyboardInterrupt`, rolls the transaction
+    back and then propagates. After the timeout, the block's next statement or call raises `RolledBack`, and so does the end of the block.
+
+    Raises:
+        RolledBack: If the transaction timed out, an operation in it failed, or a participant voted no.
+        RollingBack: If the transaction will not commit, but some of its changes have not been undone yet.
+        InDoubt: If it is unknown whether the transaction committed.
+        Mixed: If a participant did not follow the decision.
+
+    Example:
+        ```python
+        with coordinator.begin(timeout=10) as tx:
+            with shop.session() as session:
+                session.add(order)
+            tx.send("orders", {"id": 7})
+        ```
+    """
+
+
+class JoinedTransaction(_TransactionBlock[joining.JoinedTransaction]):
+    """This process's share of a transaction that another process began. Create it with `Coordinator.join`.
+
+    Enter it around the work for one request, and call `vote` before sending the response. Leaving the `with` block without a vote rolls the
+    work back.
+
+    Example:
+        ```python
+        with coordinator.join(request.headers["Quorate-Transaction"]) as tx:
+            response = handle(request)
+            response.headers["Quorate-Transaction"] = tx.vote()
+        ```
+    """
+
+    @documented_like(joining.JoinedTransaction.vote)
+    def vote(self) -> str:
+        return in_transaction(self._inner.vote)
