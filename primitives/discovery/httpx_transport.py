@@ -11,21 +11,7 @@ import httpx
 
 from quorate.cluster.wire.tcp import split_address
 from quorate.primitives.balancing.instances import Instance
-
-IDEMPOTENT = ("GET", "HEAD", "OPTIONS", "PUT", "DELETE", "TRACE")
-"""The idempotent HTTP methods (RFC 9110, section 9.2.2)."""
-RETRYABLE_STATUSES = (502, 503, 504)
-"""The status codes with which an instance reports that it is temporarily unavailable."""
-
-
-class RetryableResponse(Exception):
-    """Carries a response with a retryable status code. The caller receives that response unless a retry succeeds."""
-
-    definite = False
-
-    def __init__(self, response: httpx.Response) -> None:
-        super().__init__(f"HTTP {response.status_code}")
-        self.response = response
+from quorate.primitives.discovery.retries import IDEMPOTENT, RETRYABLE_STATUSES, RetryableResponse
 
 
 class ResponseBody(httpx.AsyncByteStream):
@@ -105,24 +91,27 @@ class ServiceTransport(httpx.AsyncBaseTransport):
             response = await self._transport.handle_async_request(request_to(instance, request))
             if response.status_code in RETRYABLE_STATUSES:
                 discarded.append(response)
-                raise RetryableResponse(response)
+                raise RetryableResponse(response.status_code)
             if not response.is_closed:
                 assert isinstance(response.stream, httpx.AsyncByteStream), response
                 response.stream = ResponseBody(response.stream, held.pop_all())
             return response
 
-        # A streamed request body cannot be sent twice.
-        idempotent = request.method in IDEMPOTENT and isinstance(request.stream, httpx.ByteStream)
         try:
-            return await self._call_held(send, idempotent=idempotent)
-        except RetryableResponse as error:
-            return error.response
+            return await self._call_held(send, idempotent=is_repeatable(request))
+        except RetryableResponse:
+            return discarded.pop()
         except BaseException:  # The call ended during the backoff before its next attempt.
             await close_discarded()
             raise
 
     async def aclose(self) -> None:
         await self._transport.aclose()
+
+
+def is_repeatable(request: httpx.Request) -> bool:
+    """Returns True if the request may be sent again. A streamed request body cannot be sent twice."""
+    return request.method in IDEMPOTENT and isinstance(request.stream, httpx.ByteStream)
 
 
 def request_to(instance: Instance, request: httpx.Request) -> httpx.Request:

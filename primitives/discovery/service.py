@@ -20,6 +20,7 @@ from quorate.primitives.balancing.balancer import Balancer
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.directory import Directory, StaticDirectory, directory_of
 from quorate.primitives.discovery.records import Record, check_service
+from quorate.primitives.discovery.retries import nothing_sent
 from quorate.primitives.errors import BreakerOpen
 from quorate.primitives.gossip.gossip import Gossip
 from quorate.primitives.ratelimit.limiter import RateLimiter
@@ -35,17 +36,6 @@ if TYPE_CHECKING:
     import httpx
 
 R = TypeVar("R")
-
-NOTHING_SENT = {
-    "aiohttp.client_exceptions.ClientConnectorError",
-    "builtins.ConnectionRefusedError",
-    "httpx.ConnectError",
-    "httpx.ConnectTimeout",
-    "httpx.PoolTimeout",
-}
-"""The HTTP client exceptions that mean that no connection was established. They are listed by name, because the libraries that define them
-are optional.
-"""
 
 
 class ServiceClient:
@@ -246,14 +236,3 @@ class ServiceClient:
     def _time_limit(self, instance: Instance) -> AbstractAsyncContextManager[None]:
         seconds = self._attempt_timeout
         return nullcontext() if seconds is None else TimeoutPolicy(f"{self.name} at {instance}", seconds, self._timing)._block()
-
-
-def nothing_sent(error: Exception) -> bool:
-    """Returns True if the error proves that the call had no effect.
-
-    Any exception can declare this by having a true `definite` attribute, as Quorate's errors do.
-    """
-    definite = getattr(error, "definite", None)
-    if definite is not None:
-        return bool(definite)
-    return any(f"{kind.__module__}.{kind.__qualname__}" in NOTHING_SENT for kind in type(error).__mro__)

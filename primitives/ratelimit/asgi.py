@@ -2,11 +2,10 @@
 
 from collections.abc import Awaitable, Callable, MutableMapping
 from inspect import isawaitable
-from ipaddress import IPv4Address, IPv6Address, IPv6Network
-from math import ceil
 from typing import TYPE_CHECKING, Any
 
-from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter, rate_limited_error
+from quorate.primitives.ratelimit.http import Headers, host_key, rate_limit_headers, rejection
+from quorate.primitives.ratelimit.limiter import RateLimitDecision, RateLimiter
 
 if TYPE_CHECKING:
     from quorate.primitives.ratelimit.shared import DistributedRateLimiter
@@ -17,8 +16,6 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-NAT64 = IPv6Network("64:ff9b::/96")
-"""The NAT64 prefix (RFC 6052). A NAT64 gateway maps every IPv4 client to an IPv6 address with this prefix."""
 RESPONSE_STARTS = ("http.response.start", "websocket.accept", "websocket.http.response.start")
 """The ASGI messages that carry response headers."""
 
@@ -37,16 +34,7 @@ def client_host(scope: Scope) -> str:
         The IPv4 address or IPv6 network. Requests without an address, for example on a Unix socket, share the key "".
     """
     client = scope.get("client")
-    host = str(client[0] or "") if client else ""
-    if ":" not in host:
-        return host
-    try:
-        address = IPv6Address(host.strip("[]").partition("%")[0])
-    except ValueError:
-        return host
-    if address.ipv4_mapped is not None or address in NAT64:
-        return str(IPv4Address(address.packed[-4:]))
-    return "::1" if address.is_loopback else f"{IPv6Address(address.packed[:8] + bytes(8))}/64"
+    return host_key(str(client[0] or "") if client else "")
 
 
 class RateLimitMiddleware:
@@ -85,7 +73,7 @@ class RateLimitMiddleware:
             return await self._app(scope, receive, send)
         result = self._limiter.take(key)
         decision = await result if isawaitable(result) else result
-        headers = self._headers(decision) if self._draft_headers else []
+        headers = _encoded(rate_limit_headers(self._limiter.name, self._limiter.rate, decision)) if self._draft_headers else []
         if not decision.allowed:
             return await self._refuse(scope, receive, send, decision, headers)
 
@@ -95,13 +83,6 @@ class RateLimitMiddleware:
             await send(message)
 
         return await self._app(scope, receive, send_with_headers if headers else send)
-
-    def _headers(self, decision: RateLimitDecision) -> list[tuple[bytes, bytes]]:
-        rate = self._limiter.rate
-        name = self._limiter.name.encode("ascii", "replace").decode().translate({ord('"'): "'", ord("\\"): "/"})
-        policy = f'"{name}";q={rate.count};w={rate.period_s}'
-        state = f'"{name}";r={decision.remaining};t={ceil(decision.reset)}'
-        return [(b"ratelimit-policy", policy.encode()), (b"ratelimit", state.encode())]
 
     async def _refuse(
         self, scope: Scope, receive: Receive, send: Send, decision: RateLimitDecision, headers: list[tuple[bytes, bytes]]
@@ -115,9 +96,10 @@ class RateLimitMiddleware:
                 # Without the denial response extension, the server turns a close before the handshake into a 403 response.
                 await send({"type": "websocket.close", "code": 1013, "reason": "rate limit exceeded"})
                 return
-        error = rate_limited_error(self._limiter.name, self._limiter.rate, "", 1, decision.retry_after)
-        body = str(error).encode()
-        own = [(name.lower().encode(), value.encode()) for name, value in error.headers().items()]
-        described = [(b"content-type", b"text/plain; charset=utf-8"), (b"content-length", str(len(body)).encode())]
-        await send({"type": f"{response}.start", "status": 429, "headers": [*described, *own, *headers]})
+        own, body = rejection(self._limiter.name, self._limiter.rate, decision)
+        await send({"type": f"{response}.start", "status": 429, "headers": [*_encoded(own), *headers]})
         await send({"type": f"{response}.body", "body": body})
+
+
+def _encoded(headers: Headers) -> list[tuple[bytes, bytes]]:
+    return [(name.lower().encode(), value.encode()) for name, value in headers]

@@ -21,6 +21,7 @@ from quorate.sync.counting import Barrier as Barrier, Counter as Counter, Latch 
 from quorate.sync.discovery import DnsServer as DnsServer, Registration as Registration, ServiceClient as ServiceClient
 from quorate.sync.elections import Candidacy as Candidacy, Election as Election, LeaderTerm as LeaderTerm
 from quorate.sync.gossip import Gossip as Gossip, GossipCounter as GossipCounter, GossipMap as GossipMap, GossipSet as GossipSet
+from quorate.sync.http.ratelimit import RateLimitMiddleware as RateLimitMiddleware, client_host as client_host
 from quorate.sync.limiters import DistributedRateLimiter as DistributedRateLimiter, RateLimiter as RateLimiter
 from quorate.sync.locks import BaseLock as BaseLock, Grant as Grant, Lock as Lock, ReadWriteLock as ReadWriteLock, Semaphore as Semaphore
 from quorate.sync.queues import Job as Job, Queue as Queue

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from random import Random
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from quorate.clock import Timing
 from quorate.primitives.backends import interface
@@ -23,7 +23,12 @@ from quorate.sync.bridge.calls import call_in_thread, run
 from quorate.sync.bridge.wrappers import Attribute, BlockWrapper, Wrapper, blocking, check_plain, iterating
 from quorate.sync.client import Client
 from quorate.sync.gossip import Gossip
+from quorate.sync.http.routing import Router
 from quorate.sync.limiters import RateLimiter
+
+if TYPE_CHECKING:
+    import httpx
+    import requests.adapters
 
 R = TypeVar("R")
 
@@ -77,7 +82,7 @@ class ServiceClient(Wrapper[service.ServiceClient]):
     `quorate.ServiceClient`.
 
     A thread cannot be interrupted, so `timeout` and `attempt_timeout` take effect only when the called function returns. Give the function
-    a timeout of its own.
+    a timeout of its own. The `httpx` transport and the `requests` adapter do that for you, by shortening their socket timeouts.
     """
 
     def __init__(
@@ -138,6 +143,43 @@ class ServiceClient(Wrapper[service.ServiceClient]):
             return call_in_thread(partial(function, instance, held))
 
         return run(partial(self._inner.call_held, attempt, idempotent=idempotent, key=key))
+
+    def httpx(self, transport: "httpx.BaseTransport | Callable[[], httpx.BaseTransport] | None" = None) -> "httpx.BaseTransport":
+        """Returns a transport for `httpx.Client(transport=...)`.
+
+        The transport routes each request whose URL host is the service name to one of the service's instances. Threads can share it, and a
+        forked child opens its own connections.
+
+        Args:
+            transport: The underlying transport, or a function that creates it. Pass one to override httpx's default settings. Pass a
+                function if the process forks after its first request, so that each child can create its own connection pool.
+
+        Raises:
+            BadRequest: If `transport` is an asynchronous transport.
+        """
+        from quorate.sync.http.httpx_transport import ServiceTransport
+
+        return ServiceTransport(Router(self), transport)
+
+    def requests(self, *, pool_maxsize: int = 10) -> "requests.adapters.HTTPAdapter":
+        """Returns an adapter for `requests.Session.mount`. It requires requests 2.32.3 or later.
+
+        The adapter routes each request whose URL host is the service name to one of the service's instances, without using a proxy. A
+        forked child opens its own connections.
+
+        Args:
+            pool_maxsize: The maximum number of idle connections to keep for each instance.
+
+        Example:
+            ```python
+            http = requests.Session()
+            http.mount("http://billing/", billing.requests())
+            invoice = http.get("http://billing/invoices/7")
+            ```
+        """
+        from quorate.sync.http.requests_adapter import ServiceAdapter
+
+        return ServiceAdapter(Router(self), pool_maxsize)
 
 
 class DnsServer(BlockWrapper[server.DnsServer, "DnsServer"]):

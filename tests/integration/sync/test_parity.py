@@ -19,9 +19,9 @@ EXCEPTIONS = {
     "LeaseRequest": "It exists so that `client.lease(...)` can be awaited or entered. The synchronous method returns the lease.",
     "ReplicatedLog": "Services implement this asyncio interface inside a node.",
     "Event": "It replaces asyncio.Event.",
-    "RateLimitMiddleware": "The ASGI middleware has no WSGI counterpart yet.",
-    "client_host": "It belongs to RateLimitMiddleware.",
-    "ServiceClient.httpx": "There is no synchronous transport yet.",
+    "RateLimitMiddleware.__call__": "It implements WSGI instead of ASGI.",
+    "client_host": "It takes a WSGI environment instead of an ASGI scope.",
+    "ServiceClient.requests": "requests has no asyncio API.",
     "ServiceClient.aiohttp": "aiohttp has no synchronous API.",
     "Client.__init__": "`connect` and `embedded` create clients.",
     "Backend.__init__": "The synchronous class wraps an asyncio backend, whereas the asyncio class is abstract.",
@@ -62,6 +62,8 @@ TESTED_BY_BEHAVIOR = {
     "RedisBackend.acquire": "test_contracts.py",
     "ZooKeeperBackend.acquire": "test_contracts.py",
     "RateLimiter.wait": "test_a_rate_limiter_passes_its_arguments_to_both_steps_of_a_wait",
+    "RateLimitMiddleware.__init__": "test_wsgi_rate_limit.py",
+    "ServiceClient.httpx": "test_service_transports.py",
     "ServiceClient.call": "test_a_call_of_a_service_passes_on_its_arguments",
 }
 FORWARDING = [
