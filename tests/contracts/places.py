@@ -71,9 +71,9 @@ async def leading(name: str, *, on: Backend, ttl: float) -> AsyncIterator[None]:
         yield
 
 
-def tasks() -> set["asyncio.Task[object]"]:
+def tasks(loop: asyncio.AbstractEventLoop | None = None) -> set["asyncio.Task[object]"]:
     """Of places: those that wait, renew or clean up."""
-    return {task for task in asyncio.all_tasks() if "primitives/backends" in task.get_coro().cr_code.co_filename}
+    return {task for task in asyncio.all_tasks(loop) if "primitives/backends" in task.get_coro().cr_code.co_filename}
 
 
 class PlaceContract:

@@ -1,0 +1,42 @@
+"""The synchronous API passes the contract suites of the asyncio API in memory, on a Quorate node in this process, and on Redis."""
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.contracts.coordination import CoordinationContract
+from tests.contracts.places import PlaceContract, name
+from tests.support.cluster.node.single_node import alone, running
+from tests.support.databases import Server
+from tests.support.lock_servers import redis_server
+from tests.support.primitives.backends import entered
+from tests.support.sync.adapter import NOT_APPLICABLE, MemoryWorld, ServerWorld, ThroughThreads
+
+__all__ = ["entered", "name", "redis_server"]
+
+
+class TestMemory(ThroughThreads, PlaceContract, CoordinationContract):
+    @pytest.fixture
+    def world(self) -> MemoryWorld:
+        return MemoryWorld()
+
+
+@pytest.mark.full
+class TestNode(ThroughThreads, PlaceContract, CoordinationContract):
+    @pytest.fixture
+    async def world(self, tmp_path: Path) -> AsyncIterator[ServerWorld]:
+        async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
+            yield ServerWorld(clients, "cluster", int(config.client_address.rpartition(":")[2]))
+
+
+@pytest.mark.full
+class TestRedis(ThroughThreads, PlaceContract):
+    @pytest.fixture
+    def world(self, entered: AsyncExitStack, redis_server: Server) -> ServerWorld:
+        return ServerWorld(entered, "redis", redis_server.port)
+
+
+def test_every_test_that_is_left_out_exists() -> None:
+    assert set(NOT_APPLICABLE) <= {*vars(PlaceContract), *vars(CoordinationContract)}
