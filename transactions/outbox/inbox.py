@@ -5,21 +5,35 @@ first consumer's transaction, and then learns whether it committed.
 """
 
 import asyncio
+from collections.abc import Mapping
 
-from sqlalchemy import select, tuple_
+from sqlalchemy import Connection, select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.errors import BadRequest
 from quorate.transactions.outbox.message import NAME_LENGTH_MAX
 from quorate.transactions.outbox.outbox import own_connection
 from quorate.transactions.outbox.privileges import with_privilege_advice
-from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, delete_by_key, is_mysql, now_ms
+from quorate.transactions.outbox.tables import CONSUMER_LENGTH_MAX, INBOX, create, create_now, delete_by_key, is_mysql, now_ms
 from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.dialect import Dialect
 
 RETENTION_MS = 7 * 24 * 3_600_000
 """How long a message id is retained. A message that is redelivered after more than a week is treated as new."""
 REMOVED_MAX = 500
 """The maximum number of rows that one statement deletes, so that it holds locks for only a few milliseconds."""
+
+
+def inbox_row(consumer: str, message_id: str) -> dict[str, str]:
+    """Validates the arguments of `is_first_delivery`, and returns the parameters of `inbox_insert`."""
+    for what, name, length_max in ("consumer", consumer, CONSUMER_LENGTH_MAX), ("message_id", message_id, NAME_LENGTH_MAX):
+        if not 0 < len(name) <= length_max:
+            raise BadRequest(f"{what} must be 1 to {length_max} characters long, got {len(name)}")
+    return {"consumer": consumer, "id": message_id}
+
+
+def inbox_insert(dialect: Dialect) -> str:
+    return f"INSERT INTO {INBOX.name} (consumer, message_id, seen_at) VALUES (:consumer, :id, {now_ms(dialect)})"
 
 
 class Inbox:
@@ -29,26 +43,30 @@ class Inbox:
         self._creating = asyncio.Lock()
 
     async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
-        for what, name, length_max in ("consumer", consumer, CONSUMER_LENGTH_MAX), ("message_id", message_id, NAME_LENGTH_MAX):
-            if not 0 < len(name) <= length_max:
-                raise BadRequest(f"{what} must be 1 to {length_max} characters long, got {len(name)}")
+        row = inbox_row(consumer, message_id)
+        await self.prepare()
+        connection = await own_connection(self._connections, session)
+        async with with_privilege_advice(self._connections, [INBOX]):
+            return await connection.run_sync(self.record, row)
+
+    @property
+    def is_prepared(self) -> bool:
+        return self._is_created or self._connections.dialect.has_one_writer
+
+    def record(self, connection: Connection, row: Mapping[str, str]) -> bool:
+        """Inserts the row in the caller's transaction, and returns False for a duplicate. `prepare` must have been called."""
         dialect = self._connections.dialect
         if dialect.has_one_writer:
             # Another connection would block on the caller's transaction. A table that is created here disappears if that transaction rolls
             # back.
-            connection = await own_connection(self._connections, session)
-            await create(connection, dialect, INBOX)
+            create_now(connection, dialect, INBOX)
             self._is_created = True
-        else:
-            await self._create()
-            connection = await own_connection(self._connections, session)
-        insert = f"INSERT INTO {INBOX.name} (consumer, message_id, seen_at) VALUES (:consumer, :id, {now_ms(dialect)})"
-        async with with_privilege_advice(self._connections, [INBOX]):
-            return await dialect.insert(connection, insert, {"consumer": consumer, "id": message_id})
+        return dialect.insert_now(connection, inbox_insert(dialect), row)
 
-    async def _create(self) -> None:
+    async def prepare(self) -> None:
+        """Creates the table if it is missing, outside the caller's transaction."""
         async with self._creating:
-            if not self._is_created:
+            if not self.is_prepared:
                 async with self._connections.control() as connection, with_privilege_advice(self._connections, [INBOX], connection):
                     await create(connection, self._connections.dialect, INBOX)
                 self._is_created = True

@@ -4,7 +4,6 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from quorate.forks import call_in_forked_child
 from quorate.transactions.outbox.kafka_producer import BatchRejected, KafkaProducer, Record
 from quorate.transactions.outbox.kafka_settings import producer_settings
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
@@ -50,7 +49,6 @@ class Kafka(Broker[Producers]):
     def __init__(self, servers: str, *, settings: Mapping[str, object] | None = None) -> None:
         super().__init__(servers)
         self._settings = producer_settings(servers, settings or {})
-        call_in_forked_child(self)
 
     async def publish(self, topic: str, message: OutboxMessage) -> None:
         """Publishes a message and waits until all in-sync replicas have acknowledged it.
@@ -88,11 +86,6 @@ class Kafka(Broker[Producers]):
             producer.stop("the Kafka producer was closed")
         for producer in connection:
             await producer.wait_until_destroyed()
-
-    def _on_forked(self) -> None:
-        # Destroying the parent's producers would wait forever for threads that the child does not have. They are never destroyed here,
-        # because the frames of their polling threads still refer to them, and Python does not release those frames after a fork.
-        self._connection = None
 
 
 def _record(topic: str, message: OutboxMessage) -> Record:

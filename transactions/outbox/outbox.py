@@ -99,14 +99,7 @@ class Outbox(BackgroundService, RenamedMembers):
             BadRequest: If an argument is invalid, the session belongs to another engine, or the database user lacks the privileges for the
                 outbox tables.
         """
-        for what, name in ("topic", topic), ("key", key):
-            if name is not None and not 0 < len(name) <= NAME_LENGTH_MAX:
-                raise BadRequest(f"{what} must be 1 to {NAME_LENGTH_MAX} characters long, got {len(name)}")
-        if not 0 <= delay <= DELAY_S_MAX:
-            raise BadRequest(f"delay must be between 0 and {DELAY_S_MAX:.0f} seconds, got {delay!r}")
-        message = OutboxMessage(f"{unix_ms():012x}{token_hex(10)}", topic, *encode(body), key, headers or {})
-        if headers:
-            encode_headers(headers)  # This rejects invalid headers before the caller's transaction is used.
+        message = new_message(topic, body, key, headers, delay)
         await self._create()
         connection = await own_connection(self._connections, session)
         await self._store.add(connection, message, delay)
@@ -188,12 +181,28 @@ class Outbox(BackgroundService, RenamedMembers):
             await self._destination.close()
 
     def _on_checkin(self, _: object, entry: "ConnectionPoolEntry") -> None:
-        if not entry.info.pop(HAS_SENT, False):
-            return
+        if entry.info.pop(HAS_SENT, False):
+            self._wake()
+
+    def _wake(self) -> None:
+        """Tells this process's relay, or the relays of other processes, that a transaction with messages has ended."""
         if self._relay is not None:
             self._relay.wake()
         else:
             self._has_sent.set()
+
+
+def new_message(topic: str, body: object, key: str | None, headers: Mapping[str, str] | None, delay: float) -> OutboxMessage:
+    """Validates the arguments of `Outbox.send` before the caller's transaction is used, and returns a message with a new id."""
+    for what, name in ("topic", topic), ("key", key):
+        if name is not None and not 0 < len(name) <= NAME_LENGTH_MAX:
+            raise BadRequest(f"{what} must be 1 to {NAME_LENGTH_MAX} characters long, got {len(name)}")
+    if not 0 <= delay <= DELAY_S_MAX:
+        raise BadRequest(f"delay must be between 0 and {DELAY_S_MAX:.0f} seconds, got {delay!r}")
+    message = OutboxMessage(f"{unix_ms():012x}{token_hex(10)}", topic, *encode(body), key, headers or {})
+    if headers:
+        encode_headers(headers)
+    return message
 
 
 async def own_connection(connections: Connections, session: AsyncSession | AsyncConnection) -> AsyncConnection:

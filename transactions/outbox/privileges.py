@@ -39,13 +39,17 @@ async def with_privilege_advice(
     try:
         yield
     except SQLAlchemyError as error:
-        is_forbidden = connections.dialect.failure(error) is Failure.FORBIDDEN or getattr(root(error), "sqlstate", "") == NO_SCHEMA
-        if not is_forbidden or connections.dialect.label == "SQLite":
+        if not is_missing_privilege(connections, error):
             raise
         # The caller's transaction cannot be used here, because PostgreSQL rejects every statement after an error.
         async with connections.control() if control is None else nullcontext(control) as connection:
             advice = await _advice(connections, connection, tables, first_line(error))
         raise connections.bad(str(advice)) from None
+
+
+def is_missing_privilege(connections: Connections, error: SQLAlchemyError) -> bool:
+    is_forbidden = connections.dialect.failure(error) is Failure.FORBIDDEN or getattr(root(error), "sqlstate", "") == NO_SCHEMA
+    return is_forbidden and connections.dialect.label != "SQLite"
 
 
 async def _advice(connections: Connections, connection: AsyncConnection, tables: Collection[Table], reason: str) -> BadRequest:

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from typing import Generic, TypeVar
 
 from quorate.errors import Overloaded, Unavailable, Uncertain
+from quorate.forks import call_in_forked_child
 from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function, as_function
 from quorate.transactions.outbox.message import MessageRejected, OutboxMessage
 
@@ -145,6 +146,13 @@ class Broker(Publisher, Generic[C]):
         self._url = url
         self._connection: C | None = None
         self._connecting = asyncio.Lock()
+        self._inherited: list[C | None] = []
+        """The connections of parent processes. They are kept referenced, because finalizing one could close it for its owner, or hang."""
+        call_in_forked_child(self)
+
+    def _on_forked(self) -> None:
+        self._inherited.append(self._connection)
+        self._connection, self._connecting = None, asyncio.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     async def connection(self) -> C:

@@ -100,7 +100,7 @@ class OutboxStore:
         self._dialect = connections.dialect
         self._now = now_ms(connections.dialect)
         # The statements are built once, because building one takes as long as running it.
-        self._insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
+        self.insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
         self._select_due = {choice: self._due(choice) for choice in ClaimOrder}
 
     async def create(self) -> None:
@@ -110,10 +110,15 @@ class OutboxStore:
 
     async def add(self, connection: AsyncConnection, message: OutboxMessage, delay_s: float) -> None:
         """Inserts a message in the caller's transaction."""
+        async with with_privilege_advice(self._connections, OUTBOX_TABLES):
+            await connection.execute(self.insert, self.row(message, delay_s))
+
+    def row(self, message: OutboxMessage, delay_s: float) -> dict[str, object]:
+        """Returns the parameters of the statement `insert`."""
         headers = encode_headers(message.headers)
         if len(headers) > MYSQL_HEADERS_BYTES_MAX and is_mysql(self._dialect):
             raise self._connections.bad(f"headers must be at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
-        row = {
+        return {
             "id": message.id,
             "topic": message.topic,
             "ordering_key": message.key,
@@ -123,8 +128,6 @@ class OutboxStore:
             "attempts": 0,
             "delay_ms": round(delay_s * 1000),
         }
-        async with with_privilege_advice(self._connections, OUTBOX_TABLES):
-            await connection.execute(self._insert, row)
 
     async def claim(self, count: int, lease_s: float, *, choice: ClaimOrder = ClaimOrder.OLDEST) -> list[ClaimedMessage]:
         """Leases up to `count` messages that are due."""

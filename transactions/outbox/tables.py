@@ -10,6 +10,7 @@ from sqlalchemy import (
     BigInteger,
     Column,
     ColumnClause,
+    Connection,
     Delete,
     Integer,
     LargeBinary,
@@ -124,7 +125,7 @@ def delete_by_key(table: Table, dialect: Dialect) -> Delete:
     return delete(table).prefix_with(table.name).with_hint(_BY_PRIMARY_KEY)  # Only the multiple-table syntax accepts an index hint.
 
 
-def create_statement(connection: AsyncConnection, table: Table, schema: str = "") -> str:
+def create_statement(connection: AsyncConnection | Connection, table: Table, schema: str = "") -> str:
     """Returns the CREATE TABLE IF NOT EXISTS statement on one line. `schema` must be quoted and end with a dot."""
     compiled = str(CreateTable(table, if_not_exists=True).compile(dialect=connection.dialect))
     return " ".join(compiled.split()).replace(table.name, schema + table.name, 1)
@@ -132,5 +133,10 @@ def create_statement(connection: AsyncConnection, table: Table, schema: str = ""
 
 async def create(connection: AsyncConnection, dialect: Dialect, *tables: Table) -> None:
     """Creates the tables that are missing."""
+    await connection.run_sync(create_now, dialect, *tables)
+
+
+def create_now(connection: Connection, dialect: Dialect, *tables: Table) -> None:
+    """Does the work of `create` on a synchronous connection."""
     for table in tables:
-        await dialect.ensure_table(connection, table.name, create_statement(connection, table))
+        dialect.ensure_table_now(connection, table.name, create_statement(connection, table))

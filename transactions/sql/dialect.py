@@ -7,6 +7,7 @@ and the driver. Within a transaction, the application uses SQLAlchemy as usual.
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
+from functools import partial
 
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
@@ -27,6 +28,9 @@ ENDED_UNSEEN = (
     "the database transaction was ended by something that could not be checked beforehand, such as a stored procedure, dynamic "
     "SQL or a call on the driver's own connection. If it ended with a commit, the earlier statements remain committed"
 )
+
+VERBATIM = {"no_parameters": True}
+"""The execution options with which colons and percent signs in a statement are not parameter placeholders."""
 
 Send = Callable[[str], Awaitable[str]]
 """A function that runs semicolon-separated statements in one round trip.
@@ -184,17 +188,22 @@ class Dialect(ABC):
         The connection must use `control_options` and so be outside a transaction. Inside a transaction, PostgreSQL rejects every statement
         that follows an error.
         """
+        await connection.run_sync(self.ensure_table_now, name, create)
+
+    def ensure_table_now(self, connection: Connection, name: str, create: str) -> None:
+        """Does the work of `ensure_table` on a synchronous connection."""
         look = f"SELECT 1 FROM {name} WHERE 1 = 0"
+        execute = partial(connection.exec_driver_sql, execution_options=VERBATIM)
         try:
-            await verbatim(connection, look)
+            execute(look)
         except DBAPIError as error:
             if self.failure(error) is not Failure.MISSING:
                 raise
             try:
-                await verbatim(connection, create)
+                execute(create)
             except DBAPIError as refusal:
                 try:
-                    await verbatim(connection, look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements.
+                    execute(look)  # PostgreSQL fails one of two concurrent CREATE TABLE statements.
                 except DBAPIError:
                     raise refusal from None
 
@@ -203,7 +212,11 @@ class Dialect(ABC):
 
         If an open transaction has inserted the same key, this method waits for that transaction to end.
         """
-        return (await connection.execute(text(f"{statement} ON CONFLICT DO NOTHING"), parameters)).rowcount == 1
+        return await connection.run_sync(self.insert_now, statement, parameters)
+
+    def insert_now(self, connection: Connection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
+        """Does the work of `insert` on a synchronous connection."""
+        return connection.execute(text(f"{statement} ON CONFLICT DO NOTHING"), parameters).rowcount == 1
 
     def install(self, engine: AsyncEngine) -> None:  # noqa: B027
         """Installs the event listeners that every transaction of the engine needs, including the application's own transactions."""
@@ -227,7 +240,7 @@ def first_line(error: BaseException) -> str:
 
 async def verbatim(connection: AsyncConnection, statement: str) -> None:
     """Runs a statement verbatim, without treating colons or percent signs as parameter placeholders."""
-    await connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+    await connection.exec_driver_sql(statement, execution_options=VERBATIM)
 
 
 async def scalar(connection: AsyncConnection, statement: str, **parameters: str | int) -> object:

@@ -268,14 +268,14 @@ class MariaDB(Dialect):
                     await connection.exec_driver_sql(f"KILL {number}")
         await asyncio.sleep(KILL_WAIT_S)
 
-    async def insert(self, connection: AsyncConnection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
+    def insert_now(self, connection: Connection, statement: str, parameters: Mapping[str, str | int | bytes]) -> bool:
         """Inserts a row. Returns False if its key already exists.
 
         The duplicate key error is caught. That error rolls back only the INSERT statement. INSERT IGNORE is avoided, because drivers would
         print a warning.
         """
         try:
-            await connection.execute(text(statement), parameters)
+            connection.execute(text(statement), parameters)
         except IntegrityError:
             return False
         return True

@@ -146,7 +146,7 @@ class PostgreSQL(Dialect):
             event.listen(engine.sync_engine, "handle_error", _roll_back_control_statement)
 
     def _failure(self, error: BaseException) -> Failure:
-        code = getattr(error, "sqlstate", None)
+        code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # The second name is psycopg2's.
         if not isinstance(code, str) or code.startswith(LOST):
             return Failure.LOST
         return FAILURES.get(code, Failure.OTHER)

@@ -4,9 +4,10 @@ from quorate.sync.transactions.coordinator import Coordinator as Coordinator
 from quorate.sync.transactions.database import Database as Database
 from quorate.sync.transactions.keys import Keys as Keys
 from quorate.sync.transactions.messages import TopicMessage as TopicMessage
+from quorate.sync.transactions.outbox import Outbox as Outbox, Publisher as Publisher
 from quorate.sync.transactions.transaction import JoinedTransaction as JoinedTransaction, Transaction as Transaction
 
-# Errors, records and publishers are the same objects in both APIs.
+# Errors, records and the built-in publishers are the same objects in both APIs.
 from quorate.transactions import (
     Closed as Closed,
     InDoubt as InDoubt,

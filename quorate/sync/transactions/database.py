@@ -10,13 +10,18 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest
-from quorate.sync.bridge.wrappers import Attribute
+from quorate.sync.bridge.calls import run
+from quorate.sync.bridge.wrappers import Attribute, documented_like
 from quorate.sync.transactions.actions import DatabaseAction
 from quorate.sync.transactions.engines import Engines, Source
 from quorate.sync.transactions.lifetime import Declared, Lifetime
+from quorate.sync.transactions.outbox import Outbox, SessionOrConnection, for_relay, own_connection, privilege_advice
 from quorate.sync.transactions.sessions import ThreadSessions
 from quorate.sync.transactions.transaction import transaction_block
 from quorate.transactions.api import declared_database as aio
+from quorate.transactions.outbox.inbox import inbox_row
+from quorate.transactions.outbox.publisher import Publish, Publisher
+from quorate.transactions.outbox.tables import INBOX
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -121,6 +126,42 @@ class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
                 started.
         """
         return DatabaseAction(self._lifetime, function, lambda plain: self._inner.action(plain), _with_session, self._with_reading_session)
+
+    def outbox(
+        self, publisher: Publisher | Publish | None = None, *, attempts: int = 20, lease: float = 60.0, backoff: float = 60.0
+    ) -> Outbox:
+        """Declares the transactional outbox of this database.
+
+        Messages are written in the database's own transactions, in any mode, and are published after the commit.
+
+        Args:
+            publisher: A `Publisher`, or a plain function that takes `(topic, message)` and runs in worker threads. If this is None, another
+                process must relay the messages.
+            attempts: The number of failed attempts after which a rejected message becomes a dead letter.
+            lease: How long a relay holds the messages that it has claimed, in seconds. Publishing one message may take at most half of this
+                time.
+            backoff: The maximum delay between two attempts, in seconds.
+
+        Returns:
+            The outbox.
+
+        Raises:
+            BadRequest: If an argument is invalid, the database already has an outbox, or the coordinator has already started.
+        """
+        adapted = None if publisher is None else for_relay(publisher)
+        return Outbox(
+            self._lifetime, self.name, self.engine, lambda: self._inner.outbox(adapted, attempts=attempts, lease=lease, backoff=backoff)
+        )
+
+    @documented_like(aio.Database.is_first_delivery)
+    def is_first_delivery(self, session: SessionOrConnection, consumer: str, message_id: str) -> bool:
+        row = inbox_row(consumer, message_id)
+        inbox, connections = self._inner._inbox, self._inner._resource.connections
+        self._lifetime.start_in_background()  # The coordinator deletes expired rows.
+        if not inbox.is_prepared:
+            run(inbox.prepare)
+        with privilege_advice(connections, [INBOX]):
+            return inbox.record(own_connection(connections, self.engine, session), row)
 
     def _with_reading_session(self, function: Callable[..., T], _: AsyncSession, /, *args: object, **kwargs: object) -> T:
         with self.reading_session() as session:
