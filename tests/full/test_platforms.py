@@ -187,6 +187,10 @@ def test_on_macos_a_command_under_a_lock_is_resumed_and_dies_with_its_parent(mac
         wait_until(lambda: state_of(pid) == "Z", "the end of the command")
 
 
+def test_on_macos_the_quick_start_runs(macos: Imitation) -> None:
+    assert "3 of 3 voters are up" in macos.python(ROOT / "scripts/quickstart.py")
+
+
 def test_on_macos_the_simulator_uses_several_cores(macos: Imitation) -> None:
     macos.quorate("sim", "--seeds", "2")
 
