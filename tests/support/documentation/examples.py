@@ -48,6 +48,6 @@ EMBEDDED = (
     *(f"docs/guides/transactions/{name}.md" for name in ("at", "tcc", "saga", "messages", "outbox", "databases")),
 )
 """Their programs need no server."""
-ON_A_CLUSTER = ("docs/guides/transactions/xa.md", "docs/guides/transactions/keys.md")
+ON_A_CLUSTER = ("docs/guides/transactions/xa.md", "docs/guides/transactions/keys.md", "docs/guides/sync.md")
 SERVICES = "docs/guides/transactions/across-services.md"
 PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES)
