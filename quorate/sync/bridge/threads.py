@@ -80,9 +80,8 @@ class GeventThreads(SystemThreads):
         from gevent.monkey import get_original
         from gevent.selectors import GeventSelector
 
-        start_new_thread, allocate_lock = get_original("_thread", ["start_new_thread", "allocate_lock"])
         loops: list[asyncio.AbstractEventLoop] = []
-        created = allocate_lock()
+        created = get_original("_thread", "allocate_lock")()
 
         def run() -> None:
             # The threads that code on the loop starts are greenlets of the loop's thread, and run only while the loop waits in gevent. A
@@ -94,7 +93,7 @@ class GeventThreads(SystemThreads):
             _run_forever(loops[0])
 
         created.acquire()
-        start_new_thread(run, ())
+        get_original("_thread", "start_new_thread")(run, ())
         created.acquire()
         return loops[0]
 
