@@ -13,8 +13,8 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Top
 from tests.support.waiting import PATIENCE_S
 
 BROKER_IDS = (1, 2, 3)
-PRODUCE = 0
-"""The API key of a produce request."""
+PRODUCE, INIT_PRODUCER_ID = 0, 22
+"""The API keys of two kinds of request."""
 
 
 @cache

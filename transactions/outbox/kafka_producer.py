@@ -57,6 +57,7 @@ class KafkaProducer:
         """Completes when the thread has destroyed the producer. It is None until the thread is started."""
         self._stop_reason: str | None = None
         self._created: Future[None] = _uncancellable()
+        self._delivered_count = 0
         self._connection_error: str | None = None
         """The last connection error since the last successful delivery. librdkafka reports it separately from the timeouts it causes."""
 
@@ -80,8 +81,14 @@ class KafkaProducer:
         finally:
             if not report.done():
                 self.stop("the Kafka producer was stopped because publishing another message was cancelled or timed out")
-        if error is not None:
-            raise self._classify(error, record.topic)
+        if error is None:
+            return
+        failure = self._classify(error, record.topic)
+        # A producer can fail to notice that a partition has recovered (librdkafka issue 5430). One that has delivered nothing yet is kept,
+        # because it may still be connecting, and its replacement would take just as long.
+        if error.name() == "_MSG_TIMED_OUT" and self._delivered_count:
+            self.stop(f"the Kafka producer was stopped after another message timed out: {failure}")
+        raise failure
 
     def stop(self, reason: str) -> None:
         """Discards all messages that have not been acknowledged, and makes the thread destroy the producer. It does not block."""
@@ -160,6 +167,7 @@ class KafkaProducer:
                 return
             self._reports.remove(report)
         if error is None:
+            self._delivered_count += 1
             self._connection_error = None
             # librdkafka reports a failed batch as delivered, without offsets, if the next batch succeeds. The message is then lost unless
             # the broker checked the sequence numbers, which it cannot do while it has no state for the producer. A duplicate is safer.

@@ -15,7 +15,7 @@ DEFAULTS: Mapping[str, object] = {
     "acks": "all",
     # Java producers and Kafka Streams hash keys with murmur2. librdkafka's default, CRC32, would put the same key in another partition.
     "partitioner": "murmur2_random",
-    # This is well below half of the default lease, after which the relay cancels the attempt and thereby stops the producer.
+    # This is well below half of the default lease, after which the relay would cancel the attempt without learning the cause.
     "message.timeout.ms": 10_000,
     # A missing topic is reported only after this time, so with a value above the message timeout it would look like an outage.
     "topic.metadata.propagation.max.ms": 2_000,

@@ -23,7 +23,7 @@ from quorate.transactions.outbox.message import BYTES, SIZE_MAX
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.sql.connections import Connections
-from tests.support.kafka import PRODUCE, MockKafka, consume, kafka_server
+from tests.support.kafka import INIT_PRODUCER_ID, PRODUCE, MockKafka, consume, kafka_server
 from tests.support.transactions.outbox.backlog import backlog, send, until_empty
 from tests.support.waiting import PATIENCE_S, until
 
@@ -53,6 +53,13 @@ async def new_publisher(kafka: MockKafka) -> AsyncIterator[NewPublisher]:
         yield new
 
 
+@pytest.fixture
+def producer_count(caplog: pytest.LogCaptureFixture) -> Callable[[], int]:
+    """Counts the producers that have been created with the setting `debug=generic`."""
+    caplog.set_level(logging.DEBUG, "quorate.kafka")
+    return lambda: sum(line.startswith("INIT ") for line in caplog.messages)
+
+
 async def publish(publisher: Kafka, data: bytes = b"1", topic: str = "orders", key: str | None = None, headers: Any = None) -> None:
     await publisher.publish(topic, OutboxMessage(token_hex(16), topic, data, BYTES, key, headers or {}))
 
@@ -71,12 +78,9 @@ def stored(kafka: MockKafka, topic: str = "orders") -> list[bytes]:
     return [record.value() for record in consume(kafka.servers, topic)]
 
 
-def librdkafka_thread_count() -> int:
-    count = 0
-    for task in Path("/proc/self/task").iterdir():
-        with suppress(OSError):
-            count += (task / "comm").read_text().startswith("rdk:")
-    return count
+def thread_ids() -> set[str]:
+    """Includes the threads of librdkafka, which Python does not know."""
+    return set(os.listdir("/proc/self/task"))
 
 
 async def stuck_publish(kafka: MockKafka, publisher: Kafka, data: bytes) -> asyncio.Task[None]:
@@ -123,9 +127,8 @@ async def test_the_largest_body_is_published(kafka: MockKafka, new_publisher: Ne
 
 
 async def test_the_producer_is_idempotent(kafka: MockKafka, new_publisher: NewPublisher) -> None:
-    init_producer_id = 22
     await publish(new_publisher())
-    assert 1 == kafka.request_count(init_producer_id)
+    assert 1 == kafka.request_count(INIT_PRODUCER_ID)
 
 
 # Bad messages
@@ -256,6 +259,42 @@ async def test_the_producer_is_replaced_after_a_fatal_error(kafka: MockKafka, ne
     assert [b"before", b"after"] == stored(kafka)
 
 
+async def test_the_producer_is_replaced_after_a_timeout(
+    kafka: MockKafka, new_publisher: NewPublisher, producer_count: Callable[[], int]
+) -> None:
+    publisher = new_publisher(SHORT_TIMEOUT | {"debug": "generic"})
+    await publish_eventually(publisher)
+    kafka.fail_produce_requests(*[KafkaError.NOT_ENOUGH_REPLICAS] * 1000)
+    with pytest.raises(Unavailable, match="timed out"):
+        await publish(publisher)
+    kafka.clear_produce_errors()
+    await publish_eventually(publisher)
+    assert 2 == producer_count()
+
+
+async def test_a_producer_that_takes_longer_to_connect_than_the_timeout_is_kept(
+    kafka: MockKafka, new_publisher: NewPublisher, producer_count: Callable[[], int]
+) -> None:
+    kafka.delay_responses(400)  # Connecting takes several round trips, and publishing takes one.
+    await publish_eventually(new_publisher({"message.timeout.ms": 600, "debug": "generic"}))
+    assert 1 == producer_count()
+
+
+async def test_a_broker_that_is_down_does_not_hold_up_the_partitions_of_other_brokers(
+    kafka: MockKafka, new_publisher: NewPublisher
+) -> None:
+    kafka.create_topic("invoices")
+    kafka.set_leader("invoices", 0, 1)
+    kafka.set_leader("orders", 0, 2)
+    kafka.take_down(1)
+    publisher = new_publisher({"message.timeout.ms": 0} | FAST_RECONNECT)
+    waiting = asyncio.create_task(publish(publisher, topic="invoices"))
+    await publish(publisher)
+    assert not waiting.done()
+    kafka.bring_up(1)
+    await waiting
+
+
 OAUTH = {"security.protocol": "sasl_plaintext", "sasl.mechanism": "OAUTHBEARER", "enable.sasl.oauthbearer.unsecure.jwt": True}
 
 
@@ -290,14 +329,14 @@ async def test_a_cancelled_message_is_not_delivered_after_another_relay_has_publ
     kafka: MockKafka, new_publisher: NewPublisher
 ) -> None:
     first, second = new_publisher({"message.timeout.ms": 0}), new_publisher()
-    thread_count = librdkafka_thread_count()
+    threads = thread_ids()
     call = await stuck_publish(kafka, first, b"cancelled")
     bystander = asyncio.create_task(publish(first, b"bystander"))
     await asyncio.sleep(0)
     call.cancel()
     with pytest.raises(Unavailable, match="another message was cancelled"):
         await asyncio.wait_for(bystander, PATIENCE_S)
-    await until(lambda: librdkafka_thread_count() <= thread_count, "the producer has been destroyed")
+    await until(lambda: thread_ids() <= threads, "the producer has been destroyed")
     kafka.clear_produce_errors()
     await publish(second, b"second")
     await publish(first, b"first")  # If the cancelled message were still queued, it would precede this one.
@@ -306,13 +345,27 @@ async def test_a_cancelled_message_is_not_delivered_after_another_relay_has_publ
     assert [b"second", b"first"] == stored(kafka)
 
 
+async def test_a_cancelled_message_is_discarded_even_while_the_producer_cannot_be_destroyed(
+    kafka: MockKafka, new_publisher: NewPublisher
+) -> None:
+    may_return = threading.Event()
+    blocked = {"stats_cb": lambda _: may_return.wait(PATIENCE_S), "statistics.interval.ms": 1}
+    call = await stuck_publish(kafka, new_publisher(blocked | {"retry.backoff.ms": 1_000}), b"cancelled")
+    call.cancel()
+    await asyncio.wait([call])
+    kafka.clear_produce_errors()
+    await publish(new_publisher({"linger.ms": 2_000}), b"later")  # A retry of the cancelled message would arrive first.
+    may_return.set()
+    assert [b"later"] == stored(kafka)
+
+
 async def test_closing_fails_the_messages_in_flight_and_ends_all_threads(kafka: MockKafka, new_publisher: NewPublisher) -> None:
-    publisher, thread_count = new_publisher({"message.timeout.ms": 0}), librdkafka_thread_count()
+    publisher, threads = new_publisher({"message.timeout.ms": 0}), thread_ids()
     call = await stuck_publish(kafka, publisher, b"1")
     await publisher.close()
     with pytest.raises(Unavailable, match="was closed"):
         await call
-    await until(lambda: librdkafka_thread_count() <= thread_count, "librdkafka's threads have ended")
+    await until(lambda: thread_ids() <= threads, "librdkafka's threads have ended")
 
 
 async def test_a_blocked_producer_blocks_neither_the_event_loop_nor_closing(new_publisher: NewPublisher) -> None:
@@ -323,7 +376,7 @@ async def test_a_blocked_producer_blocks_neither_the_event_loop_nor_closing(new_
         may_return.wait(PATIENCE_S)
         has_returned.set()
 
-    publisher, thread_count = new_publisher({"stats_cb": block, "statistics.interval.ms": 1}), librdkafka_thread_count()
+    publisher, threads = new_publisher({"stats_cb": block, "statistics.interval.ms": 1}), thread_ids()
     call = asyncio.create_task(publish(publisher))
     await until(is_blocked.is_set, "the producer's thread is blocked")
     await publisher.close()
@@ -331,7 +384,7 @@ async def test_a_blocked_producer_blocks_neither_the_event_loop_nor_closing(new_
         await call
     assert not has_returned.is_set()
     may_return.set()
-    await until(lambda: librdkafka_thread_count() <= thread_count, "librdkafka's threads have ended")
+    await until(lambda: thread_ids() <= threads, "librdkafka's threads have ended")
 
 
 def test_a_publisher_replaces_its_producer_on_one_event_loop_after_another(kafka: MockKafka) -> None:
