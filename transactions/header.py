@@ -37,6 +37,11 @@ class TransactionHeader(NamedTuple):
         return cls(gid, left)
 
 
+def no_vote(gid: str) -> str:
+    """Returns the response header of a service that votes no."""
+    return f"{gid}; failed=1"
+
+
 def votes_of(gid: str, header: str | None) -> tuple[str, ...] | None:
     """Returns the prepared branches that a service lists in its response header, or None if the service voted no."""
     if header is None:

@@ -118,6 +118,8 @@ class CoordinatorLog(TaskOwner):
         self.worker = make_id(8)
         self.id = ""
         """The coordinator's id, which is set by `open`."""
+        self.loop: asyncio.AbstractEventLoop
+        """The event loop on which this log and its transactions run, which is set by `open`."""
         self.group_commit = GroupCommit()
         self._ahead_ms = 0
         """The offset of the coordinator's clock from the clock of this process's event loop."""
@@ -125,7 +127,7 @@ class CoordinatorLog(TaskOwner):
         self._reporting: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop = self.loop = asyncio.get_running_loop()
         identity = await self._write(Identify(self._make_id(8)), CALL_TIMEOUT_S)
         self.id, self._ahead_ms = identity.id, identity.now_ms - int(loop.time() * 1000)
 

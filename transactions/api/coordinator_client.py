@@ -408,7 +408,10 @@ class Coordinator:
     It requires aiohttp 3.12 or later.
     """
     httpx = HTTPX
-    """The httpx event hooks that propagate the current transaction: `httpx.AsyncClient(event_hooks=coordinator.httpx)`."""
+    """The httpx event hooks that propagate the current transaction: `httpx.AsyncClient(event_hooks=coordinator.httpx)`.
+
+    They also work in an `httpx.Client` that is used in a thread of the transaction, such as a FastAPI `def` endpoint.
+    """
 
 
 async def _open_client(running: AsyncExitStack, endpoints: str | Iterable[str] | Client | None, data: str | os.PathLike[str]) -> Client:

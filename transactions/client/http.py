@@ -1,11 +1,13 @@
 """The ASGI, aiohttp and httpx middlewares and hooks that propagate transactions between HTTP services."""
 
+import sys
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from inspect import CO_COROUTINE
 from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions.client.context import current
-from quorate.transactions.client.joining import JoinedTransaction, record_vote, request_header
+from quorate.transactions.client.joining import JoinedTransaction, invite, invite_from_thread, record_vote
 from quorate.transactions.client.responses import PendingResponse, ending
 from quorate.transactions.header import HEADER
 
@@ -138,7 +140,7 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     transaction = current.get()
     if transaction is None:
         return await handler(request)
-    await _add_header(request)
+    request.headers[HEADER] = await invite(transaction)
     response = await handler(request)
     try:
         record_vote(transaction, response.headers.get(HEADER), f"{request.url.origin()}", response.status)
@@ -148,20 +150,38 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
     return response
 
 
-async def _add_header(request: "httpx.Request | ClientRequest") -> None:
-    transaction = current.get()
-    if transaction is not None:
-        transaction.check_open()
-        await transaction.announce()
-        request.headers[HEADER] = request_header(transaction)
-
-
-async def _read_vote(response: "httpx.Response") -> None:
+def read_vote(response: "httpx.Response") -> None:
+    """Records the vote in an httpx response, if there is a current transaction."""
     transaction = current.get()
     if transaction is not None:
         service = f"{response.url.scheme}://{response.url.netloc.decode()}"
         record_vote(transaction, response.headers.get(HEADER), service, response.status_code)
 
 
-HTTPX: Mapping[str, list[Callable[[Any], Awaitable[None]]]] = {"request": [_add_header], "response": [_read_vote]}
-"""The `event_hooks` of an httpx client."""
+def _is_called_by_synchronous_client() -> bool:
+    """Returns True if `httpx.Client` has called the calling hook. That client would silently discard a coroutine."""
+    caller = sys._getframe(2)
+    return caller.f_globals.get("__name__", "").startswith("httpx") and not caller.f_code.co_flags & CO_COROUTINE
+
+
+def _on_request(request: "httpx.Request") -> Any:
+    async def add_header() -> None:
+        if (transaction := current.get()) is not None:
+            request.headers[HEADER] = await invite(transaction)
+
+    if not _is_called_by_synchronous_client():
+        return add_header()
+    if (transaction := current.get()) is not None:
+        request.headers[HEADER] = invite_from_thread(transaction)
+    return None
+
+
+def _on_response(response: "httpx.Response") -> Any:
+    async def read() -> None:
+        read_vote(response)
+
+    return read_vote(response) if _is_called_by_synchronous_client() else read()
+
+
+HTTPX: Mapping[str, list[Callable[[Any], Awaitable[None]]]] = {"request": [_on_request], "response": [_on_response]}
+"""The `event_hooks` of an httpx client. They also work in an `httpx.Client` that is used in another thread."""

@@ -8,16 +8,19 @@ import asyncio
 from collections.abc import Sequence
 from types import TracebackType
 
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
 from quorate.transactions.client.context import Status, TransactionContext, current, error_text
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import NotJoined, RolledBack
-from quorate.transactions.header import TransactionHeader, parse_header, voted_branches
+from quorate.transactions.header import TransactionHeader, no_vote, parse_header, voted_branches
 from quorate.transactions.log import CoordinatorLog, run_to_completion
 from quorate.transactions.records import Branch
 from quorate.transactions.tasks import has_loop
+
+LOOP_PATIENCE_S = 5.0
+"""How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
 
 
 class JoinedTransaction(TransactionContext):
@@ -112,7 +115,7 @@ class JoinedTransaction(TransactionContext):
                     application_logger().warning("this service could not prepare and votes no", gid=self.gid, reason=error_text(error))
             if self.failure is not None:
                 await self.abandon()
-                self._vote = f"{self.gid}; failed=1"
+                self._vote = no_vote(self.gid)
             else:
                 voted = [*self.branches, *self.votes]
                 self._vote = f"{self.gid}; branches={len(voted)}" + (f"; voted={','.join(voted)}" if voted else "")
@@ -124,6 +127,30 @@ class JoinedTransaction(TransactionContext):
 def request_header(transaction: TransactionContext) -> str:
     """Returns the `Quorate-Transaction` header for an outgoing request."""
     return str(TransactionHeader(transaction.gid, transaction.left))
+
+
+async def invite(transaction: TransactionContext) -> str:
+    """Prepares the transaction for a call to another service, and returns the header for that call. Any event loop can await this."""
+    transaction.check_open()
+    if asyncio.get_running_loop() is not transaction.log.loop:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(invite(transaction), transaction.log.loop))
+    await transaction.announce()
+    return request_header(transaction)
+
+
+def invite_from_thread(transaction: TransactionContext) -> str:
+    """Works like `invite`, in a thread that has inherited the transaction from a task, for example through `asyncio.to_thread`."""
+    transaction.check_open()
+    if has_loop():
+        raise BadRequest(
+            f"a synchronous HTTP client would block the event loop inside transaction {transaction.gid}; use httpx.AsyncClient, or make "
+            "this call in another thread with `asyncio.to_thread`"
+        )
+    loop = transaction.log.loop
+    try:
+        return asyncio.run_coroutine_threadsafe(invite(transaction), loop).result(transaction.until - loop.time() + LOOP_PATIENCE_S)
+    except TimeoutError:
+        raise Unavailable(f"the event loop of transaction {transaction.gid} did not respond, so the request was not sent") from None
 
 
 def record_vote(transaction: TransactionContext, header: str | None, service: str, status: int) -> None:

@@ -6,6 +6,7 @@ from quorate.sync.transactions.keys import Keys as Keys
 from quorate.sync.transactions.messages import TopicMessage as TopicMessage
 from quorate.sync.transactions.outbox import Outbox as Outbox, Publisher as Publisher
 from quorate.sync.transactions.transaction import JoinedTransaction as JoinedTransaction, Transaction as Transaction
+from quorate.sync.transactions.wsgi import TransactionMiddleware as TransactionMiddleware
 
 # Errors, records and the built-in publishers are the same objects in both APIs.
 from quorate.transactions import (

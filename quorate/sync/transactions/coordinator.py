@@ -15,6 +15,7 @@ from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.wrappers import documented_like, iterate
 from quorate.sync.client import Client
 from quorate.sync.transactions.actions import Action
+from quorate.sync.transactions.hooks import HTTPX
 from quorate.sync.transactions.keys import Keys
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.messages import TopicMessage
@@ -25,6 +26,7 @@ from quorate.transactions.log import CALL_TIMEOUT_S
 from quorate.transactions.topics.client.topics import LEASE_S, WINDOW
 
 if TYPE_CHECKING:
+    import requests
     from sqlalchemy.orm import Session
 
     from quorate.sync.transactions.database import Database
@@ -277,3 +279,35 @@ class Coordinator:
         """
         with closing(iterate(partial(self._lifetime.started().messages, topic, group=group, window=window, lease=lease))) as messages:
             yield from map(TopicMessage, messages)
+
+    # HTTP
+
+    httpx = HTTPX
+    """The httpx event hooks that propagate the current transaction: `httpx.Client(event_hooks=coordinator.httpx)`."""
+
+    @staticmethod
+    def requests(session: "requests.Session | None" = None) -> "requests.Session":
+        """Makes a `requests.Session` propagate the current transaction to the services that it calls.
+
+        The session keeps its authentication, hooks and adapters, including adapters that are mounted later. Outside a transaction, it
+        behaves as before. Inside one, a call raises `NotJoined` if the service does not join the transaction.
+
+        Args:
+            session: The session to change. By default, a new session is created.
+
+        Returns:
+            The session.
+
+        Raises:
+            BadRequest: If `session` is not a `requests.Session`.
+
+        Example:
+            ```python
+            http = coordinator.requests(requests.Session())
+            with coordinator.begin():
+                http.post("http://warehouse/take", json={"pieces": 3}, timeout=5).raise_for_status()
+            ```
+        """
+        from quorate.sync.transactions.requests_hook import propagating
+
+        return propagating(session)

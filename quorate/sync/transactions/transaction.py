@@ -102,6 +102,8 @@ class _TransactionBlock(Handle[C], Generic[C]):
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._block.exit(error)
+        if current.get() is self._object:  # The cleanup of a closed generator does not change the thread's context variables.
+            current.set(self._object._outer)
         if self._block.is_inherited and error is None:
             raise self._inherited_error()
 

@@ -4,22 +4,26 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from wsgiref.types import WSGIApplication
+from wsgiref.types import WSGIApplication, WSGIEnvironment
 
 from werkzeug.serving import WSGIRequestHandler, make_server
 
 SHUTDOWN_POLL_S = 0.002
 
 
-class QuietHandler(WSGIRequestHandler):
+class Handler(WSGIRequestHandler):
     def log(self, *_: object) -> None:
         pass
+
+    def make_environ(self) -> WSGIEnvironment:
+        """Converts the port to a string, as PEP 3333 and `wsgiref.validate` require."""
+        return super().make_environ() | {"REMOTE_PORT": str(self.port_integer())}
 
 
 @contextmanager
 def serving(app: WSGIApplication, tls: ssl.SSLContext | None = None) -> Iterator[str]:
     """Yields the address of the server."""
-    server = make_server("127.0.0.1", 0, app, threaded=True, request_handler=QuietHandler, ssl_context=tls)
+    server = make_server("127.0.0.1", 0, app, threaded=True, request_handler=Handler, ssl_context=tls)
     thread = threading.Thread(target=server.serve_forever, args=(SHUTDOWN_POLL_S,))
     thread.start()
     try:

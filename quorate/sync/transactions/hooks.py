@@ -1,0 +1,31 @@
+"""The hooks with which a synchronous HTTP client propagates the current transaction. See transactions/client/http.py for asyncio."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from quorate.sync.bridge.runtime import current_runtime
+from quorate.sync.transactions.transaction import in_transaction
+from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.client.http import read_vote
+from quorate.transactions.client.joining import invite, invite_from_thread
+from quorate.transactions.header import HEADER
+
+if TYPE_CHECKING:
+    import httpx
+
+
+def header_for(transaction: TransactionContext) -> str:
+    """Returns the header for an outgoing request. The transaction can belong to a synchronous or an asyncio coordinator."""
+    if transaction.log.loop is getattr(current_runtime(), "loop", None):
+        return in_transaction(partial(invite, transaction))
+    return invite_from_thread(transaction)
+
+
+def _add_header(request: "httpx.Request") -> None:
+    if (transaction := current.get()) is not None:
+        request.headers[HEADER] = header_for(transaction)
+
+
+HTTPX: Mapping[str, list[Callable[[Any], None]]] = {"request": [_add_header], "response": [read_vote]}
+"""The `event_hooks` of an `httpx.Client`."""
