@@ -68,7 +68,13 @@ class Blocks(Generic[T]):
     def end(self) -> T:
         """Removes and returns the state of the `with` block that is being exited. Raises BadRequest if no such block is open."""
         owner = _owner(sys._getframe(2))
-        while (block := self._open.pop(owner, None)) is None:
+        while True:
+            try:
+                block = self._open[owner]
+                del self._open[owner]  # A signal handler could run after a call of `pop`, and its exception would lose the block.
+                break
+            except KeyError:
+                pass
             owner = self._likeliest_owner()
         state, _, enclosing = block
         if enclosing is not None:

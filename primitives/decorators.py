@@ -16,7 +16,7 @@ from functools import cached_property, partial, wraps
 from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar, cast
 
-from quorate.errors import BadRequest
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.primitives.blocks import Blocks, resumed
 
 P = ParamSpec("P")
@@ -159,6 +159,8 @@ class AsyncBlockFactory(BlockPolicy, Generic[R]):
 
     def __repr__(self) -> str:
         return self._name
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> R:
         block = self._make()

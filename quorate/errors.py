@@ -24,7 +24,7 @@ in another module also carries the code of its nearest base class above, for cli
 
 from collections.abc import Mapping
 from math import ceil
-from typing import ClassVar
+from typing import ClassVar, NoReturn
 
 Detail = str | int | float | bytes | bool | None
 REGISTRY: dict[str, type["QuorateError"]] = {}
@@ -192,3 +192,22 @@ def from_wire(body: object) -> QuorateError:
             if kind is not None:
                 return kind(message, **{str(key): value for key, value in details.items()})
     return Uncertain(f"the node responded with an error that this client does not recognize: {body!r}")
+
+
+class WrongStatement:
+    """A stand-in for the `__enter__` or `__aenter__` method that a class lacks. It explains the mistake instead of Python's TypeError.
+
+    The method still does not exist for `hasattr`, because the error is also an AttributeError.
+    """
+
+    class Error(TypeError, AttributeError):
+        pass
+
+    def __init__(self, advice: str) -> None:
+        self._advice = advice
+
+    def __get__(self, instance: object, owner: type) -> NoReturn:
+        raise self.Error(f"this {owner.__name__} {self._advice}")
+
+
+NEEDS_ASYNC_WITH = WrongStatement("belongs to the asyncio API; use `async with`, or import it from `quorate.sync` for synchronous code")

@@ -50,7 +50,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.request_limits import check_size
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.cluster.wire.tcp import Connect, Resolve, connect, resolve
-from quorate.errors import BadRequest, Overloaded, TooLarge, Unavailable
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded, TooLarge, Unavailable
 from quorate.forks import call_in_forked_child
 from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
 
@@ -117,6 +117,8 @@ class AwaitableClient:
 
     def __await__(self) -> Generator[object, None, "Client"]:
         return self._client.start().__await__()
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Client":
         return await self._client.start()

@@ -27,7 +27,7 @@ from quorate.cluster.client.transaction import create_revision, version
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single
 from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
-from quorate.errors import Compacted, LeaseNotFound, QuorateError, Uncertain
+from quorate.errors import NEEDS_ASYNC_WITH, Compacted, LeaseNotFound, QuorateError, Uncertain
 from quorate.primitives.backends.interface import Backend, checked_count, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession
@@ -88,6 +88,8 @@ class Barrier(RenamedMembers):
 
     def __repr__(self) -> str:
         return f"<Barrier {self.name} parties={self.parties} on {self.backend!r}>"
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> int:
         party = Party(self)

@@ -11,7 +11,7 @@ from types import TracebackType
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import wait_until_done
-from quorate.errors import BadRequest, Forbidden, QuorateError
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Forbidden, QuorateError
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
 from quorate.primitives.backends.keys.backend import backend_of
@@ -195,6 +195,8 @@ class Candidacy:
         """The current term of leadership. It is kept until the end of the term has been reported."""
         self._failure: BaseException | None = None
 
+    __enter__ = NEEDS_ASYNC_WITH
+
     async def __aenter__(self) -> "Candidacy":
         self._interruption = BlockCancellation()
         self.resume()
@@ -220,9 +222,12 @@ class Candidacy:
 
         When this method returns, the leader function has ended, and another candidate can become the leader.
         """
+        await asyncio.wait([self._stop_campaigning()])
+
+    def _stop_campaigning(self) -> "asyncio.Task[None]":
         assert self._task is not None, "resign() must be called after the block has been entered"
         self._task.cancel()
-        await asyncio.wait([self._task])
+        return self._task
 
     def resume(self) -> None:
         """Rejoins the election at the back of the queue. This method has no effect unless this process has resigned."""

@@ -14,7 +14,7 @@ from typing import Literal
 
 from quorate.clock import to_ms
 from quorate.cluster.client import Client
-from quorate.errors import BadRequest
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_count
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.blocks import BlockCancellation, Blocks
@@ -160,6 +160,8 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
             _ = self._owner.token  # Raises LockLost if the grant is no longer valid.
             return self._owner
         return self.grant(self._wanted, await self._backend.acquire(self._wanted))
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Grant:
         grant = await self.acquire()

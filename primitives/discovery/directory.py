@@ -82,6 +82,11 @@ class StaticDirectory(Directory):
     """A fixed list of instances that the caller supplies."""
 
     def __init__(self, service: str, instances: Iterable[str | Instance]) -> None:
+        if not isinstance(instances, Iterable):
+            raise BadRequest(
+                f"`on` must be an asyncio client, a backend, a Gossip or a list of addresses, got {instances!r:.80}; for a synchronous "
+                "client, import ServiceClient from `quorate.sync`"
+            )
         given = (each if isinstance(each, Instance) else Instance(each) for each in instances)
         self._services = by_service(Record(service, instance) for instance in given)
 

@@ -17,7 +17,7 @@ from quorate.cluster.client import Client
 from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.wire.request_limits import check_size
-from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Uncertain
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, LeaseNotFound, QuorateError, Uncertain
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.keys.backend import key_backend
@@ -107,6 +107,8 @@ class Registration(RenamedMembers):
 
     def __repr__(self) -> str:
         return f"<Registration {self.name} at {self.instance}{'' if self.is_healthy else ', unhealthy'} on {self._backend!r}>"
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Registration":
         """Registers the instance. Raises Unavailable if the cluster cannot be reached, and BadRequest if this object's `async with` block

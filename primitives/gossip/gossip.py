@@ -13,7 +13,7 @@ from types import TracebackType
 
 from quorate.clock import Cancellable, LoopTiming, Timing
 from quorate.cluster.wire.tcp import hosts_to_listen_on, join_address, split_address
-from quorate.errors import BadRequest
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.logs import application_logger
 from quorate.primitives.events import Events
 from quorate.primitives.gossip.collections import GossipCounter, GossipMap, GossipSet
@@ -185,6 +185,8 @@ class Gossip:
         return GossipSet(name, self._started.store)
 
     # --- Life cycle ---
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> "Gossip":
         """Joins the cluster. Entering the `async with` block a second time restarts the member with an empty member list and no shared

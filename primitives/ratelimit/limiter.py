@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Literal, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 from quorate.clock import LoopTiming, Timing, boot_ns, sleep
-from quorate.errors import BadRequest, Overloaded
+from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Overloaded
 from quorate.forks import call_in_forked_child
 from quorate.primitives.decorators import Policy
 from quorate.primitives.errors import RateLimited
@@ -130,6 +130,8 @@ class WaitingLimiter(Policy):
 
     @abstractmethod
     async def wait(self) -> None: ...
+
+    __enter__ = NEEDS_ASYNC_WITH
 
     async def __aenter__(self) -> Self:
         await self.wait()

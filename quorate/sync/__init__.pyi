@@ -128,6 +128,7 @@ from quorate import (
     TxnResult as TxnResult,
     Unavailable as Unavailable,
     Uncertain as Uncertain,
+    UnsupportedPlatform as UnsupportedPlatform,
     WatchEvent as WatchEvent,
     jump_hash as jump_hash,
     retry as retry,

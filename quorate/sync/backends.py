@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable
 from functools import partial
+from importlib.util import find_spec
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, cast
 
@@ -13,7 +14,7 @@ from quorate.primitives.backends import memory
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.errors import LockLost
-from quorate.sync.bridge.calls import run, run_on_loop
+from quorate.sync.bridge.calls import run, run_on_loop, run_release
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.wrappers import Attribute, Event, Handle, Wrapper, blocking, documented_like, iterating, on_loop
 from quorate.sync.client import Client
@@ -21,6 +22,9 @@ from quorate.sync.client import Client
 if TYPE_CHECKING:
     import redis
     import redis.asyncio
+
+UNSUPPORTED_REDIS_SETTINGS = ("redis_connect_func", "ssl_validate_ocsp", "ssl_validate_ocsp_stapled")
+"""The settings of a synchronous Redis client that an asyncio connection cannot honor. Ignoring them could weaken its security."""
 
 
 class LockHandle(Handle[aio.LockHandle]):
@@ -43,9 +47,11 @@ class LockHandle(Handle[aio.LockHandle]):
 
     @documented_like(aio.LockHandle.release)
     def release(self) -> None:
-        if not self._runtime.is_inherited:
-            run(self._object.release)
-            self._runtime.forget(self._object)
+        run_release(self._runtime, self._release)
+
+    async def _release(self) -> None:
+        await self._object.release()
+        self._runtime.forget(self._object)
 
     def _inherited_error(self) -> Exception:
         return LockLost("the lock was acquired before fork() and is held by the parent process")
@@ -77,12 +83,12 @@ class Backend(Wrapper[aio.Backend]):
     def acquire(self, wanted: LockRequest) -> LockHandle:
         inner = self._inner
 
-        async def acquire() -> aio.LockHandle:
+        async def acquire() -> LockHandle:
             hold = await inner.acquire(wanted)
             release_at_exit(hold)
-            return hold
+            return LockHandle(hold)
 
-        return LockHandle(run(acquire, undo=lambda hold: self._runtime.spawn(hold.release())))
+        return run(acquire, undo=lambda hold: self._runtime.spawn(hold._release()))
 
 
 class InMemoryBackend(Backend):
@@ -134,24 +140,29 @@ class RedisBackend(_ServerBackend):
 
 
 def _asyncio_client(client: Any) -> Any:
-    """Returns an asyncio Redis client with the settings of a synchronous one. Any other value is returned unchanged."""
-    if not type(client).__module__.startswith("redis."):
-        return client
+    """Returns an asyncio Redis client with the settings of a synchronous one. An asyncio client is returned unchanged."""
+    if find_spec("redis") is None:
+        return client  # The asyncio backend explains how to install the package.
     import redis
     import redis.asyncio
 
-    if not isinstance(client, redis.Redis | redis.RedisCluster):
+    if isinstance(client, redis.asyncio.Redis | redis.asyncio.RedisCluster):
         return client
+    if not isinstance(client, redis.Redis | redis.RedisCluster):
+        raise BadRequest(f"redis must be a redis.Redis or a client from redis.asyncio, got {client!r:.80}")
     pool = getattr(client, "connection_pool", None)
     if pool is None or pool.connection_class not in (redis.Connection, redis.SSLConnection, redis.UnixDomainSocketConnection):
         raise BadRequest(f"for Sentinel, Redis Cluster or a custom connection class, pass a client from redis.asyncio, got {client!r:.80}")
+    for name in filter(pool.connection_kwargs.get, UNSUPPORTED_REDIS_SETTINGS):
+        raise BadRequest(f"RedisBackend does not support a synchronous client with `{name}`; pass a client without that setting")
     kind = getattr(redis.asyncio, pool.connection_class.__name__)
     known = {name for base in kind.__mro__ for name in inspect.signature(base.__init__).parameters}
     # The remaining settings are objects, such as retry policies, that work only with synchronous connections.
     settings = {
         name: value
         for name, value in pool.connection_kwargs.items()
-        if name in known and (name == "credential_provider" or isinstance(value, str | bytes | int | float | dict | None))
+        if name in known
+        and (name.startswith(("credential_provider", "ssl_")) or isinstance(value, str | bytes | int | float | dict | None))
     }
     return redis.asyncio.Redis(connection_pool=redis.asyncio.ConnectionPool(connection_class=kind, **settings))
 

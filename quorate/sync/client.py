@@ -1,12 +1,13 @@
 """The synchronous cluster client, with its leases, watches and key-value transactions."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Generator, Iterable
 from contextlib import aclosing
 from functools import partial
 from os import PathLike
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar
 
 from quorate.cluster import client as aio
 from quorate.cluster.client.client import LINEARIZABLE, SESSION_TTL_S, TIMEOUT_S
@@ -18,14 +19,38 @@ from quorate.sync.bridge.calls import clean_up, run, run_on_loop
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.bridge.wrappers import Attribute, Event, Handle, Wrapper, blocking, documented_like, iterate, iterating, on_loop
 
-S = TypeVar("S", aio.Watch, aio.Subscription)
+R = TypeVar("R", bound=aio.Lease | aio.Watch | aio.Subscription)
+S = TypeVar("S", bound=aio.Watch | aio.Subscription)
 T = TypeVar("T")
 
 SCAN_BATCH_COUNT = 256
 """The number of keys that `scan` takes from the loop at a time. Switching threads for each key would take longer than reading the key."""
 
 
-class Lease(Handle[aio.Lease]):
+class _Resource(Handle[R]):
+    """The base class of the context managers that do not depend on the task that entered their block."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        try:
+            if isinstance(error, GeneratorExit) or self._runtime.is_inherited:
+                clean_up(self._runtime, self._leave)
+            else:
+                run(self._leave)
+        except BaseException:
+            clean_up(self._runtime, self._leave)  # The thread might have been interrupted before the call began.
+            raise
+
+    async def _leave(self) -> None:
+        await self._object.__aexit__(None, None, None)
+
+    def _undo(self) -> None:
+        self._runtime.spawn(self._leave())
+
+
+class Lease(_Resource[aio.Lease]):
     """A granted lease that is kept alive in the background. Use `Client.lease` to create one. See `quorate.Lease`.
 
     Exiting a `with` block revokes the lease. In a forked child process, the lease counts as lost and is not revoked.
@@ -42,32 +67,19 @@ class Lease(Handle[aio.Lease]):
         """An event that is set as soon as the client can no longer guarantee that the lease exists."""
         return Event(self._runtime, lambda: not self._object.left_ms, self._object.lost)
 
-    def __enter__(self) -> Self:
-        return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        _leave(self, error)
+class _Stream(_Resource[S], Generic[S, T]):
+    """The base class of the iterators that are also context managers. Threads that share one get each item once."""
 
-
-def _leave(handle: Handle[aio.Lease | aio.Watch | aio.Subscription], error: BaseException | None) -> None:
-    """Leaves the `async with` block of an object that does not depend on the task that entered the block."""
-    leave = partial(handle._object.__aexit__, None, None, None)
-    if isinstance(error, GeneratorExit) or handle._runtime.is_inherited:
-        clean_up(handle._runtime, leave)
-    else:
-        run(leave)
-
-
-class _Stream(Handle[S], Generic[S, T]):
-    """The base class of the iterators that are also context managers."""
+    def __init__(self, inner: S) -> None:
+        super().__init__(inner)
+        self._reading: asyncio.Task[T] | None = None
+        """The task that reads the next item. It outlives a timeout, because short timeouts would otherwise abort every subscription."""
+        self._unread: deque[T] = deque()
 
     def __enter__(self) -> Self:
-        inner: Any = self._inner
-        run(inner.__aenter__, undo=lambda _: self._runtime.spawn(inner.__aexit__(None, None, None)))
+        run(self._inner.__aenter__, undo=lambda _: self._undo())
         return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        _leave(self, error)
 
     def __iter__(self) -> Self:
         return self
@@ -76,16 +88,30 @@ class _Stream(Handle[S], Generic[S, T]):
         return self._next(None)
 
     def _next(self, timeout: float | None) -> T:
-        inner: Any = self._inner
-
-        async def receive() -> T:
-            async with asyncio.timeout(timeout):
-                return cast(T, await anext(inner))
-
         try:
-            return run(receive)
+            return run(partial(self._receive, self._inner, timeout), undo=self._unread.appendleft)
         except StopAsyncIteration:
             raise StopIteration from None
+
+    async def _receive(self, inner: Any, timeout: float | None) -> T:
+        now = self._runtime.loop.time
+        deadline = None if timeout is None else now() + timeout
+        while not self._unread:
+            if (reading := self._reading) is None:
+                reading = self._reading = self._runtime.spawn(anext(inner))
+                reading.add_done_callback(lambda task: task.cancelled() or task.exception())  # The next call raises the error, if any.
+            try:
+                await asyncio.wait([reading], timeout=None if deadline is None else deadline - now())
+            except asyncio.CancelledError:
+                reading.cancel()
+                raise
+            if not reading.done():
+                raise TimeoutError
+            if self._reading is reading:  # Otherwise another thread has taken the item.
+                self._reading = None
+                if not reading.cancelled():
+                    return reading.result()
+        return self._unread.popleft()
 
 
 class Watch(_Stream[aio.Watch, WatchEvent]):
@@ -167,8 +193,8 @@ class Client(Wrapper[aio.Client]):
         super().__init__(lambda: self._closed_at_exit(make()))
 
     def _closed_at_exit(self, inner: aio.Client) -> aio.Client:
-        if self._first is None:
-            current_runtime().close_at_exit(ExitStage.CONNECTIONS, inner, inner.close)
+        owner = inner if self._first is None else self._first._inner  # Starting a group's client reopens the first client.
+        current_runtime().close_at_exit(ExitStage.CONNECTIONS, owner, owner.close)
         return inner
 
     def __enter__(self) -> Self:
@@ -276,9 +302,12 @@ class Client(Wrapper[aio.Client]):
             LeaseExists: The requested ID is in use.
             LimitReached: The group already has 100,000 leases.
         """
-        inner, runtime = self._inner, self._runtime
-        grant: Callable[[], Awaitable[aio.Lease]] = partial(inner.lease, ttl=ttl, id=id, timeout=timeout)
-        return Lease(run(grant, undo=lambda lease: runtime.spawn(lease.__aexit__(None, None, None))))
+        inner = self._inner
+
+        async def grant() -> Lease:
+            return Lease(await inner.lease(ttl=ttl, id=id, timeout=timeout))
+
+        return run(grant, undo=Lease._undo)
 
     keep_alive = blocking(aio.Client.keep_alive)
     revoke_lease = blocking(aio.Client.revoke_lease)

@@ -6,6 +6,7 @@ a time.
 
 import asyncio
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import partial
 
 from quorate.logs import application_logger
@@ -13,8 +14,8 @@ from quorate.primitives.coordination import election as aio
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.sync.backends import Backend, asyncio_backend, release_at_exit
-from quorate.sync.bridge.calls import call_in_thread, run
-from quorate.sync.bridge.wrappers import BlockWrapper, Event, Wrapper, blocking, check_plain, documented_like, iterating, on_loop
+from quorate.sync.bridge.calls import call_in_thread, run, run_on_loop
+from quorate.sync.bridge.wrappers import BlockWrapper, Event, Wrapper, check_plain, documented_like, iterating, on_loop
 from quorate.sync.client import Client
 from quorate.sync.locks import Grant
 
@@ -56,8 +57,20 @@ class Candidacy(BlockWrapper[aio.Candidacy, "Candidacy"]):
     """
 
     resume = on_loop(aio.Candidacy.resume)
-    resign = blocking(aio.Candidacy.resign)
-    resign.__doc__ = """Sets `term.lost`, waits for the leader function to return, and gives up the leadership until `resume` is called."""
+
+    def resign(self) -> None:
+        """Sets `term.lost`, waits for the leader function to return, and gives up the leadership until `resume` is called.
+
+        If the leader function itself calls this method, the call returns at once, and the leadership ends when the function returns.
+        """
+        if _leading_for.get() is self:
+            run_on_loop(self._inner._stop_campaigning)
+        else:
+            run(self._inner.resign)
+
+
+_leading_for: ContextVar[Candidacy | None] = ContextVar("quorate_leading_for", default=None)
+"""In a leader function, the candidacy that has called it."""
 
 
 class Election(Wrapper[aio.Election]):
@@ -91,9 +104,10 @@ class Election(Wrapper[aio.Election]):
 
         async def lead(inner: aio.LeaderTerm) -> None:
             term = LeaderTerm(inner)
-            await call_in_thread(partial(_call_leader_function, function, term), in_worker=True, on_cancel=term._is_ending.set)
+            await call_in_thread(partial(_call_leader_function, function, term, candidacy), in_worker=True, on_cancel=term._is_ending.set)
 
-        return Candidacy(lambda: self._inner.leading(lead))
+        candidacy = Candidacy(lambda: self._inner.leading(lead))
+        return candidacy
 
     def campaign(self) -> LeaderTerm:
         """Waits until this process is the leader.
@@ -103,20 +117,28 @@ class Election(Wrapper[aio.Election]):
         """
         inner = self._inner
 
-        async def campaign() -> aio.LeaderTerm:
+        async def campaign() -> LeaderTerm:
             term = await inner.campaign()
             release_at_exit(term.hold)
-            return term
+            return LeaderTerm(term)
 
-        return LeaderTerm(run(campaign, undo=lambda term: self._runtime.spawn(term.release())))
+        return run(campaign, undo=Grant._undo)
 
     observe = iterating(aio.Election.observe)
     events = iterating(aio.Election.events)
 
 
-def _call_leader_function(function: Callable[[LeaderTerm], object], term: LeaderTerm) -> None:
+def _call_leader_function(function: Callable[[LeaderTerm], object], term: LeaderTerm, candidacy: Candidacy) -> None:
+    _leading_for.set(candidacy)
     try:
-        function(term)
+        try:
+            function(term)
+        except (KeyboardInterrupt, SystemExit) as error:
+            # On the loop, these exceptions would bypass the resignation, and this process would remain the leader forever.
+            if not term._runtime.is_exiting:
+                raise RuntimeError(
+                    f"the leader function raised {error!r}, which cannot end the process from a background thread"
+                ) from error
     except Exception as error:
         if not (isinstance(error, LeadershipLost) and term.lost.is_set()):
             # The exception is raised only when the `with` block ends, which in a server might be never.

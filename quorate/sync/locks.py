@@ -14,7 +14,7 @@ from quorate.primitives.coordination.locks import TTL_S, OnLoss
 from quorate.primitives.decorators import AsyncBlockFactory
 from quorate.primitives.errors import LockLost
 from quorate.sync.backends import Backend, LockHandle, asyncio_backend, release_at_exit
-from quorate.sync.bridge.calls import run
+from quorate.sync.bridge.calls import run, run_release
 from quorate.sync.bridge.wrappers import Attribute, BlockWrapper, Event, Handle, SyncPolicy, Wrapper, documented_like
 from quorate.sync.client import Client
 
@@ -40,6 +40,7 @@ class Grant(Handle[aio.Grant]):
             LockLost: Another holder may have acquired the lock.
         """
         if self.lost.is_set():
+            self._runtime.check_not_exiting()
             raise self.loss()
         return self._object.token
 
@@ -66,9 +67,14 @@ class Grant(Handle[aio.Grant]):
 
     @documented_like(aio.Grant.release)
     def release(self) -> None:
-        if not self._runtime.is_inherited:
-            run(self._object.release)
-            self._runtime.forget(self._object.hold)
+        run_release(self._runtime, self._release)
+
+    async def _release(self) -> None:
+        await self._object.release()
+        self._runtime.forget(self._object.hold)
+
+    def _undo(self) -> None:
+        self._runtime.spawn(self._release())
 
     def _inherited_error(self) -> Exception:
         return self.loss()
@@ -101,12 +107,12 @@ class BaseLock(BlockWrapper[aio.BaseLock, Grant], SyncPolicy):
         if self._owner is not None:
             return self._entered(run(inner.acquire))
 
-        async def acquire() -> aio.Grant:
+        async def acquire() -> Grant:
             grant = await inner.acquire()
             release_at_exit(grant.hold)
-            return grant
+            return Grant(grant)
 
-        return Grant(run(acquire, undo=lambda grant: self._runtime.spawn(grant.release())))
+        return run(acquire, undo=Grant._undo)
 
     def _entered(self, value: aio.Grant) -> Grant:
         return self._owner or Grant(value)

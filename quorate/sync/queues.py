@@ -1,5 +1,6 @@
 """The synchronous work queue."""
 
+from collections.abc import Iterable
 from functools import partial
 from types import TracebackType
 from typing import Self
@@ -9,7 +10,7 @@ from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.queue.queue import BACKOFF_S, BACKOFF_S_MAX, SIZE_MAX
 from quorate.primitives.errors import JobLost
 from quorate.sync.backends import Backend, asyncio_backend
-from quorate.sync.bridge.calls import Block, run
+from quorate.sync.bridge.calls import Block, clean_up, run
 from quorate.sync.bridge.wrappers import Attribute, Handle, Wrapper, blocking, documented_like, on_loop
 from quorate.sync.client import Client
 
@@ -32,17 +33,31 @@ class Job(Handle[aio.Job]):
         Raises:
             JobLost: Another worker may have taken the job.
         """
+        self._runtime.check_not_exiting()
         return self._inner.token
 
     def __enter__(self) -> Self:
-        self._block = Block()
-        self._block.enter(self._inner)
+        try:
+            self._block = Block()
+            self._block.enter(self._inner)
+        except JobLost:
+            raise
+        except BaseException:
+            clean_up(self._runtime, self._requeue)  # Otherwise this process would keep the job without working on it.
+            raise
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._block.exit(error)
+        try:
+            self._block.exit(error)
+        except BaseException:
+            self._block.abandon()
+            raise
         if self._block.is_inherited and error is None:
             raise self._inherited_error()
+
+    async def _requeue(self) -> None:
+        self._object.requeue()
 
     def _inherited_error(self) -> Exception:
         return JobLost("the job was taken before fork() and belongs to the parent process")
@@ -91,11 +106,24 @@ class Queue(Wrapper[aio.Queue]):
 
     @documented_like(aio.Queue.get)
     def get(self, *, timeout: float | None = None) -> Job:
-        return Job(run(partial(self._inner.get, timeout=timeout), undo=aio.Job.requeue))
+        inner = self._inner
+
+        async def get() -> Job:
+            return Job(await inner.get(timeout=timeout))
+
+        return run(get, undo=lambda job: job._object.requeue())
+
+    # A lazy iterable is consumed here, because the application's code must not run on the loop.
+
+    @documented_like(aio.Queue.revive)
+    def revive(self, numbers: Iterable[int] | None = None) -> int:
+        return run(partial(self._inner.revive, None if numbers is None else list(numbers)))
+
+    @documented_like(aio.Queue.drop)
+    def drop(self, numbers: Iterable[int] | None = None) -> int:
+        return run(partial(self._inner.drop, None if numbers is None else list(numbers)))
 
     put = blocking(aio.Queue.put)
     size = blocking(aio.Queue.size)
     stats = blocking(aio.Queue.stats)
     dead_letters = blocking(aio.Queue.dead_letters)
-    revive = blocking(aio.Queue.revive)
-    drop = blocking(aio.Queue.drop)

@@ -12,6 +12,7 @@ from types import ModuleType
 import pytest
 
 from quorate import _renamed
+from quorate.errors import WrongStatement
 
 PROTOCOLS = {"__aenter__": "__enter__", "__aexit__": "__exit__", "__aiter__": "__iter__", "__anext__": "__next__"}
 OPERATORS = {"__call__", "__contains__", "__delitem__", "__getitem__", "__iter__", "__len__", "__setitem__"}
@@ -79,18 +80,23 @@ def _compare_functions(original: Callable, counterpart: object) -> Iterator[str]
 def _parameters(function: Callable) -> str:
     old_names = _renamed.ARGUMENTS.get(getattr(function, "__qualname__", ""), ())
     parameters = [each.replace(annotation=each.empty) for each in inspect.signature(function).parameters.values()]
-    return str(inspect.Signature([each for each in parameters if each.name not in old_names]))
+    # A default that is a function, such as `client_host`, can have a counterpart of its own, so only its name is compared.
+    return re.sub(r" at 0x\w+", "", str(inspect.Signature([each for each in parameters if each.name not in old_names])))
 
 
 def public_members(cls: type) -> set[str]:
     """Returns the names of a class's public methods, properties, documented attributes, operators and protocol methods."""
-    docs = {name: inspect.getdoc(getattr(cls, name, None)) or "" for name in dir(cls)}
+    docs = {name: inspect.getdoc(getattr(cls, name, None)) or "" for name in dir(cls) if not _is_stand_in(cls, name)}
     old_names: set[str] = set()
     for base in reversed(cls.__mro__):
         docs.update(_documented_attributes(base))
         old_names.update(() if _is_wrapper(base) else _renamed.MEMBERS.get(base.__name__, ()))
     special = {*PROTOCOLS, *PROTOCOLS.values(), *OPERATORS}
     return {name for name, doc in docs.items() if (name[0] != "_" or name in special) and ":meta private:" not in doc} - old_names
+
+
+def _is_stand_in(cls: type, name: str) -> bool:
+    return isinstance(inspect.getattr_static(cls, name, None), WrongStatement)
 
 
 def _documented_attributes(cls: type) -> Iterator[tuple[str, str]]:

@@ -4,6 +4,8 @@ Invariants:
 
 - If an exception such as KeyboardInterrupt ends a thread's wait, the coroutine is cancelled. If it has succeeded all the same, its result
   is undone, so nothing is held that the thread does not know about.
+- CPython runs signal handlers only when a function starts, a loop repeats or a C function returns. Between the end of a wait and the
+  application's code, there is either no such point or a handler that undoes the result. Results are therefore wrapped on the loop.
 - An `async with` block is entered and left by the same task, because timeouts and cancellations belong to a task.
 - A thread cannot be cancelled. A cancellation of its task stays pending, and takes effect at the thread's next call in that task.
 """
@@ -68,9 +70,10 @@ class Call(Generic[T]):
 
     def wait(self, start: Callable[["Call[T]", str], object], cancelled: MakeError = _cancelled) -> T:
         """Calls `start` on the loop, with this call and a name for its task, and waits for the outcome."""
+        # Lock diagnostics identify a holder by its task's name, so all tasks of one thread have the same name.
+        name = f"Thread-{threading.get_ident()}"
         try:
-            # Lock diagnostics identify a holder by its task's name, so all tasks of one thread have the same name.
-            self.runtime.loop.call_soon_threadsafe(start, self, f"Thread-{threading.get_ident()}")
+            self.runtime.loop.call_soon_threadsafe(start, self, name)
             timeout: float | None = SIGNAL_CHECK_S
             while True:
                 try:
@@ -169,6 +172,16 @@ def run_on_loop(function: Callable[[], T]) -> T:
         return function()
 
     return run(work)
+
+
+def run_release(runtime: Runtime, release: Work[object]) -> None:
+    """Runs an idempotent coroutine function that releases something, except in a forked child, where the parent is the owner."""
+    try:
+        if not runtime.is_inherited:
+            run(release)
+    except BaseException:
+        clean_up(runtime, release)  # The thread might have been interrupted before the release began.
+        raise
 
 
 def clean_up(runtime: Runtime, work: Work[object], channel: "Channel | None" = None) -> None:
@@ -313,7 +326,16 @@ class Block:
         def undo(_: T) -> None:
             channel.receive(Call(channel.runtime, partial(self.leave, asyncio.CancelledError())), "cleanup")
 
-        return channel.run(enter, cancelled=self._cancelled, undo=undo)
+        try:
+            return channel.run(enter, cancelled=self._cancelled, undo=undo)
+        except BaseException:
+            self.abandon()
+            raise
+
+    def abandon(self) -> None:
+        """Leaves the block as a cancelled task would, if it is still open. The thread was interrupted while entering or leaving it."""
+        if self in self._channel.blocks:
+            clean_up(self._channel.runtime, partial(self.leave, asyncio.CancelledError()), self._channel)
 
     def exit(self, error: BaseException | None) -> bool:
         """Leaves the block with the exception that its body raised, if any. Returns True if that exception is to be suppressed."""
@@ -324,6 +346,7 @@ class Block:
         try:
             return self._channel.run_even_if_cancelled(leave, cancelled=self._cancelled)
         except BaseException as raised:
+            self.abandon()
             if isinstance(raised.__cause__, asyncio.CancelledError) and error is not None:
                 raised.__cause__ = error
             elif isinstance(raised.__cause__, asyncio.CancelledError) and not self._channel.blocks:

@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, WrongStatement
 from quorate.primitives.blocks import Blocks
-from quorate.primitives.decorators import ASYNC_KINDS, BlockPolicy, kind_of, name_of
+from quorate.primitives.decorators import ASYNC_KINDS, BlockPolicy, Policy, kind_of, name_of
 from quorate.sync.bridge.calls import Block, clean_up, run, run_on_loop, without_await
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 
@@ -54,6 +54,9 @@ class Wrapper(Generic[A]):
 
     def __repr__(self) -> str:
         return repr(self._object)
+
+    if not TYPE_CHECKING:
+        __aenter__ = WrongStatement("is synchronous; use a plain `with` statement, or import it from `quorate` for asyncio code")
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"a {type(self).__name__} cannot be pickled or copied; create it in each process, for example at import time")
@@ -173,13 +176,22 @@ class BlockWrapper(Wrapper[A], Generic[A, V]):
 
     def __enter__(self) -> V:
         block = Block()
-        value = block.enter(cast("AbstractAsyncContextManager[object]", self._inner))
-        self._blocks.begin(block)
-        return self._entered(value)
+        try:
+            value = self._entered(block.enter(cast("AbstractAsyncContextManager[object]", self._inner)))
+            self._blocks.begin(block)
+        except BaseException:
+            block.abandon()
+            raise
+        return value
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        block = self._blocks.end()
-        block.exit(error)
+        block = None
+        try:
+            block = self._blocks.end()
+            block.exit(error)
+        except BaseException:
+            (block or self._blocks.end()).abandon()
+            raise
         if block.is_inherited and error is None:
             self._on_inherited_exit()
 
@@ -193,6 +205,10 @@ class BlockWrapper(Wrapper[A], Generic[A, V]):
 
 class SyncPolicy(BlockPolicy):
     """The base class of the synchronous context managers that are also decorators. It refuses asynchronous functions."""
+
+    def _name_after(self, function: Callable[..., Any]) -> None:
+        if getattr(self, "name", None) == "":
+            cast("Wrapper[Policy]", self)._inner._name_after(function)
 
     def _around_async(self, function: Callable[..., Any]) -> NoReturn:
         raise BadRequest(

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from unittest.mock import ANY
 
 import pytest
+from redis.asyncio import Redis
 
 import quorate
 from quorate import sync
@@ -81,6 +82,8 @@ def test_a_handwritten_wrapper_passes_on_every_argument(objects: dict, wrapper: 
         "owner": (term, term._inner),
         "endpoints": (iter(["a:1", "b:2"]), ["a:1", "b:2"]),
         "function": (print, ANY),
+        "redis": (redis := Redis(host="127.0.0.1", port=1), redis),
+        "numbers": (iter([1, 2]), [1, 2]),
         "check": ("http://127.0.0.1:1", "http://127.0.0.1:1"),
     }
     name, _, member = wrapper.partition(".")

@@ -1,0 +1,141 @@
+"""An exception from a signal handler leaves nothing held, wherever in Quorate's code it is raised.
+
+CPython runs signal handlers when a Python function starts and after a C function returns. A profile function is called at the same points,
+so these tests raise the exception at each of them in turn. tests/full/sync/test_signals.py sends real signals.
+"""
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import count
+from types import FrameType
+
+import pytest
+
+from quorate.sync import Barrier, Client, Election, InMemoryBackend, Lock, Queue, Semaphore
+from quorate.sync.bridge.runtime import current_runtime
+from tests.support.sync.threads import LONG_S, client, contenders, name
+from tests.support.waiting import wait_until
+
+__all__ = ["client", "name"]
+
+
+class TimeLimitExceeded(Exception):
+    pass
+
+
+def interrupting(operation: Callable[[], object], error: type[BaseException] = KeyboardInterrupt) -> Iterator[str]:
+    """Runs the operation once for each point at which it can be interrupted, and then yields a description of that point."""
+    current_runtime().prepare_call()
+    for index in count():
+        points: list[str] = []
+
+        def profile(frame: FrameType, event: str, _: object, index: int = index, points: list[str] = points) -> None:
+            # No Python code can handle an exception that is raised before the first statement of these methods.
+            if event == "c_return" or (event == "call" and frame.f_code.co_name not in ("__enter__", "__exit__")):
+                points.append(f"{event} in {frame.f_code.co_qualname}, line {frame.f_lineno}")
+                if len(points) > index:
+                    raise error
+
+        with suppress(error):
+            try:
+                sys.setprofile(profile)
+                operation()
+            finally:
+                sys.setprofile(None)
+        if len(points) <= index:
+            assert index > 5
+            return
+        yield points[index]
+
+
+BLOCKS = {
+    "lock": lambda on: Lock("name", on=on, ttl=LONG_S),
+    "several locks": lambda on: Lock.all("name", "other", on=on, ttl=LONG_S),
+}
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeLimitExceeded])
+@pytest.mark.parametrize("kind", BLOCKS)
+def test_an_interrupted_with_statement_leaves_its_lock_free(kind: str, error: type[BaseException]) -> None:
+    lock = BLOCKS[kind](backend := InMemoryBackend())
+
+    def hold() -> None:
+        with lock:
+            pass
+
+    for point in interrupting(hold, error):
+        wait_until(lambda: not contenders(backend, "name"), f"the lock is free after {point}", patience_s=5)
+
+
+def test_an_interrupted_inner_block_leaves_the_outer_block_of_the_same_object_to_its_own_statement() -> None:
+    semaphore = Semaphore("name", permits=2, on=(backend := InMemoryBackend()), ttl=LONG_S)
+
+    def hold() -> None:
+        with semaphore, semaphore:
+            pass
+
+    for point in interrupting(hold):
+        wait_until(lambda: not contenders(backend, "name", "semaphore"), f"both permits are free after {point}", patience_s=5)
+
+
+@pytest.mark.parametrize("kind", ["lock", "election"])
+def test_an_interrupted_acquisition_either_returns_its_grant_or_holds_nothing(kind: str) -> None:
+    backend, grants = InMemoryBackend(), []
+    acquire = Lock("name", on=backend, ttl=LONG_S).acquire if kind == "lock" else Election("name", on=backend, ttl=LONG_S).campaign
+
+    def keep_grant() -> None:
+        grants[:] = [acquire()]
+
+    for point in interrupting(keep_grant):
+        while grants:
+            grants.pop().release()
+        wait_until(lambda: not contenders(backend, "name", kind), f"nothing is held after {point}", patience_s=5)
+
+
+def test_an_interrupted_worker_does_not_keep_its_job() -> None:
+    queue = Queue("name", on=InMemoryBackend(), ttl=LONG_S, backoff=0)
+
+    def work() -> None:
+        with queue.get():
+            pass
+
+    queue.put("job")
+    for point in interrupting(work):
+        queue.put("job")
+        wait_until(lambda: not queue.stats().running, f"no job is running after {point}", patience_s=5)
+
+
+def test_an_interrupted_party_leaves_the_barrier_usable() -> None:
+    barrier = Barrier("name", parties=1, on=InMemoryBackend(), ttl=LONG_S, timeout=5)
+
+    def meet() -> None:
+        with barrier:
+            pass
+
+    for _ in interrupting(meet):
+        meet()
+
+
+def test_an_interrupted_with_statement_does_not_keep_its_lease_alive(client: Client) -> None:
+    def hold() -> None:
+        with client.lease(ttl=0.3):  # If the request for the lease is cancelled, a lease that it has created all the same expires.
+            pass
+
+    assert list(interrupting(hold))
+    wait_until(lambda: not client.leases().ids)
+
+
+def test_an_interrupted_watch_loses_no_change(client: Client, name: str) -> None:
+    revisions, seen = [client.put(name, "x").revision for _ in range(150)], []
+    with client.watch(name, from_revision=revisions[0]) as watch:
+
+        def read() -> None:
+            for event in watch:
+                seen[sys.maxsize :] = [event.revision]  # Unlike `append`, this is not a call, so it cannot be interrupted.
+                break
+
+        for _ in interrupting(read):
+            read()
+
+    assert revisions[: len(seen)] == seen
