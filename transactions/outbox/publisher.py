@@ -146,14 +146,14 @@ class Broker(Publisher, Generic[C]):
         self._url = url
         self._connection: C | None = None
         self._connecting = asyncio.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._inherited: list[C | None] = []
         """The connections of parent processes. They are kept referenced, because finalizing one could close it for its owner, or hang."""
         call_in_forked_child(self)
 
     def _on_forked(self) -> None:
         self._inherited.append(self._connection)
-        self._connection, self._connecting = None, asyncio.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._connection = self._loop = None
 
     async def connection(self) -> C:
         """Returns the open connection, and connects first if necessary.
