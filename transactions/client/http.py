@@ -43,6 +43,9 @@ class TransactionMiddleware:
         app: The ASGI application to wrap.
         coordinator: The application's `Coordinator`.
 
+    Raises:
+        BadRequest: If `coordinator` belongs to the synchronous API.
+
     Example:
         ```python
         app = FastAPI(lifespan=lifespan)
@@ -51,6 +54,8 @@ class TransactionMiddleware:
     """
 
     def __init__(self, app: Application, coordinator: CanJoin) -> None:
+        if hasattr(coordinator, "__enter__") and not hasattr(coordinator, "__aenter__"):
+            raise BadRequest(f"coordinator must be asynchronous, got {coordinator!r}; import Coordinator from `quorate.transactions`")
         self._app = app
         self._coordinator = coordinator
 

@@ -20,7 +20,6 @@ EXCEPTIONS = {
     "LeaseRequest": "It exists so that `client.lease(...)` can be awaited or entered. The synchronous method returns the lease.",
     "ReplicatedLog": "Services implement this asyncio interface inside a node.",
     "Event": "It replaces asyncio.Event.",
-    "RateLimitMiddleware.__init__": "The default key is the `client_host` of the same package.",
     "RateLimitMiddleware.__call__": "It implements WSGI instead of ASGI.",
     "client_host": "It takes a WSGI environment instead of an ASGI scope.",
     "ServiceClient.requests": "requests has no asyncio API.",
@@ -64,6 +63,7 @@ TESTED_BY_BEHAVIOR = {
     "RedisBackend.acquire": "test_contracts.py",
     "ZooKeeperBackend.acquire": "test_contracts.py",
     "RateLimiter.wait": "test_a_rate_limiter_passes_its_arguments_to_both_steps_of_a_wait",
+    "RateLimitMiddleware.__init__": "test_wsgi_rate_limit.py",
     "ServiceClient.httpx": "test_service_transports.py",
     "ServiceClient.call": "test_a_call_of_a_service_passes_on_its_arguments",
 }

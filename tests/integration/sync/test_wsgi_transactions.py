@@ -351,7 +351,9 @@ def test_a_disconnect_closes_the_body_and_rolls_back_its_transaction(shop, is_jo
     assert [] == shop.orders()
 
 
-def test_asynchronous_arguments_are_refused(shop):
+def test_arguments_of_the_other_api_are_refused(shop):
+    with pytest.raises(BadRequest, match="coordinator must be asynchronous"):
+        aio.TransactionMiddleware(asyncio.sleep, shop.service)
     with pytest.raises(BadRequest, match="coordinator must be synchronous"):
         TransactionMiddleware(print, aio.Coordinator())
     with pytest.raises(BadRequest, match="app must be a plain function"):
@@ -365,7 +367,9 @@ def votes_no(environ, start_response):
     return []
 
 
-@pytest.mark.parametrize("make", [requests_session, httpx_client, partial(httpx_client, aio.Coordinator)])
+@pytest.mark.parametrize(
+    "make", [requests_session, pytest.param(httpx_client, marks=pytest.mark.full), partial(httpx_client, aio.Coordinator)]
+)
 async def test_a_synchronous_client_propagates_an_asyncio_transaction_from_a_thread_and_refuses_to_block_its_loop(make, tmp_path):
     with url_of(votes_no) as url, make() as http:
         async with aio.Coordinator(data=tmp_path) as coordinator:

@@ -50,4 +50,5 @@ EMBEDDED = (
 """Their programs need no server."""
 ON_A_CLUSTER = ("docs/guides/transactions/xa.md", "docs/guides/transactions/keys.md", "docs/guides/sync.md")
 SERVICES = "docs/guides/transactions/across-services.md"
-PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES)
+FLASK, FASTAPI = "docs/guides/frameworks/flask.md", "docs/guides/frameworks/fastapi.md"
+PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES, FLASK, FASTAPI)
