@@ -58,7 +58,7 @@ def _compare_classes(original: type, counterpart: type) -> Iterator[tuple[str, s
         name = PROTOCOLS.get(member, member)
         if name not in own_members:
             yield member, f"has no synchronous counterpart {name}"
-        elif member not in PROTOCOLS and inspect.isroutine(method := getattr(original, member, None)):
+        elif member not in PROTOCOLS and callable(method := getattr(original, member, None)) and inspect.isroutine(method):
             yield from ((member, problem) for problem in _compare_functions(method, getattr(counterpart, name, None)))
     if original is not counterpart:
         yield from (("__init__", problem) for problem in _compare_functions(original, counterpart))

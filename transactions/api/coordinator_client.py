@@ -141,7 +141,7 @@ class Coordinator:
         self._check_declaring(f"database {name!r}")
         return Database(check_name(name, "database"), url, mode, self._participants, self._current, self._check_declaring, sessionmaker)
 
-    def finish_branches_in(self, name: str, url: "str | URL | AsyncEngine") -> None:
+    def finish_branches_in(self, name: str, url: "str | AsyncEngine") -> None:
         """Declares a database for recovery only. This process finishes the branches that other processes have left unfinished in the
         database, but runs no transactions of its own there.
 

@@ -50,8 +50,8 @@ def supported(backend: str, driver: str) -> Dialect:
     return dialect
 
 
-def make_engine(database: object) -> AsyncEngine:
-    """Creates an engine without connecting. Raises BadRequest if the URL is invalid or unsupported."""
+def make_engine(database: object, **options: Any) -> AsyncEngine:
+    """Creates an engine without connecting. `options` go to SQLAlchemy. Raises BadRequest if the URL is invalid or unsupported."""
     url = _parse(database)
     backend, driver = _scheme(url)
     if not driver and backend in DIALECTS:
@@ -60,13 +60,13 @@ def make_engine(database: object) -> AsyncEngine:
     url = url.set(drivername=f"{backend}+{driver}").difference_update_query(OTHER_CLIENTS)
     with _explaining(dialect.drivers[driver]):
         if dialect is POSTGRESQL:
-            return _postgresql_engine(url, driver)
+            return _postgresql_engine(url, driver, options)
         if dialect is MARIADB:
             url, tls = _take_mysql_tls(url)
-            engine = create_async_engine(url, **MARIADB.engine_options)
+            engine = create_async_engine(url, **MARIADB.engine_options, **options)
             _configure_mysql_tls(engine.sync_engine, tls)
             return engine
-        return create_async_engine(url, **dialect.engine_options)
+        return create_async_engine(url, **dialect.engine_options, **options)
 
 
 def with_async_driver(database: str | URL) -> URL:
@@ -223,10 +223,10 @@ def _without_asyncpg_parameters(url: URL) -> URL:
     return url.difference_update_query(["timeout", "command_timeout", "statement_cache_size", "prepared_statement_cache_size"])
 
 
-def _postgresql_engine(url: URL, driver: str) -> AsyncEngine:
+def _postgresql_engine(url: URL, driver: str, options: Mapping[str, Any]) -> AsyncEngine:
     url, is_pooled = _libpq_url(url)
     url, arguments = _asyncpg_arguments(url) if driver == "asyncpg" else (url, {})
-    engine = create_async_engine(url, connect_args=arguments, **POSTGRESQL.engine_options)
+    engine = create_async_engine(url, connect_args=arguments, **POSTGRESQL.engine_options, **options)
     _adapt_to_pooler(engine, is_pooled)
     return engine
 

@@ -19,6 +19,7 @@ from quorate.sync.transactions.transaction import in_transaction, interrupted
 
 T = TypeVar("T")
 
+INHERITED = "this session was opened before fork() and belongs to the parent process; open another one"
 WORK = (
     *("execute", "exec_driver_sql", "scalar", "execution_options", "get_isolation_level"),
     *("_begin_impl", "_commit_impl", "_savepoint_impl", "_release_savepoint_impl"),
@@ -43,7 +44,7 @@ class ThreadConnection(Connection):
     def _on_loop(self, call: Callable[[], T], *, is_cleanup: bool = False) -> T:
         runtime = self._quorate_runtime
         if runtime.is_inherited:
-            raise BadRequest("this session was opened before fork() and belongs to the parent process; open another one")
+            raise BadRequest(INHERITED)
         if asyncio._get_running_loop() is runtime.loop:
             return call()
 

@@ -127,13 +127,12 @@ class Coordinator:
         """
         from quorate.sync.transactions.engines import Engines
 
-        engines = Engines(name, url)
+        engines, lifetime = Engines(name, url), self._lifetime
 
         def declare() -> None:
-            self._lifetime.coordinator.finish_branches_in(name, engines.for_transactions())
-            engines.attach(self._lifetime.coordinator)
+            engines.declare(lifetime.coordinator, partial(lifetime.coordinator.finish_branches_in, name))
 
-        Declared(self._lifetime, f"database {name!r}", declare)
+        Declared(lifetime, f"database {name!r}", declare)
 
     @documented_like(aio.Coordinator.keys)
     def keys(self, group: str = DEFAULT_GROUP) -> Keys:

@@ -13,14 +13,14 @@ from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import run
 from quorate.sync.bridge.wrappers import Attribute, documented_like
 from quorate.sync.transactions.actions import DatabaseAction
+from quorate.sync.transactions.connection import INHERITED
 from quorate.sync.transactions.engines import Engines, Source
 from quorate.sync.transactions.lifetime import Declared, Lifetime
-from quorate.sync.transactions.outbox import Outbox, SessionOrConnection, for_relay, own_connection, privilege_advice
+from quorate.sync.transactions.outbox import AnyPublisher, Outbox, SessionOrConnection, for_relay, own_connection, privilege_advice
 from quorate.sync.transactions.sessions import ThreadSessions
 from quorate.sync.transactions.transaction import transaction_block
 from quorate.transactions.api import declared_database as aio
 from quorate.transactions.outbox.inbox import inbox_row
-from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.outbox.tables import INBOX
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
         sessions.engine = engines.engine
 
         def declare() -> aio.Database[AsyncSession]:
-            database = lifetime.coordinator.database(name, engines.for_transactions(), mode=mode)
-            engines.attach(lifetime.coordinator).sessions = sessions
+            database = engines.declare(lifetime.coordinator, lambda engine: lifetime.coordinator.database(name, engine, mode=mode))
+            database._resource.connections.sessions = sessions
             return database
 
         super().__init__(lifetime, f"database {name!r}", declare)
@@ -127,16 +127,14 @@ class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
         """
         return DatabaseAction(self._lifetime, function, lambda plain: self._inner.action(plain), _with_session, self._with_reading_session)
 
-    def outbox(
-        self, publisher: Publisher | Publish | None = None, *, attempts: int = 20, lease: float = 60.0, backoff: float = 60.0
-    ) -> Outbox:
+    def outbox(self, publisher: AnyPublisher | None = None, *, attempts: int = 20, lease: float = 60.0, backoff: float = 60.0) -> Outbox:
         """Declares the transactional outbox of this database.
 
         Messages are written in the database's own transactions, in any mode, and are published after the commit.
 
         Args:
-            publisher: A `Publisher`, or a plain function that takes `(topic, message)` and runs in worker threads. If this is None, another
-                process must relay the messages.
+            publisher: A built-in publisher, a `Publisher`, or a plain function that takes `(topic, message)` and runs in worker threads. If
+                this is None, another process must relay the messages.
             attempts: The number of failed attempts after which a rejected message becomes a dead letter.
             lease: How long a relay holds the messages that it has claimed, in seconds. Publishing one message may take at most half of this
                 time.
@@ -183,3 +181,5 @@ class _SessionBlock:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._block.exit(error)
+        if self._block.is_inherited and error is None:
+            raise BadRequest(INHERITED)

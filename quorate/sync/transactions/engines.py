@@ -5,7 +5,10 @@ engine cannot be copied, so their effects are compared before the first connecti
 """
 
 import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
+from typing import Any, TypeVar
 
 from sqlalchemy.engine import URL, Connection, Engine
 from sqlalchemy.exc import SQLAlchemyError
@@ -13,12 +16,15 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child
+from quorate.sync.transactions.sqlite_forks import pause_during_forks
+from quorate.transactions.actions.functions import name_of
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.dialect import first_line
-from quorate.transactions.sql.urls import make_sync_engine, with_async_driver
+from quorate.transactions.sql.urls import make_engine, make_sync_engine, with_async_driver
 
+T = TypeVar("T")
 Source = str | URL | Engine | AsyncEngine
 
 SETTINGS = {
@@ -37,8 +43,9 @@ SETTINGS = {
     """,
 }
 """The queries for the connection settings that determine which data a statement reaches, and what the statement may do to that data."""
-DIALECT_OPTIONS = ("_json_serializer", "_json_deserializer")
-"""The attributes in which a dialect stores the arguments of `create_engine` that affect stored values."""
+BOTH_ENGINES = "pass an equally configured AsyncEngine as `url`, and sessionmaker(engine) as `sessionmaker`"
+OBSERVERS = ("sqlalchemy.", "quorate.", "opentelemetry.", "ddtrace.", "sentry_sdk.")
+"""The packages whose listeners do not change where a connection leads."""
 
 _inherited: list[object] = []
 """The pools of the parent process. They are kept referenced, because some drivers close a connection that is garbage-collected."""
@@ -52,14 +59,12 @@ class Engines:
         self._source = source
         given = next((each for each in (source, bound) if isinstance(each, Engine)), None)
         self._is_given = given is not None
-        try:
+        with self._naming_the_database():
             if not isinstance(source, Source):
                 raise BadRequest(f"the database must be given as a URL, an Engine or a sessionmaker, got {type(source).__name__}")
             url = source.url if isinstance(source, Engine | AsyncEngine) else source
             self._async_url = with_async_driver(url)
             self.engine = given or make_sync_engine(url)
-        except BadRequest as error:
-            raise BadRequest(f"database {name}: {error.message}") from None
         call_in_forked_child(self)
 
     def _on_forked(self) -> None:
@@ -67,26 +72,47 @@ class Engines:
             _inherited.append(engine.pool)
             engine.dispose(close=False)
 
-    def for_transactions(self) -> URL | AsyncEngine:
-        """Returns the `url` argument for the asyncio coordinator."""
-        return self._source if isinstance(self._source, AsyncEngine) else self._async_url
-
-    def attach(self, coordinator: Coordinator) -> Connections:
-        """Makes the connections of the database that has just been declared resemble those of the application's engine."""
+    def declare(self, coordinator: Coordinator, declare: Callable[[AsyncEngine], T]) -> T:
+        """Calls `declare` with an asynchronous engine for this process, and makes the declared database check and close its engines."""
+        if isinstance(self._source, AsyncEngine):
+            engine = self._source
+        else:
+            with self._naming_the_database():
+                engine = make_engine(self._async_url, **(_options_of(self.engine) if self._is_given else {}))
+        declared = declare(engine)
+        if engine.dialect.name == "sqlite":
+            pause_during_forks(engine.sync_engine)
         resource = coordinator._participants.resources[self._name]
         assert isinstance(resource, SqlDatabase), resource
         connections = resource.connections
-        if not self._is_given:
-            connections.on_close = partial(asyncio.to_thread, self.engine.dispose)
-        elif not isinstance(self._source, AsyncEngine):
-            _copy_options(self.engine, connections.engine.sync_engine)
+        connections.on_close = partial(self._close, engine)
         # An application that supplies both engines has chosen their settings deliberately.
         if self._is_given != isinstance(self._source, AsyncEngine):
             connections.check_first = partial(self._compare, connections)
-        return connections
+        return declared
+
+    async def _close(self, engine: AsyncEngine) -> None:
+        """Closes the idle connections of the engines that the application did not supply."""
+        if engine is not self._source:
+            await engine.dispose()
+        if not self._is_given:
+            await asyncio.to_thread(self.engine.dispose)
+
+    @contextmanager
+    def _naming_the_database(self) -> Iterator[None]:
+        try:
+            yield
+        except BadRequest as error:
+            raise BadRequest(f"database {self._name}: {error.message}") from None
 
     async def _compare(self, connections: Connections, connection: AsyncConnection) -> None:
         label = connections.dialect.label
+        if label != "SQLite" and (listeners := _listeners(self.engine) - _listeners(connections.engine.sync_engine)):
+            names = ", ".join(sorted(f'{name_of(listener)} for "{event}"' for event, listener in listeners))
+            raise connections.bad(
+                f"the connections of its transactions would not run these listeners of its Engine: {names}. Listen for the session's "
+                f'"after_begin" event instead, or {BOTH_ENGINES}'
+            )
 
         def read_ordinary() -> dict[str, object]:
             with self.engine.connect() as ordinary:
@@ -100,9 +126,14 @@ class Engines:
         if differences := [f"{name} is {value!r} and {found[name]!r}" for name, value in expected.items() if value != found[name]]:
             raise connections.bad(
                 f"its Engine and the connections of its transactions differ: {'; '.join(differences)}. An engine's connect_args and "
-                '"connect" listeners cannot be copied. Move these settings into the URL, or pass both an AsyncEngine with the same '
-                "settings as `url` and sessionmaker(engine) as `sessionmaker`"
+                f'"connect" listeners cannot be copied. Move these settings into the URL, or {BOTH_ENGINES}'
             )
+
+
+def _listeners(engine: Engine) -> set[tuple[str, Callable[..., object]]]:
+    """Returns the listeners that run for each use of a connection. They can select a tenant, which a single comparison would not reveal."""
+    events = {"begin": engine.dispatch.begin, "engine_connect": engine.dispatch.engine_connect, "checkout": engine.pool.dispatch.checkout}
+    return {(event, each) for event, found in events.items() for each in found if not getattr(each, "__module__", "").startswith(OBSERVERS)}
 
 
 def _settings(connection: Connection, label: str) -> dict[str, object]:
@@ -113,13 +144,18 @@ def _settings(connection: Connection, label: str) -> dict[str, object]:
     return settings
 
 
-def _copy_options(source: Engine, target: Engine) -> None:
-    options = dict(source.get_execution_options())
-    isolation = options.pop("isolation_level", getattr(source.dialect, "_on_connect_isolation_level", None))
-    if isolation not in (None, "AUTOCOMMIT"):
-        options["isolation_level"] = isolation
-    target.update_execution_options(**options)
-    target.echo, target.hide_parameters = source.echo, source.hide_parameters
-    for name in DIALECT_OPTIONS:
-        if (value := getattr(source.dialect, name, None)) is not None:
-            setattr(target.dialect, name, value)
+def _options_of(engine: Engine) -> dict[str, Any]:
+    """Returns the arguments of `create_engine` that the application gave and that do not depend on the driver."""
+    execution = dict(engine.get_execution_options())
+    isolation = execution.pop("isolation_level", getattr(engine.dialect, "_on_connect_isolation_level", None))
+    options = {
+        "execution_options": execution,
+        "isolation_level": None if isolation == "AUTOCOMMIT" else isolation,
+        "echo": engine.echo,
+        "hide_parameters": engine.hide_parameters,
+        "json_serializer": getattr(engine.dialect, "_json_serializer", None),
+        "json_deserializer": getattr(engine.dialect, "_json_deserializer", None),
+        "pool_pre_ping": engine.pool._pre_ping,
+        "pool_recycle": engine.pool._recycle,
+    }
+    return {name: value for name, value in options.items() if value is not None}

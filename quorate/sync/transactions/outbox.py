@@ -3,7 +3,7 @@
 Invariant: writing a message needs only the database. The statement runs on the caller's own connection, and never waits for the cluster.
 """
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -15,11 +15,12 @@ from sqlalchemy.orm import Session, scoped_session
 
 from quorate.primitives.decorators import ASYNC_KINDS, kind_of
 from quorate.sync.bridge.calls import run
-from quorate.sync.bridge.wrappers import blocking, documented_like
+from quorate.sync.bridge.wrappers import documented_like
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.transactions.outbox import outbox as aio
 from quorate.transactions.outbox import publisher as publishers
+from quorate.transactions.outbox.administration import OutboxStatus
 from quorate.transactions.outbox.message import OutboxMessage
 from quorate.transactions.outbox.privileges import is_missing_privilege, with_privilege_advice
 from quorate.transactions.outbox.tables import OUTBOX, OUTBOX_TABLES, create_now
@@ -32,7 +33,8 @@ if TYPE_CHECKING:
 SessionOrConnection = Session | scoped_session[Any] | Connection
 
 
-class Publisher(publishers.Publisher):
+@publishers.Publisher.register  # As a real subclass, it would make type checkers demand coroutine methods of its own subclasses.
+class Publisher(ABC):
     """The base class for publishers that hold a connection to a broker. Their methods run in worker threads, several at a time.
 
     Example:
@@ -45,16 +47,23 @@ class Publisher(publishers.Publisher):
 
     @abstractmethod
     @documented_like(publishers.Publisher.publish)
-    def publish(self, topic: str, message: OutboxMessage) -> None: ...  # type: ignore[override]
+    def publish(self, topic: str, message: OutboxMessage) -> None: ...
 
     @documented_like(publishers.Publisher.close)
-    def close(self) -> None: ...  # type: ignore[override]
+    def close(self) -> None:
+        return
+
+    def _is_rejection(self, error: BaseException) -> bool:
+        return False
+
+
+AnyPublisher = Publisher | publishers.Publisher | publishers.Publish
 
 
 class _ThreadedPublisher(publishers.Publisher):
     """Runs the plain methods of a publisher in the bridge's worker threads, which do not delay interpreter exit."""
 
-    def __init__(self, publisher: publishers.Publisher) -> None:
+    def __init__(self, publisher: Publisher | publishers.Publisher) -> None:
         vars(self)["_is_rejection"] = publisher._is_rejection
         for name in ("publish", "close"):
             method = getattr(publisher, name)
@@ -64,9 +73,9 @@ class _ThreadedPublisher(publishers.Publisher):
         raise AssertionError("the constructor replaces this method")
 
 
-def for_relay(publisher: publishers.Publisher | publishers.Publish) -> publishers.Publisher | publishers.Publish:
+def for_relay(publisher: AnyPublisher) -> publishers.Publisher | publishers.Publish:
     """Returns the publisher in the form that the asyncio outbox takes."""
-    if isinstance(publisher, publishers.Publisher):
+    if isinstance(publisher, Publisher | publishers.Publisher):
         return _ThreadedPublisher(publisher)
     return PlainFunction(publisher, role="the publisher of an outbox")
 
@@ -129,7 +138,11 @@ class Outbox(Declared[aio.Outbox]):
         connection.info[aio.HAS_SENT] = True
         return message.id
 
-    status = blocking(aio.Outbox.status)
+    @documented_like(aio.Outbox.status)
+    def status(self) -> OutboxStatus:
+        if not self._inner._is_created:
+            run(self._inner._create)
+        return run(self._inner.status)
 
     def export(self, registry: "CollectorRegistry | None" = None) -> None:
         """Exports the outbox's metrics through `prometheus_client`.

@@ -48,6 +48,10 @@ everywhere = on("sqlite", "postgresql", *MYSQL_FAMILY)
 on_servers = on("postgresql", *MYSQL_FAMILY)
 
 
+def uses(kind: str) -> list[Use]:
+    return [function for function, kinds in _USES if kind in kinds]
+
+
 def steps(kind: str) -> list[Step]:
     def as_step(function: Use) -> Step:
         @wraps(function)
@@ -56,7 +60,7 @@ def steps(kind: str) -> list[Step]:
 
         return Step(run)
 
-    return [as_step(function) for function, kinds in _USES if kind in kinds]
+    return [as_step(function) for function in uses(kind)]
 
 
 def _flushed(session: Session, *objects: object) -> list[object]:
