@@ -19,7 +19,7 @@ from typing import ParamSpec, TypeVar
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import register_at_fork
-from quorate.sync.bridge.threads import SystemThreads, threads_in_use
+from quorate.sync.bridge.threads import SystemThreads, replace_inherited_uvloop_threads, threads_in_use
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,6 +44,7 @@ class Runtime:
         self.lock = threading.RLock()
         """The lock under which asyncio objects are constructed, because their constructors share state through the client."""
         self.is_exiting = False
+        self._has_inherited_loop = False
         self.loop: asyncio.AbstractEventLoop
         self.threads: SystemThreads
         self._started_with: type[SystemThreads] | None = None
@@ -68,7 +69,7 @@ class Runtime:
             self._start()
 
     def check_not_exiting(self) -> None:
-        """Ends a daemon thread that calls Quorate while the interpreter exits. The main thread's exit handlers can still make calls."""
+        """Ends a daemon thread that calls Quorate while the interpreter exits."""
         if sys.is_finalizing():
             raise Unavailable("quorate.sync cannot be used while the interpreter is shutting down")
         if self.is_exiting and threading.current_thread() is not threading.main_thread():
@@ -82,6 +83,7 @@ class Runtime:
                 self.loop = self.threads.start_loop()
                 self.loop.set_default_executor(_Executor(self))
                 self._started_with = kind
+                _exit_with_multiprocessing(self)
             elif self._started_with is not kind:
                 raise BadRequest(
                     "gevent patched this process after quorate.sync had started its thread; call gevent.monkey.patch_all() before the "
@@ -104,6 +106,8 @@ class Runtime:
             closers.pop(key, None)
 
     def _on_exit(self) -> None:
+        if self._has_inherited_loop:
+            replace_inherited_uvloop_threads()
         if self._started_with is None:
             return
         self.is_exiting = True
@@ -169,8 +173,43 @@ def current_runtime() -> Runtime:
 def _on_forked() -> None:
     global _current
     parent, _current = _current, Runtime()
+    _current._has_inherited_loop = parent._has_inherited_loop or parent._started_with is SystemThreads
     parent._leave_to_parent()
 
 
-register_at_fork(after_in_child=_on_forked)
-atexit.register(lambda: _current._on_exit())
+class _LastExitHandler:
+    """Cleans up after all other exit handlers, which can therefore use their locks and clients whenever they were registered.
+
+    `atexit` calls its handlers in reverse order of registration, and drops its references to them after the last call.
+    """
+
+    _is_called = False
+
+    def __call__(self) -> None:
+        self._is_called = True
+
+    def __del__(self) -> None:
+        if self._is_called:
+            _current._on_exit()
+
+
+def _exit_with_multiprocessing(runtime: Runtime) -> None:
+    """Arranges the cleanup in a process that `multiprocessing` has forked, because such a process skips the exit handlers."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is None or multiprocessing.parent_process() is None or multiprocessing.get_start_method(allow_none=True) == "spawn":
+        return
+    from multiprocessing.util import Finalize
+
+    def exit_after_other_threads() -> None:
+        while others := [each for each in threading.enumerate() if each.is_alive() and not each.daemon and each is not last]:
+            others[0].join()
+        runtime._on_exit()
+
+    last = threading.Thread(target=exit_after_other_threads, name="quorate-exit", daemon=False)
+    # Older versions of Python run the finalizers before they wait for the threads, and newer versions run them afterwards.
+    Finalize(None, lambda: last.start() if threading.main_thread().is_alive() else runtime._on_exit(), exitpriority=0)
+
+
+# Starting the loop and constructing objects import modules. A child that is forked during an import would wait for that import forever.
+register_at_fork(before=lambda: _current.lock.acquire(), after_in_parent=lambda: _current.lock.release(), after_in_child=_on_forked)
+atexit.register(_LastExitHandler())
