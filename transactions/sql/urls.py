@@ -122,7 +122,10 @@ def _explaining(package: str) -> Iterator[None]:
 
 def _parse(database: object) -> URL:
     if isinstance(database, Engine):
-        raise BadRequest("a synchronous Engine cannot be used; pass its URL with an async driver, or the result of create_async_engine()")
+        raise BadRequest(
+            "a synchronous Engine cannot be used; pass its URL with an async driver, or the result of create_async_engine(). Programs "
+            "without an event loop use quorate.sync.transactions instead"
+        )
     if not isinstance(database, str | URL):
         raise BadRequest(f"the database must be given as a URL, an AsyncEngine or an async_sessionmaker, got {type(database).__name__}")
     try:

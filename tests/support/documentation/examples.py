@@ -48,7 +48,12 @@ EMBEDDED = (
     *(f"docs/guides/transactions/{name}.md" for name in ("at", "tcc", "saga", "messages", "outbox", "databases")),
 )
 """Their programs need no server."""
-ON_A_CLUSTER = ("docs/guides/transactions/xa.md", "docs/guides/transactions/keys.md", "docs/guides/sync.md")
+ON_A_CLUSTER = (
+    "docs/guides/transactions/xa.md",
+    "docs/guides/transactions/keys.md",
+    "docs/guides/sync.md",
+    "docs/guides/transactions/sync.md",
+)
 SERVICES = "docs/guides/transactions/across-services.md"
 FLASK, FASTAPI = "docs/guides/frameworks/flask.md", "docs/guides/frameworks/fastapi.md"
 PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES, FLASK, FASTAPI)
