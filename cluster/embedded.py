@@ -124,6 +124,14 @@ class EmbeddedClient(Client):
             self._reopen_if_closed()
         elif self._running is not None:
             return await super().start(timeout=timeout)
+        try:
+            await self._start_node()
+            return await super().start(timeout=timeout)
+        except BaseException:
+            await self._stop_node()
+            raise
+
+    async def _start_node(self) -> None:
         if not self._data.is_absolute():
             _warn_of_relative_path(_configuration(self._data, self._store_settings))
             self._data = self._data.absolute()  # The program may change its working directory before it reopens the client.
@@ -141,14 +149,9 @@ class EmbeddedClient(Client):
         node = self._node = context.run(Node, _configuration(self._data, self._store_settings), environment)
         running = self._running = loop.create_task(self._run(node), context=context)
         running.add_done_callback(wake)
-        try:
-            await started_or_exited
-            if running.done():
-                running.result()
-            return await super().start(timeout=timeout)
-        except BaseException:
-            await self._stop_node()
-            raise
+        await started_or_exited
+        if running.done():
+            running.result()
 
     async def close(self) -> None:
         """Closes the session and the connection, and stops the node. Another process can then use the data directory."""

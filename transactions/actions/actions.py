@@ -233,6 +233,9 @@ class SagaStep(CompensableAction[P, T]):
 class TccAction(CompensableAction[P, T]):
     """A TCC action. Its try, confirm and cancel phases each run in a separate local transaction."""
 
+    is_ordered = False
+    """True if the action is compensated in turn with the saga steps. The log then stores its branches as it stores theirs."""
+
     def __init__(
         self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], TransactionContext], resource: LocalResource
     ) -> None:
@@ -247,7 +250,7 @@ class TccAction(CompensableAction[P, T]):
             )
             transaction.fail(missing)
             raise missing
-        branch = await self._register(transaction, args, kwargs, resource=self.name.partition(".")[0])
+        branch = await self._register(transaction, args, kwargs, resource="" if self.is_ordered else self.name.partition(".")[0])
 
         async def work(session: object) -> tuple[T]:
             return (await self._function(session, *args, **kwargs),)

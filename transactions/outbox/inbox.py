@@ -73,15 +73,17 @@ class Inbox:
 
     async def remove_old(self, connection: AsyncConnection) -> int:
         """Deletes expired rows and returns the number deleted. A result of `REMOVED_MAX` means that more expired rows might remain."""
-        if not self._is_created:
-            return 0
-        dialect = self._connections.dialect
-        is_old = INBOX.c.seen_at < now_ms(dialect) - RETENTION_MS
-        oldest = select(*INBOX.primary_key).where(is_old).order_by(INBOX.c.seen_at).limit(REMOVED_MAX)
-        key, delete = tuple_(*INBOX.primary_key), delete_by_key(INBOX, dialect).where(is_old)
-        if not is_mysql(dialect):
-            return (await connection.execute(delete.where(key.in_(oldest)))).rowcount
-        # InnoDB also locks the rows that a subquery reads, and would wait for the row of a consumer's open transaction.
-        if keys := (await connection.execute(oldest)).all():
-            await connection.execute(delete.where(key.in_(keys)))
-        return len(keys)
+        return await remove_old_deliveries(connection, self._connections.dialect) if self._is_created else 0
+
+
+async def remove_old_deliveries(connection: AsyncConnection, dialect: Dialect) -> int:
+    """Does the work of `Inbox.remove_old` in a database that has the table."""
+    is_old = INBOX.c.seen_at < now_ms(dialect) - RETENTION_MS
+    oldest = select(*INBOX.primary_key).where(is_old).order_by(INBOX.c.seen_at).limit(REMOVED_MAX)
+    key, delete = tuple_(*INBOX.primary_key), delete_by_key(INBOX, dialect).where(is_old)
+    if not is_mysql(dialect):
+        return (await connection.execute(delete.where(key.in_(oldest)))).rowcount
+    # InnoDB also locks the rows that a subquery reads, and would wait for the row of a consumer's open transaction.
+    if keys := (await connection.execute(oldest)).all():
+        await connection.execute(delete.where(key.in_(keys)))
+    return len(keys)

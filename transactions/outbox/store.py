@@ -23,6 +23,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, Row, Select, and_, bindparam, func, insert, literal_column, or_, select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection
 
+from quorate.errors import BadRequest
 from quorate.transactions.outbox.message import OutboxMessage, decode_headers, encode_headers
 from quorate.transactions.outbox.privileges import with_privilege_advice
 from quorate.transactions.outbox.tables import (
@@ -37,6 +38,7 @@ from quorate.transactions.outbox.tables import (
     update_by_key,
 )
 from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.dialect import Dialect
 from quorate.transactions.sql.open_transaction import Stage
 
 TRANSACTION_TIMEOUT_S = 5.0
@@ -115,19 +117,7 @@ class OutboxStore:
 
     def row(self, message: OutboxMessage, delay_s: float) -> dict[str, object]:
         """Returns the parameters of the statement `insert`."""
-        headers = encode_headers(message.headers)
-        if len(headers) > MYSQL_HEADERS_BYTES_MAX and is_mysql(self._dialect):
-            raise self._connections.bad(f"headers must be at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
-        return {
-            "id": message.id,
-            "topic": message.topic,
-            "ordering_key": message.key,
-            "headers": headers,
-            "content_type": message.content_type,
-            "body": message.data,
-            "attempts": 0,
-            "delay_ms": round(delay_s * 1000),
-        }
+        return outbox_row(self._connections.name, self._dialect, message, delay_s)
 
     async def claim(self, count: int, lease_s: float, *, choice: ClaimOrder = ClaimOrder.OLDEST) -> list[ClaimedMessage]:
         """Leases up to `count` messages that are due."""
@@ -229,6 +219,23 @@ class OutboxStore:
             raise
         transaction.stage = Stage.ENDED
         await transaction.release()
+
+
+def outbox_row(database: str, dialect: Dialect, message: OutboxMessage, delay_s: float) -> dict[str, Any]:
+    """Returns the columns of a new message. `delay_ms` stands in for the two times, which the database's clock determines."""
+    headers = encode_headers(message.headers)
+    if len(headers) > MYSQL_HEADERS_BYTES_MAX and is_mysql(dialect):
+        raise BadRequest(f"database {database}: headers must be at most {MYSQL_HEADERS_BYTES_MAX:,} bytes as JSON, got {len(headers):,}")
+    return {
+        "id": message.id,
+        "topic": message.topic,
+        "ordering_key": message.key,
+        "headers": headers,
+        "content_type": message.content_type,
+        "body": message.data,
+        "attempts": 0,
+        "delay_ms": round(delay_s * 1000),
+    }
 
 
 def _claimed(row: Row[Any], token: str) -> ClaimedMessage:

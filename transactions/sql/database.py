@@ -8,9 +8,10 @@ permanently.
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Literal, TypeVar, get_args
 
-from sqlalchemy.engine import URL
+from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.clock import unix_ms
@@ -21,7 +22,7 @@ from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
-from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Tables, row
+from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Row, Tables, row
 from quorate.transactions.tasks import TaskOwner, wait_until_set
 
 Mode = Literal["xa", "local", "at"]
@@ -248,7 +249,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         result = None
         try:
             try:
-                is_admitted = await _admit(self.tables, transaction.connection, branch, operation)
+                is_admitted = await transaction.connection.run_sync(_admit, self.tables, branch, operation)
             except Exception as error:
                 raise self.connections.explained(error) from None
             if is_admitted:
@@ -311,8 +312,14 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         self._abandoned[branch] = True
 
 
-async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, operation: Operation) -> bool:
+def _admit(connection: Connection, tables: Tables, branch: BranchId, operation: Operation) -> bool:
+    return admit(partial(tables.insert_now, connection), partial(tables.written_by_now, connection), branch, operation)
+
+
+def admit(insert: Callable[[Row], bool], written_by: Callable[[Row], str | None], branch: BranchId, operation: Operation) -> bool:
     """Records a TCC operation at the start of its local transaction. Returns True if the operation's function has to run.
+
+    `insert` and `written_by` do the work of the `Tables` methods with these names, in that transaction.
 
     Raises Refused for a try phase that arrives after its cancel phase. Raises BadRequest for a sequence of operations that no coordinator
     would send.
@@ -321,8 +328,8 @@ async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, 
     on gap locks.
     """
     own, tried = row(branch, Mark(operation.value)), row(branch, Mark.TRY)
-    if not await tables.insert(connection, own):
-        before = await tables.written_by(connection, own)
+    if not insert(own):
+        before = written_by(own)
         if before == own.operation:
             return False
         if operation is Operation.TRY:
@@ -330,7 +337,7 @@ async def _admit(tables: Tables, connection: AsyncConnection, branch: BranchId, 
         raise BadRequest(f"cannot {operation.value} branch {branch}, because its {before} phase has already run")
     if operation is Operation.CANCEL:
         # If the try phase never ran, this row blocks a late try.
-        return not await tables.insert(connection, own._replace(phase=tried.phase))
-    if operation is Operation.CONFIRM and await tables.written_by(connection, tried) != Mark.TRY:
+        return not insert(own._replace(phase=tried.phase))
+    if operation is Operation.CONFIRM and written_by(tried) != Mark.TRY:
         raise BadRequest(f"branch {branch} cannot be confirmed because its try phase has not run")
     return True

@@ -1,4 +1,4 @@
-"""Recognizes SQL statements that would end the open transaction, so that they can be refused before they run.
+"""Recognizes SQL statements that would end the open transaction or write data, so that they can be refused before they run.
 
 The check is lexical, so it misses some cases, such as SQL that is built at run time. `OpenTransaction` detects those cases after the
 statement has run. Source: "Statements That Cause an Implicit Commit" in the MySQL and MariaDB manuals.
@@ -38,6 +38,26 @@ _MYSQL_END = re.compile(rf"(?:^|;)\s*(?:SET\s+STATEMENT\b[^;]*?\bFOR\s+)?{_MYSQL
 _MYSQL_END_IN_BODY = re.compile(rf"(?:^|;|\b(?:BEGIN|ATOMIC|THEN|ELSE|DO|LOOP|REPEAT|SQLEXCEPTION|FOUND)\s)\s*{_MYSQL_VERBS}", _FLAGS)
 _MYSQL_COMPOUND = re.compile(r"\s*(?:BEGIN\s+NOT\s+ATOMIC|IF|CASE|LOOP|WHILE|REPEAT|FOR)\b", _FLAGS)
 _MYSQL_CALL = re.compile(r"\bCALL\s+(?:(`[^`]+`|[\w$]+)\s*\.\s*)?(`[^`]+`|[\w$]+)", _FLAGS)
+
+_HARMLESS = re.compile(
+    r"""[\s(]*(?:$ | (?:
+        SHOW | DESC | DESCRIBE | SET(?!\s+STATEMENT\b) | RESET | USE | PRAGMA | LISTEN | UNLISTEN | FETCH | MOVE | CLOSE
+        | BEGIN(?!\s+NOT\b) | START | SAVEPOINT | RELEASE | COMMIT | END | ROLLBACK | LOCK | UNLOCK | EXPLAIN(?!.*\bANALY[SZ]E\b)
+    )\b)""",
+    _FLAGS,
+)
+_QUERY = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|DECLARE|EXPLAIN|SET)\b", _FLAGS)
+_ROW_LOCK = re.compile(r"\bFOR\s+(?:NO\s+KEY\s+)?UPDATE\b", _FLAGS)
+_WRITE_IN_QUERY = re.compile(r"(?<![\w$.])(?:INTO\b(?!\s*@) | UPDATE\b.*\bSET\b | DELETE\s+FROM\b | CREATE\s)", _FLAGS)
+
+
+def is_write(sql: str, *, is_mysql: bool) -> bool:
+    """Returns True unless `sql` only reads data or controls the session. Writes by a function that a query calls are not recognized."""
+    code = re.sub("`[^`]*`", " ", _mysql_code(sql)) if is_mysql else _STANDARD_QUOTED.sub(" ", sql)
+    return any(
+        not _HARMLESS.match(statement) and (not _QUERY.match(statement) or _WRITE_IN_QUERY.search(_ROW_LOCK.sub(" ", statement)))
+        for statement in code.split(";")
+    )
 
 
 def is_ordinary(sql: str) -> bool:

@@ -10,7 +10,7 @@ from enum import StrEnum
 from secrets import token_hex
 from typing import NamedTuple
 
-from sqlalchemy import bindparam, text
+from sqlalchemy import Connection, bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
@@ -199,13 +199,19 @@ class Tables:
 
         If such an operation is still in progress, this method waits for it to end.
         """
+        return await connection.run_sync(self.insert_now, row)
+
+    def insert_now(self, connection: Connection, row: Row) -> bool:
         insert = f"INSERT INTO {self.branches} (gid, branch, phase, operation) VALUES (:gid, :branch, :phase, :operation)"
-        return await self._dialect.insert(connection, insert, {**row._asdict(), "operation": str(row.operation)})
+        return self._dialect.insert_now(connection, insert, {**row._asdict(), "operation": str(row.operation)})
 
     async def written_by(self, connection: AsyncConnection, row: Row) -> str | None:
         """Returns the operation that wrote the row with the same key, or None if there is no such row."""
+        return await connection.run_sync(self.written_by_now, row)
+
+    def written_by_now(self, connection: Connection, row: Row) -> str | None:
         select = f"SELECT operation FROM {self.branches} WHERE gid = :gid AND branch = :branch AND phase = :phase"
-        found = await scalar(connection, select, gid=row.gid, branch=row.branch, phase=row.phase)
+        found = connection.scalar(text(select), {"gid": row.gid, "branch": row.branch, "phase": row.phase})
         return None if found is None else str(found)
 
     async def identity(self, connection: AsyncConnection) -> str:

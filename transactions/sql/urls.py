@@ -6,7 +6,7 @@ for Encrypted Connections" in the MySQL manual.
 
 import re
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 from urllib.parse import unquote, urlencode
@@ -231,6 +231,14 @@ def _postgresql_engine(url: URL, driver: str, options: Mapping[str, Any]) -> Asy
     url, arguments = _asyncpg_arguments(url) if driver == "asyncpg" else (url, {})
     engine = create_async_engine(url, connect_args=arguments, **POSTGRESQL.engine_options, **options)
     _adapt_to_pooler(engine, is_pooled)
+    return engine
+
+
+def make_psycopg_engine(url: URL, parameters: Callable[[], Mapping[str, object]]) -> AsyncEngine:
+    """Creates a PostgreSQL engine that calls a function for the libpq parameters of each connection. The URL only describes the server."""
+    engine = create_async_engine(url.set(drivername="postgresql+psycopg"), **POSTGRESQL.engine_options)
+    event.listen(engine.sync_engine, "do_connect", lambda dialect, record, positional, arguments: arguments.update(parameters()))
+    _adapt_to_pooler(engine, None)  # Its listener connects, so it must come second.
     return engine
 
 

@@ -14,8 +14,8 @@ import asyncio
 import sys
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from queue import Empty
@@ -38,6 +38,9 @@ _caller: ContextVar["Call[Any] | None"] = ContextVar("quorate_caller", default=N
 _channel: ContextVar["Channel | None"] = ContextVar("quorate_channel", default=None)
 """In a thread, the channel that `shared_channel` returns."""
 _MISSING = object()
+
+worker_contexts: list[Callable[[], AbstractContextManager[object]]] = []
+"""The context managers that are entered around each function in a worker thread. Django manages its connections in this way."""
 
 
 def _cancelled() -> Exception:
@@ -383,6 +386,7 @@ class _Callback(Generic[T]):
         self.is_finished = False
         self.error: BaseException | None = None
         self.result: T
+        self.contexts: Sequence[Callable[[], AbstractContextManager[object]]] = ()
         self._function = function
         self._context = copy_context()
 
@@ -399,7 +403,10 @@ class _Callback(Generic[T]):
     def _call(self) -> T:
         self.channel.thread = threading.get_ident()
         _channel.set(self.channel)
-        return self._function()
+        with ExitStack() as entered:
+            for context in self.contexts:
+                entered.enter_context(context())
+            return self._function()
 
     def finish(self, error: BaseException | None) -> None:
         if not self.is_finished:
@@ -419,6 +426,7 @@ async def call_in_thread(function: Callable[[], T], *, in_worker: bool = False, 
     assert task is not None, "a coroutine runs in a task"
     cancelling_before = task.cancelling()
     if in_worker or caller is None or not caller.offer(callback):
+        callback.contexts = worker_contexts
         callback.channel.runtime.threads.start_worker(partial(callback.run, BaseException))
     await callback.channel.serve(lambda: callback.is_finished, on_cancel)
     if task.cancelling() > cancelling_before:

@@ -10,9 +10,10 @@ import asyncio
 import atexit
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from enum import Enum, auto
 from queue import Empty
 from typing import ParamSpec, TypeVar
@@ -104,6 +105,17 @@ class Runtime:
     def forget(self, key: object) -> None:
         for closers in self._closers.values():
             closers.pop(key, None)
+
+    def close_soon(self, keys: Collection[object]) -> None:
+        """Runs the functions that are registered with these keys now instead of at exit, stage by stage, without waiting for them."""
+        closes = [close for closers in self._closers.values() for key in keys if (close := closers.pop(key, None)) is not None]
+
+        async def close_in_order() -> None:
+            for close in closes:
+                await _close_quietly(close)
+
+        if closes and self._started_with is not None:
+            self.loop.call_soon_threadsafe(lambda: self.spawn(close_in_order()), context=Context())
 
     def _on_exit(self) -> None:
         if self._has_inherited_loop:

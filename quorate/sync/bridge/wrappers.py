@@ -8,6 +8,7 @@ import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import ContextVar
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
@@ -24,6 +25,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 V = TypeVar("V")
 
+_being_created: ContextVar["Wrapper[object] | None"] = ContextVar("quorate_being_created", default=None)
+
 
 class Wrapper(Generic[A]):
     """The base class of the synchronous classes that remain usable after a fork.
@@ -32,24 +35,43 @@ class Wrapper(Generic[A]):
     a forked child, which therefore shares no connection, session or lock with its parent.
     """
 
+    _source: Callable[[], object] | None = None
+    """A function that returns the settings from which the asyncio object is made, if they can change, as Django's do in tests.
+
+    The asyncio object is created again when the function returns another object. A wrapper that is made from such a wrapper, such as a lock
+    on a client, inherits the function. If a subclass sets it before initializing this class, the asyncio object is created on first use.
+    """
+    _made_from: object = None
+
     def __init__(self, make: Callable[[], A]) -> None:
         self._make = make
         self._runtime: Runtime
         self._object: A
-        self._create()
+        if self._source is None:
+            self._create()
 
     def _create(self) -> None:
         runtime = current_runtime()
         with runtime.lock:
-            if getattr(self, "_runtime", None) is not runtime:
-                self._object = self._make()
+            if not self._is_current():
+                token = _being_created.set(self)
+                try:
+                    self._object = self._make()
+                finally:
+                    _being_created.reset(token)
+                self._made_from = self._source and self._source()
                 self._runtime = runtime
+
+    def _is_current(self) -> bool:
+        return getattr(self, "_runtime", None) is current_runtime() and (self._source is None or self._source() is self._made_from)
 
     @property
     def _inner(self) -> A:
         """The asyncio object of this process."""
-        if self._runtime is not current_runtime():
+        if not self._is_current():
             self._create()
+        if self._source is not None and (dependent := _being_created.get()) is not None:
+            dependent._source = self._source
         return self._object
 
     def __repr__(self) -> str:

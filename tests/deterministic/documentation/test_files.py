@@ -14,7 +14,8 @@ from tests.support.documentation.pages import PAGES, blocks, page
 from tests.support.documentation.tours import TOURS
 from tests.support.paths import ROOT
 
-HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
+DJANGO, HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
+    "docs/guides/frameworks/django.md",
     "docs/testing/history-checking.md",
     "docs/guides/locks.md",
     "docs/internals/writing-a-service.md",
@@ -23,7 +24,7 @@ HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
 """Pages whose examples have a test file of their own."""
 TESTED = {
     "console": (*TOURS, *COMMANDS, *PROGRAMS, HISTORIES, SERVICES, TRANSACTIONS),
-    "python": ("docs/guides/lock-backends.md", *TOURS, *SESSIONS, *PROGRAMS, HISTORIES, LOCKS, SERVICES),
+    "python": ("docs/guides/lock-backends.md", *TOURS, *SESSIONS, *PROGRAMS, DJANGO, HISTORIES, LOCKS, SERVICES),
     "toml": (
         "docs/reference/configuration.md",
         "docs/operations/groups.md",

@@ -1,0 +1,201 @@
+"""TCC actions whose phases are functions that use the ORM.
+
+Invariant: each phase runs in an outermost atomic block on Django's connection, together with its barrier row. The names, rows and admission
+rules are those of `SqlDatabase.run`, so a process that uses SQLAlchemy can finish the same branches.
+"""
+
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, ParamSpec, TypeVar, overload
+
+from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from quorate.django.configuration import current_configuration
+from quorate.django.engines import adopt, engine_for, is_in_memory
+from quorate.django.guard import allow_writes
+from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
+from quorate.django.statements import insert_unless_present
+from quorate.errors import Refused, Uncertain
+from quorate.sync.transactions.actions import Action
+from quorate.transactions.actions.actions import TccAction
+from quorate.transactions.actions.functions import name_of
+from quorate.transactions.client.context import current
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
+from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase, admit
+from quorate.transactions.sql.dialect import first_line
+from quorate.transactions.sql.tables import Mark, Row, row
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+POSTGRESQL_TIMEOUTS = "SELECT set_config('lock_timeout', %(ms)s, true), set_config('idle_in_transaction_session_timeout', %(ms)s, true)"
+"""The statement that keeps a paused process from blocking the cancel phase of its branch forever."""
+
+
+@overload
+def action(function: Callable[P, T], /) -> Action[P, T]: ...
+
+
+@overload
+def action(*, using: str = DEFAULT_DB_ALIAS) -> Callable[[Callable[P, T]], Action[P, T]]: ...
+
+
+def action(function: Callable[..., Any] | None = None, /, *, using: str = DEFAULT_DB_ALIAS) -> object:
+    """Declares a function that writes with the ORM as a step of a global transaction. Use it as a decorator, in an app's `actions` module.
+
+    The function is the try phase of a TCC action. Declare its compensation with the action's `cancel` decorator, and optionally a second
+    phase with its `confirm` decorator. An action without a confirm handler is a saga step. Each phase runs in its own atomic block and
+    takes effect exactly once, so the functions need not be idempotent. The handlers receive the arguments of the call.
+
+    Args:
+        function: A plain function. Its arguments are stored in the coordinator's log, so pass primary keys instead of model instances.
+        using: The alias of the database that the function and its handlers write to.
+
+    Returns:
+        The action. Call it inside `coordinator.begin()`, but not inside `transaction.atomic()`.
+
+    Raises:
+        BadRequest: If the function is asynchronous, its name is already declared, or the coordinator has already started.
+        ImproperlyConfigured: If the database has no NAME in `QUORATE["DATABASES"]`.
+
+    Example:
+        ```python
+        @action
+        def reserve(item_id: int) -> None:
+            Item.objects.filter(id=item_id).update(stock=F("stock") - 1)
+
+        @reserve.cancel
+        def release(item_id: int) -> None:
+            Item.objects.filter(id=item_id).update(stock=F("stock") + 1)
+        ```
+    """
+    return partial(_OrmAction, alias=using) if function is None else _OrmAction(function, using)
+
+
+class _OrmAction(Action[P, T]):
+    def __init__(self, function: Callable[P, T], alias: str) -> None:
+        self._alias = alias
+        super().__init__(lifetime, function, self._declare, _run_phase)
+        self.confirm(lambda *args, **kwargs: None)  # The confirm phase writes its barrier row even if the application has no handler.
+
+    def _declare(self, function: Callable[..., Awaitable[T]]) -> TccAction[..., T]:
+        coordinator, database = lifetime.coordinator, current_configuration().database_name(self._alias)
+        name = f"{database}.{check_name(name_of(function), 'action', 40)}"
+        declared: TccAction[..., T] = TccAction(name, function, coordinator._current, _Database(self._alias, coordinator._participants))
+        declared.is_ordered = True  # A later action may refer to the rows of an earlier one.
+        coordinator._participants.add_action(declared)
+        return declared
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+        context, connection = current.get(), connections[self._alias]
+        if context is not None and is_in_transaction(connection):
+            refusal = atomic_block_error(f"action {self.name} cannot run", connection)
+            context.fail(refusal)
+            raise refusal
+        return super().__call__(*args, **kwargs)
+
+
+@dataclass(frozen=True)
+class _Phase:
+    """One phase of one branch. It takes the place of the session that an action's functions would otherwise receive."""
+
+    alias: str
+    branch: BranchId
+    operation: Operation
+
+
+class _Database(LocalResource):
+    """Passes each phase to `_run_phase`, once it is certain that the database belongs to this coordinator."""
+
+    def __init__(self, alias: str, participants: Participants) -> None:
+        configuration = current_configuration()
+        self._alias = alias
+        self._participants = participants
+        self._name = configuration.database_name(alias)
+        # Quorate's own connections record the coordinator and delete old rows. A throwaway cluster or database needs neither.
+        if self._name not in participants.resources and not configuration.has_private_node and not is_in_memory(alias):
+            resource = SqlDatabase(self._name, engine_for(configuration.database(alias)), mode="local")
+            adopt(alias, resource.connections)
+            participants.add_resource(resource)
+
+    async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
+        if (resource := self._participants.resources.get(self._name)) is not None:
+            await self._participants.open(resource, branch.coordinator)
+        return await work(_Phase(self._alias, branch, operation))
+
+
+_in_memory_lock = threading.RLock()
+"""Makes phases take turns in an in-memory SQLite database, where a second writer fails instead of waiting."""
+
+
+def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kwargs: object) -> T | None:
+    """Calls the function in an atomic block, unless the barrier shows that it must not run."""
+    connection, own = connections[phase.alias], row(phase.branch, Mark(phase.operation.value))
+    if is_in_transaction(connection):
+        raise atomic_block_error(f"the {phase.operation.value} phase of branch {phase.branch} cannot run", connection)
+    barrier, result = _Barrier(connection), None
+    progress: list[str] = []
+    turn: AbstractContextManager[object] = _in_memory_lock if is_in_memory(phase.alias) else nullcontext()
+    with turn, allow_writes(phase.alias):
+        try:
+            with transaction.atomic(phase.alias):
+                transaction.on_commit(lambda: progress.append("committed"), phase.alias)
+                barrier.limit_waits()
+                if admit(barrier.insert, barrier.written_by, phase.branch, phase.operation):
+                    result = function(*args, **kwargs)
+                    barrier.check_intact(own, name_of(function))
+                progress.append("committing")
+        except Error:
+            if progress != ["committing"] or not barrier.has_committed(own):
+                raise
+    return result
+
+
+class _Barrier:
+    """The rows of `quorate_branches`, as seen through a Django connection."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection = connection
+
+    def limit_waits(self) -> None:
+        if self._connection.vendor == "postgresql":
+            with self._connection.cursor() as cursor:
+                cursor.execute(POSTGRESQL_TIMEOUTS, {"ms": f"{ACTION_TIMEOUT_S * 1000:.0f}"})
+
+    def insert(self, row: Row) -> bool:
+        insert = "INSERT INTO quorate_branches (gid, branch, phase, operation) VALUES (:gid, :branch, :phase, :operation)"
+        return insert_unless_present(self._connection, insert, {**row._asdict(), "operation": str(row.operation)})
+
+    def written_by(self, row: Row) -> str | None:
+        with self._connection.cursor() as cursor:
+            cursor.execute("SELECT operation FROM quorate_branches WHERE gid = %s AND branch = %s AND phase = %s", row[:3])
+            found = cursor.fetchone()
+        return None if found is None else str(found[0])
+
+    def check_intact(self, own: Row, function: str) -> None:
+        """Raises Refused if the function has returned although its transaction has failed. Django would roll back without an error."""
+        try:
+            is_intact = not self._connection.needs_rollback and self.written_by(own) is not None
+        except InternalError:  # PostgreSQL rejects every statement that follows an error.
+            is_intact = False
+        if not is_intact:
+            raise Refused(
+                f"the changes of {function} were rolled back, because it caught a database error or called set_rollback; let the error "
+                "propagate, or wrap the failing statement in an atomic block of its own"
+            )
+
+    def has_committed(self, own: Row) -> bool:
+        """Returns True if a phase committed although its COMMIT raised an error. See `SqlDatabase._has_committed`."""
+        try:
+            with transaction.atomic(self._connection.alias):  # Django has closed the connection if it was lost, and now reconnects.
+                self.limit_waits()
+                is_present = not self.insert(own)
+                transaction.set_rollback(True, self._connection.alias)
+        except Error as error:
+            raise Uncertain(f"the {own.operation} phase of branch {own.branch} may have taken effect: {first_line(error)}") from error
+        return is_present

@@ -1,0 +1,37 @@
+"""The application configuration, which connects Quorate to Django when the project starts. It opens no connection."""
+
+from django.apps import AppConfig
+from django.core import checks
+from django.db import connections
+from django.db.backends.signals import connection_created
+from django.db.models.signals import post_migrate
+from django.utils.module_loading import autodiscover_modules
+
+from quorate.django.checks import check_settings
+from quorate.django.configuration import InvalidSetting, current_configuration
+from quorate.django.guard import install_guard
+from quorate.django.schema import APP_LABEL
+from quorate.django.testing import release_test_database, reset_tables
+from quorate.django.threads import managing_connections
+from quorate.sync.bridge.calls import worker_contexts
+
+
+class QuorateConfig(AppConfig):
+    name = "quorate.django"
+    label = APP_LABEL
+    verbose_name = "Quorate"
+
+    def ready(self) -> None:
+        checks.register(check_settings, APP_LABEL)
+        connection_created.connect(install_guard)
+        for connection in connections.all(initialized_only=True):
+            install_guard(connection)
+        connection_created.connect(release_test_database)
+        post_migrate.connect(reset_tables, sender=self)
+        if managing_connections not in worker_contexts:  # Tests that change INSTALLED_APPS call this method again.
+            worker_contexts.append(managing_connections)
+        try:
+            current_configuration()
+        except InvalidSetting:
+            return  # The system check reports it, and every use of Quorate raises it.
+        autodiscover_modules("actions")

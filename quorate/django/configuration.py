@@ -1,0 +1,217 @@
+"""Reads and validates the QUORATE setting.
+
+Invariant: while Django's tests run, the setting's ENDPOINTS are never used. A test process that joined the project's real cluster would be
+asked to finish real transactions, and would finish them in the test database.
+"""
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from difflib import get_close_matches
+from functools import partial
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.utils.module_loading import import_string
+
+from quorate.cluster.client import Client, connect
+from quorate.cluster.security.tls.credentials import Credentials
+from quorate.errors import BadRequest
+from quorate.sync.bridge.runtime import current_runtime
+from quorate.transactions.outbox.publisher import Publish, Publisher
+from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.resources import check_name
+
+VENDORS = ("postgresql", "mysql", "sqlite")
+"""The supported databases, by Django's name. Django's "mysql" includes MariaDB."""
+CLUSTER_KEYS = ("ENDPOINTS", "CREDENTIALS", "OPTIONS")
+RELAY_DEFAULTS = {"ATTEMPTS": 20, "LEASE": 60.0, "BACKOFF": 60.0}
+"""The defaults of `Database.outbox`."""
+NO_ENDPOINTS = (
+    'QUORATE["ENDPOINTS"] is not set, but everything except the outbox and the inbox needs a cluster; start one with `quorate up`, and set '
+    '"ENDPOINTS" to the addresses that it prints'
+)
+NO_SETTING: Mapping[str, object] = {}
+
+
+class InvalidSetting(ImproperlyConfigured):
+    """A setting is invalid. The system check reports the two parts of the message separately."""
+
+    def __init__(self, problem: str, hint: str) -> None:
+        super().__init__(f"{problem}. {hint}.")
+        self.problem = problem
+        self.hint = hint
+
+
+class _Unconfigured(Client):
+    """The client of a project without ENDPOINTS. It is closed, so locks and actions can be declared on it, but each use fails at once."""
+
+    def __init__(self) -> None:
+        super().__init__("unconfigured.invalid:1", credentials=Credentials())
+        self.abort()
+        self._network.closed_because = NO_ENDPOINTS
+
+    async def start(self, *, timeout: float | None = None) -> Client:
+        raise BadRequest(NO_ENDPOINTS)
+
+
+@dataclass(frozen=True)
+class DatabaseSettings:
+    """One entry of QUORATE["DATABASES"]."""
+
+    alias: str
+    name: str | None
+    """The name of the database in the coordinator's log. Only actions need it."""
+    url: str | None
+    """The URL for Quorate's own connections, if they are not derived from DATABASES."""
+
+
+class Configuration:
+    """A validated QUORATE setting. Creating it imports no publisher and opens no connection."""
+
+    def __init__(self, setting: object) -> None:
+        top = _section(setting, "QUORATE", (*CLUSTER_KEYS, "DATABASES", "OUTBOX", "TEST"))
+        self._connect = _connector(top, "QUORATE")
+        test_connect = _connector(_section(top.get("TEST", {}), 'QUORATE["TEST"]', CLUSTER_KEYS), 'QUORATE["TEST"]')
+        self.has_private_node = is_testing() and test_connect is None
+        """True if the cluster is a node inside this process, which no other process uses."""
+        if is_testing():
+            self._connect = test_connect
+        declared = _section(top.get("DATABASES", {DEFAULT_DB_ALIAS: {}}), 'QUORATE["DATABASES"]', tuple(connections.settings))
+        self.databases = {alias: _database(alias, entry) for alias, entry in declared.items()}
+        names = [database.name for database in self.databases.values() if database.name is not None]
+        if repeated := [name for name in names if names.count(name) > 1]:
+            raise InvalidSetting(f'QUORATE["DATABASES"] has several databases with the NAME {repeated[0]!r}', "Give each a different name")
+        self._outbox = _section(top.get("OUTBOX", {}), 'QUORATE["OUTBOX"]', ("PUBLISHER", "OPTIONS", *RELAY_DEFAULTS))
+        self.relay = _relay_settings({**RELAY_DEFAULTS, **self._outbox})
+
+    @property
+    def has_cluster(self) -> bool:
+        return self.has_private_node or self._connect is not None
+
+    def connect(self) -> Client:
+        """Returns a new asyncio client of the cluster."""
+        if self.has_private_node:
+            from quorate.django.private_node import PrivateNode  # Only tests import the server.
+
+            return PrivateNode()
+        return _Unconfigured() if self._connect is None else self._connect()
+
+    def database(self, alias: str) -> DatabaseSettings:
+        if alias not in self.databases:
+            raise InvalidSetting(
+                f'the database alias {alias!r} is not listed in QUORATE["DATABASES"], so no worker would process its rows',
+                f"List it there, or pass `using` with one of {list(self.databases)}",
+            )
+        return self.databases[alias]
+
+    def database_name(self, alias: str) -> str:
+        name = self.database(alias).name
+        if name is None:
+            raise InvalidSetting(
+                f'QUORATE["DATABASES"]["{alias}"]["NAME"] is not set, but the database has actions',
+                f'Choose a name that no other database on the cluster has, as in "DATABASES": {{"{alias}": {{"NAME": "shop"}}}}',
+            )
+        return name
+
+    def publisher_factory(self) -> Callable[[], Publisher | Publish] | None:
+        """Imports and validates the publisher. Returns a function that creates it, or None if no publisher is set."""
+        where, publisher = 'QUORATE["OUTBOX"]["PUBLISHER"]', self._outbox.get("PUBLISHER")
+        options = _section(self._outbox.get("OPTIONS", {}), 'QUORATE["OUTBOX"]["OPTIONS"]')
+        if publisher is None:
+            return None
+        example = 'Use a function or a Publisher, or the dotted path of one, such as "quorate.transactions.RabbitMQ"'
+        with _explaining(f"{where} cannot be imported", example, ImportError):
+            target = import_string(publisher) if isinstance(publisher, str) else publisher
+        if isinstance(target, Publisher):
+            if options:
+                raise InvalidSetting(f"{where} is an instance, so it takes no OPTIONS", "Remove OPTIONS, or name the class instead")
+            return lambda: target
+        if not callable(target):
+            raise InvalidSetting(f"{where} is not a publisher, got {target!r:.80}", example)
+        is_class = inspect.isclass(target)
+        usage = "OPTIONS holds the arguments of the class" if is_class else "A function is called as publish(topic, message, **OPTIONS)"
+        with _explaining(f"{where} cannot be called", usage, TypeError):
+            inspect.signature(target).bind(*(() if is_class else ("topic", "message")), **options)
+        call = partial(target, **options)
+        return call if is_class else lambda: call
+
+
+@contextmanager
+def _explaining(problem: str, hint: str, *kinds: type[Exception]) -> Iterator[None]:
+    try:
+        yield
+    except kinds as error:
+        raise InvalidSetting(f"{problem}: {error}", hint) from error
+
+
+def _section(value: object, where: str, keys: tuple[str, ...] | None = None) -> Mapping[str, Any]:
+    if not isinstance(value, Mapping):
+        example = f'Write it as {{"{keys[0]}": ...}}' if keys else "Map the names of arguments to their values"
+        raise InvalidSetting(f"{where} must be a dictionary, got {type(value).__name__}", example)
+    for key in value:
+        if keys is not None and key not in keys:
+            close = get_close_matches(str(key).upper(), keys, n=1) or get_close_matches(str(key), keys, n=1)
+            hint = f"Replace it with {close[0]!r}" if close else f"The possible keys are {', '.join(keys)}"
+            raise InvalidSetting(f"{where} has the unknown key {key!r}", hint)
+    return value
+
+
+def _connector(section: Mapping[str, Any], where: str) -> Callable[[], Client] | None:
+    if not section.get("ENDPOINTS"):
+        return None
+    credentials = section.get("CREDENTIALS")
+    if credentials is not None and not isinstance(credentials, Credentials):
+        hint = 'Use the arguments of quorate.Credentials, as in {"authority": "authority.pem", "certificate": "shop.pem"}'
+        with _explaining(f'{where}["CREDENTIALS"] is invalid', hint, BadRequest, TypeError):
+            credentials = Credentials(**_section(credentials, f'{where}["CREDENTIALS"]'))
+    hint = 'ENDPOINTS has the form "10.0.0.1:7001,10.0.0.2:7001", and OPTIONS holds the other arguments of quorate.connect'
+    with _explaining(f"{where} has invalid ENDPOINTS or OPTIONS", hint, BadRequest, TypeError):
+        make = partial(
+            connect, section["ENDPOINTS"], credentials=credentials, **_section(section.get("OPTIONS", {}), f'{where}["OPTIONS"]')
+        )
+        make()  # This only validates the arguments, because a client connects on first use.
+    return make
+
+
+def _database(alias: str, entry: object) -> DatabaseSettings:
+    where = f'QUORATE["DATABASES"]["{alias}"]'
+    section = _section(entry, where, ("NAME", "URL"))
+    if (name := section.get("NAME")) is not None:
+        with _explaining(f'{where}["NAME"] is invalid', 'Use a name such as "shop"', BadRequest, TypeError):
+            check_name(name, "database")
+    return DatabaseSettings(alias, name, section.get("URL"))
+
+
+def _relay_settings(section: Mapping[str, Any]) -> RelaySettings:
+    for key, default in RELAY_DEFAULTS.items():
+        value = section[key]
+        if not isinstance(value, int | type(default)) or not value > 0:
+            kind = "integer" if isinstance(default, int) else "number of seconds"
+            raise InvalidSetting(f'QUORATE["OUTBOX"]["{key}"] must be a positive {kind}, got {value!r}', f"The default is {default:g}")
+    return RelaySettings(section["ATTEMPTS"], section["LEASE"], section["BACKOFF"])
+
+
+def is_testing() -> bool:
+    """Returns True between Django's `setup_test_environment` and `teardown_test_environment`, which every test runner calls."""
+    # Django has no public flag. `mail.outbox` is not one, because the in-memory email backend also sets it outside tests.
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+_cached: tuple[object, Configuration] | None = None
+
+
+def current_configuration() -> Configuration:
+    """Returns the configuration. It is a new object after the setting has been overridden or a test database has been activated."""
+    global _cached
+    setting = getattr(settings, "QUORATE", NO_SETTING)
+    inputs = setting, is_testing(), [database["NAME"] for database in connections.settings.values()]
+    if _cached is None or _cached[0] != inputs:
+        with current_runtime().lock:
+            if _cached is None or _cached[0] != inputs:
+                _cached = inputs, Configuration(setting)
+    return _cached[1]

@@ -1,0 +1,146 @@
+"""Derives Quorate's own asyncio engine from an entry of Django's DATABASES setting.
+
+Invariants:
+
+- A connection option is honoured, known to be irrelevant, or refused. It is never ignored.
+- An engine is used only after `_check_location` has confirmed that it reaches the same schema as Django's connection.
+"""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from sqlalchemy import event
+from sqlalchemy.engine import URL
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+from quorate.django.configuration import VENDORS, DatabaseSettings, InvalidSetting, is_testing
+from quorate.errors import BadRequest, Unavailable
+from quorate.sync.bridge.calls import call_in_thread
+from quorate.transactions.outbox.tables import OUTBOX
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.dialect import first_line
+from quorate.transactions.sql.urls import make_engine, make_psycopg_engine
+
+PSYCOPG_ARGUMENTS = ("context", "cursor_factory", "connection_factory", "row_factory", "prepare_threshold", "autocommit")
+"""The arguments of psycopg that shape Django's cursors. All its other arguments are libpq parameters."""
+MYSQL_URL_FIELDS = {"user": "username", "password": "password", "passwd": "password", "database": "database", "db": "database"}
+MYSQL_PASSED = ("charset", "unix_socket", "init_command", "sql_mode", "read_default_file", "read_default_group", "connect_timeout")
+MYSQL_TLS = ("ssl_mode", "ssl_ca", "ssl_cert", "ssl_key", "ssl_verify_cert", "ssl_verify_identity")
+MYSQL_IRRELEVANT = (
+    *("conv", "client_flag", "use_unicode", "binary_prefix", "cursorclass", "autocommit", "collation", "compress", "local_infile"),
+    *("multi_statements", "read_timeout", "write_timeout", "max_allowed_packet", "program_name", "auth_plugin"),
+)
+"""The options that affect neither where a connection leads nor how it is protected."""
+LOCATION = {
+    "postgresql": "SELECT current_database() || '.' || coalesce(current_schema(), '')",
+    "mysql": "SELECT DATABASE()",
+    "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
+}
+"""The query that names the schema in which a connection finds Quorate's tables."""
+
+
+def is_in_memory(alias: str) -> bool:
+    connection: Any = connections[alias]
+    return connection.vendor == "sqlite" and bool(connection.is_in_memory_db())
+
+
+def engine_for(database: DatabaseSettings) -> AsyncEngine:
+    """Creates an engine without connecting. Raises InvalidSetting if the database or one of its options is not supported."""
+    # This wrapper is never connected. It only computes parameters, which the engine also does later, on the event loop.
+    connection = connections.create_connection(database.alias)
+    where = f'DATABASES["{database.alias}"]'
+    if connection.vendor not in VENDORS:
+        raise InvalidSetting(
+            f"{where} has the unsupported ENGINE {connection.settings_dict['ENGINE']!r}",
+            'List only PostgreSQL, MariaDB, MySQL and SQLite databases in QUORATE["DATABASES"]',
+        )
+    try:
+        if database.url is not None and not is_testing():  # The URL leads to the real database, not to the test database.
+            return make_engine(database.url)
+        return {"postgresql": _postgresql_engine, "mysql": _mysql_engine, "sqlite": _sqlite_engine}[connection.vendor](connection)
+    except BadRequest as error:
+        raise InvalidSetting(f"Quorate cannot connect to {where}: {error}", _url_hint(database.alias)) from None
+
+
+def _url_hint(alias: str) -> str:
+    return f'Set QUORATE["DATABASES"]["{alias}"]["URL"] to a URL that reaches the same database and schema as Django does'
+
+
+def _postgresql_engine(connection: BaseDatabaseWrapper) -> AsyncEngine:
+    def parameters() -> dict[str, Any]:
+        return {name: value for name, value in connection.get_connection_params().items() if name not in PSYCOPG_ARGUMENTS}
+
+    first = parameters()  # They are computed again for each connection, because a backend may supply short-lived passwords.
+    port = str(first.get("port", ""))
+    shown = URL.create("postgresql", password=first.get("password"), host=first.get("host"), port=int(port) if port.isdigit() else None)
+    engine = make_psycopg_engine(shown, parameters)
+    if role := connection.settings_dict["OPTIONS"].get("assume_role"):
+
+        @event.listens_for(engine.sync_engine, "connect", insert=True)
+        def assume_role(driver: Any, record: object) -> None:
+            driver.cursor().execute("SELECT set_config('role', %s, false)", [role])
+            driver.commit()
+
+    return engine
+
+
+def _mysql_engine(connection: BaseDatabaseWrapper) -> AsyncEngine:
+    fields: dict[str, Any] = {}
+    query: dict[str, str] = {}
+    for name, value in connection.get_connection_params().items():
+        if value is None or name in MYSQL_IRRELEVANT:
+            continue
+        if name in (*MYSQL_URL_FIELDS, "host", "port"):
+            fields[MYSQL_URL_FIELDS.get(name, name)] = value
+        elif name in (*MYSQL_PASSED, *MYSQL_TLS):
+            query[name] = str(value)
+        elif name == "ssl" and isinstance(value, Mapping) and value.keys() <= {"ca", "capath", "cert", "key", "cipher", "check_hostname"}:
+            query.update((f"ssl_{key}", str(each)) for key, each in value.items() if each is not None)
+        else:
+            raise BadRequest(f"its option {name!r} has no equivalent in the asyncio driver")
+    return make_engine(URL.create("mysql", **fields, query=query))
+
+
+def _sqlite_engine(connection: BaseDatabaseWrapper) -> AsyncEngine:
+    parameters = connection.get_connection_params()
+    engine = make_engine(URL.create("sqlite", database=str(parameters["database"])))
+
+    @event.listens_for(engine.sync_engine, "do_connect")
+    def add_parameters(dialect: object, record: object, positional: list[Any], arguments: dict[str, Any]) -> None:
+        positional[0] = str(parameters["database"])  # SQLAlchemy would take a `file:` URI for a relative path.
+        arguments.update((name, parameters[name]) for name in ("uri", "timeout") if name in parameters)
+
+    return engine
+
+
+def adopt(alias: str, own: Connections) -> None:
+    """Makes the connections of an engine from `engine_for` check their location before use, and close the engine with themselves."""
+    own.check_first = partial(_check_location, alias)
+    own.on_close = own.engine.dispose
+
+
+async def _check_location(alias: str, own: AsyncConnection) -> None:
+    """Raises BadRequest if the database has not been migrated, or if Quorate's connection reaches another schema than Django's.
+
+    The schemas differ if the application changes its connections after opening them, for example in a `connection_created` receiver.
+    """
+
+    def locate() -> tuple[str, object]:
+        connection = connections[alias]
+        try:
+            with connection.cursor() as cursor:
+                if OUTBOX.name not in connection.introspection.table_names(cursor):
+                    raise BadRequest(f"Quorate's tables are missing from database {alias!r}; run `manage.py migrate --database {alias}`")
+                cursor.execute(LOCATION[connection.vendor])
+                return LOCATION[connection.vendor], cursor.fetchone()[0]
+        except Error as error:
+            raise Unavailable(f"database {alias!r} cannot be reached through Django: {first_line(error)}") from error
+
+    query, expected = await call_in_thread(locate, in_worker=True)
+    found = (await own.exec_driver_sql(query)).scalar()
+    await own.rollback()
+    if found != expected:
+        raise BadRequest(f"Django's connection {alias!r} reaches {expected}, but Quorate's own reaches {found}. {_url_hint(alias)}")

@@ -1,0 +1,1 @@
+"""Quorate's additions to `manage.py`."""

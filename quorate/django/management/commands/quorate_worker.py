@@ -1,0 +1,71 @@
+"""`manage.py quorate_worker`, which runs a project's background work until it receives a signal."""
+
+import json
+import signal
+from argparse import ArgumentParser, RawDescriptionHelpFormatter
+from contextlib import suppress
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import BaseCommand, CommandError, DjangoHelpFormatter
+from django.db import connections
+
+from quorate.clock import sleep_blocking
+from quorate.django.configuration import current_configuration
+from quorate.django.project import lifetime
+from quorate.django.worker import run_worker
+from quorate.errors import QuorateError
+
+SLEEP_S = 3600.0
+"""The main thread has nothing to do. A signal ends its sleep."""
+
+
+class _Formatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
+    """Keeps the line breaks of the help text."""
+
+
+class Command(BaseCommand):
+    help = """Publishes the messages in the outbox, and confirms or cancels the actions of
+processes that have died. Run at least one worker; several share the work.
+
+SIGTERM or Ctrl-C stops the worker after the messages in flight, with exit
+code 0. The exit code is 1 if the worker cannot start.
+
+Example:
+  python manage.py migrate && python manage.py quorate_worker"""
+
+    def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> Any:
+        return super().create_parser(prog_name, subcommand, formatter_class=_Formatter, **kwargs)
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("--json", action="store_true", help="Print the start and stop events as lines of JSON.")
+
+    def handle(self, *args: object, **options: Any) -> None:
+        self._options = options
+        previous = {number: signal.signal(number, signal.default_int_handler) for number in (signal.SIGINT, signal.SIGTERM)}
+        try:
+            with suppress(KeyboardInterrupt):  # A second signal interrupts the shutdown.
+                self._work()
+                lifetime.stop()
+        except (QuorateError, ImproperlyConfigured) as error:
+            raise CommandError(str(error)) from error
+        finally:
+            for number, handler in previous.items():
+                signal.signal(number, handler)
+        self._report("The worker has stopped.", event="stopped")
+
+    def _work(self) -> None:
+        configuration = current_configuration()
+        outboxes = list(configuration.databases) if configuration.publisher_factory() is not None else []
+        connections.close_all()  # The system checks may have connected, and this thread never uses a database again.
+        with run_worker(), suppress(KeyboardInterrupt):
+            actions = sorted(lifetime.coordinator._participants.actions) if configuration.has_cluster else []
+            text = f"The worker has started. Outboxes: {', '.join(outboxes) or 'none'}. Actions: {', '.join(actions) or 'none'}."
+            self._report(text, event="started", outboxes=outboxes, actions=actions)
+            while True:
+                sleep_blocking(SLEEP_S)
+
+    def _report(self, text: str, **fields: object) -> None:
+        if self._options["verbosity"]:
+            self.stdout.write(json.dumps(fields) if self._options["json"] else text)
+            self.stdout.flush()

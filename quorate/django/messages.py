@@ -1,0 +1,157 @@
+"""The outbox and the inbox on Django's own connections. Neither needs the cluster or the background thread.
+
+Invariant: the rows are those that `quorate.transactions.Outbox` and `Database.is_first_delivery` write.
+"""
+
+from collections.abc import Callable, Mapping
+from functools import cache
+
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from quorate.django.configuration import current_configuration
+from quorate.django.guard import allow_writes
+from quorate.django.project import is_in_test_case, is_in_transaction
+from quorate.django.statements import insert_unless_present
+from quorate.errors import BadRequest
+from quorate.forks import register_at_fork
+from quorate.transactions.outbox.inbox import inbox_insert, inbox_row
+from quorate.transactions.outbox.message import OutboxMessage, decode_headers
+from quorate.transactions.outbox.notifications import CHANNEL
+from quorate.transactions.outbox.outbox import new_message
+from quorate.transactions.outbox.store import outbox_row
+from quorate.transactions.outbox.tables import now_ms
+from quorate.transactions.sql.urls import DIALECTS
+
+relays: dict[str, Callable[[], object]] = {}
+"""For each alias whose relay runs in this process, the thread-safe function that wakes the relay."""
+register_at_fork(after_in_child=relays.clear)
+
+
+class Outbox:
+    """The transactional outbox of the project's databases. Use the instance `quorate.django.outbox`."""
+
+    def send(
+        self,
+        topic: str,
+        body: object,
+        *,
+        key: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        delay: float = 0.0,
+        using: str = DEFAULT_DB_ALIAS,
+    ) -> str:
+        """Writes a message to the outbox. It is published if and only if the enclosing atomic block commits.
+
+        Outside an atomic block, the message is committed at once. `manage.py quorate_worker` publishes each message at least once.
+
+        Args:
+            topic: The topic, 1 to 255 characters.
+            body: Bytes or a JSON-serializable value, at most 1 MiB when encoded.
+            key: The ordering key, 1 to 255 characters. Messages with the same topic and key are published in order.
+            headers: Headers to pass to the broker.
+            delay: How long to wait before publishing the message, in seconds. The maximum is 30 days.
+            using: The alias of the database whose transaction the message belongs to.
+
+        Returns:
+            The id of the message.
+
+        Raises:
+            BadRequest: If an argument is invalid.
+            WriteOutsideAction: If this method is called inside a global transaction, but outside an action.
+            ImproperlyConfigured: If `using` is not listed in `QUORATE["DATABASES"]`.
+        """
+        connection = _connection(using)
+        message = new_message(topic, body, key, headers, delay)
+        values = outbox_row(using, DIALECTS[connection.vendor], message, delay)
+        now = now_ms(DIALECTS[connection.vendor])
+        columns = [name for name in values if name != "delay_ms"]
+        insert = (
+            f"INSERT INTO quorate_outbox ({', '.join(columns)}, created_at, due_at) "
+            f"VALUES ({', '.join(f'%({name})s' for name in columns)}, {now}, {now} + %(delay_ms)s)"
+        )
+        with transaction.mark_for_rollback_on_error(using), connection.cursor() as cursor:
+            cursor.execute(insert, values)
+        _wake_on_commit(connection)
+        return message.id
+
+    def pending(self, *, using: str = DEFAULT_DB_ALIAS) -> list[OutboxMessage]:
+        """Returns the unpublished messages in the order in which they were sent. Tests can use it to check what a view has sent.
+
+        Args:
+            using: The alias of the database.
+
+        Returns:
+            All messages that Django's connection sees in the outbox, including those of its open atomic block.
+        """
+        with _connection(using).cursor() as cursor:
+            cursor.execute("SELECT id, topic, body, content_type, ordering_key, headers FROM quorate_outbox ORDER BY seq")
+            return [
+                OutboxMessage(id, topic, bytes(body), content_type, key, decode_headers(headers) or {})
+                for id, topic, body, content_type, key, headers in cursor.fetchall()
+            ]
+
+
+outbox = Outbox()
+"""The project's `Outbox`."""
+
+
+def is_first_delivery(consumer: str, message_id: str, *, using: str = DEFAULT_DB_ALIAS) -> bool:
+    """Records a message in the inbox, and returns whether the consumer is receiving it for the first time.
+
+    Handle the message in the same atomic block. The message then takes effect exactly once, however often it is redelivered within a week.
+
+    Args:
+        consumer: The name of the consumer, 1 to 64 characters.
+        message_id: The id of the message, 1 to 255 characters.
+        using: The alias of the database in which the message is handled.
+
+    Returns:
+        True for the first delivery, and False for a duplicate.
+
+    Raises:
+        BadRequest: If an argument is invalid, or the call is outside an atomic block of the database.
+        ImproperlyConfigured: If `using` is not listed in `QUORATE["DATABASES"]`.
+
+    Example:
+        ```python
+        with transaction.atomic():
+            if is_first_delivery("billing", message_id):
+                Invoice.objects.create(order_id=order_id)
+        ```
+    """
+    connection = _connection(using)
+    row = inbox_row(consumer, message_id)
+    if not is_in_transaction(connection) or is_in_test_case(connection):
+        raise BadRequest(
+            f"is_first_delivery must be called inside `transaction.atomic(using={using!r})`, together with the message's effect. "
+            "Otherwise, a crash after this call would lose the message"
+        )
+    return insert_unless_present(connection, inbox_insert(DIALECTS[connection.vendor]), row)
+
+
+def _connection(alias: str) -> BaseDatabaseWrapper:
+    return connections[current_configuration().database(alias).alias]
+
+
+def _wake_on_commit(connection: BaseDatabaseWrapper) -> None:
+    if connection.vendor != "postgresql" and connection.alias not in relays:
+        return
+    if connection.in_atomic_block or connection.get_autocommit():  # Django has no commit hook under manual transaction management.
+        wake = _waker(connection.alias)
+        if not any(entry[1] is wake for entry in connection.run_on_commit):
+            transaction.on_commit(wake, connection.alias, robust=True)  # If it fails, the relay finds the messages by polling.
+
+
+@cache
+def _waker(alias: str) -> Callable[[], None]:
+    """Returns the commit hook that wakes a database's relays. transactions/outbox/notifications.py explains why it follows the commit."""
+
+    def wake_relays() -> None:
+        if (wake := relays.get(alias)) is not None:
+            wake()
+        elif connections[alias].vendor == "postgresql":
+            with allow_writes(alias), connections[alias].cursor() as cursor:
+                cursor.execute(f"NOTIFY {CHANNEL}")
+
+    return wake_relays

@@ -1,0 +1,133 @@
+"""The project's `client` and `coordinator`.
+
+Invariant: importing this module reads no setting and opens nothing. Both objects, and everything that is created from them, are made again
+on first use after a fork or a change of the configuration.
+"""
+
+from collections.abc import Callable
+from typing import Any, Literal, ParamSpec, TypeVar
+
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from quorate.cluster import client as aio
+from quorate.django.configuration import current_configuration
+from quorate.django.guard import allow_writes
+from quorate.errors import BadRequest
+from quorate.forks import register_at_fork
+from quorate.sync.bridge.runtime import ExitStage, current_runtime
+from quorate.sync.client import Client
+from quorate.sync.transactions.actions import Action
+from quorate.sync.transactions.coordinator import Coordinator
+from quorate.sync.transactions.lifetime import Instance, Lifetime, State
+from quorate.sync.transactions.transaction import Transaction
+from quorate.transactions.api import coordinator_client
+from quorate.transactions.client.context import current
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_made: list[object] = []
+"""The asyncio objects that this process has made from the current configuration."""
+register_at_fork(after_in_child=_made.clear)
+
+
+class _ProjectClient(Client):
+    def __init__(self) -> None:
+        self._source = current_configuration
+        super().__init__(self._connect)
+
+    def _connect(self) -> aio.Client:
+        current_runtime().close_soon(_made)
+        _made[:] = [inner := current_configuration().connect()]
+        return inner
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "_object":  # Read-only attributes expect the asyncio client to exist already.
+            raise AttributeError(f"'Client' object has no attribute {name!r}")
+        return self._inner
+
+    def __repr__(self) -> str:
+        return "<quorate.django.client>"
+
+
+class _ProjectLifetime(Lifetime):
+    def __init__(self) -> None:
+        self._source = current_configuration
+        super().__init__(lambda: coordinator_client.Coordinator(client._inner))
+        make = self._make
+
+        def make_and_record() -> Instance:
+            _made.append(instance := make())
+            current_runtime().close_at_exit(ExitStage.SERVICES, instance, instance.close)  # It might be replaced while it is starting.
+            return instance
+
+        self._make = make_and_record
+
+    def stop(self) -> None:
+        """Stops the coordinator until its next use."""
+        if (
+            self._is_current()
+            and self._object.state is not State.CLOSED
+            and (self._object.state is not State.IDLE or self._object.is_wanted)
+        ):
+            self.close()
+            self._object.state = State.IDLE
+
+
+class _ProjectCoordinator(Coordinator):
+    def __init__(self) -> None:
+        self._lifetime = lifetime
+
+    def action(self, function: Callable[P, T]) -> Action[P, T]:
+        return Action(lifetime, function, lambda plain: lifetime.coordinator.action(plain), _call_with_writes)
+
+    def begin(self, *, timeout: float = coordinator_client.TIMEOUT_S, phases: Literal[2, 3] = 2) -> Transaction:
+        outer = current.get()
+        if outer is None or outer.is_closed:
+            for connection in connections.all(initialized_only=True):
+                if is_in_transaction(connection) and not is_in_test_case(connection):
+                    raise atomic_block_error("a global transaction cannot begin", connection)
+        return super().begin(timeout=timeout, phases=phases)
+
+
+def _call_with_writes(function: Callable[..., T], /, *args: object, **kwargs: object) -> T:
+    with allow_writes():
+        return function(*args, **kwargs)
+
+
+def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Returns True if a statement on the connection would not commit by itself. This function does not connect."""
+    is_autocommit = connection.settings_dict["AUTOCOMMIT"] if connection.connection is None else connection.autocommit
+    return connection.in_atomic_block or not is_autocommit
+
+
+def is_in_test_case(connection: BaseDatabaseWrapper) -> bool:
+    """Returns True if the connection's innermost atomic block is the one in which `django.test.TestCase` runs a test."""
+    blocks: list[Any] = connection.atomic_blocks
+    return bool(blocks and blocks[-1]._from_testcase)
+
+
+def atomic_block_error(refusal: str, connection: BaseDatabaseWrapper) -> BadRequest:
+    if is_in_test_case(connection):
+        remedy = "use TransactionTestCase instead of TestCase, or `django_db(transaction=True)` with pytest"
+    elif connection.settings_dict["ATOMIC_REQUESTS"]:
+        remedy = f"move it out of `atomic()`, and exempt its view from ATOMIC_REQUESTS with @non_atomic_requests({connection.alias!r})"
+    else:
+        remedy = "move it out of `atomic()`, and leave autocommit on"
+    return BadRequest(
+        f"{refusal} inside an atomic block of database {connection.alias!r}, because that block could roll back what the global "
+        f"transaction has committed; {remedy}"
+    )
+
+
+client: Client = _ProjectClient()
+"""The project's `quorate.sync.Client`, which connects to `QUORATE["ENDPOINTS"]` on first use. Pass it to primitives as `on=client`."""
+
+lifetime = _ProjectLifetime()
+
+coordinator: Coordinator = _ProjectCoordinator()
+"""The project's `quorate.sync.transactions.Coordinator`, which starts on first use.
+
+Its `begin` raises `BadRequest` inside `transaction.atomic()`. The saga steps that its `action` decorator declares may use the ORM.
+"""

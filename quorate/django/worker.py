@@ -1,0 +1,90 @@
+"""The background work of a project: relaying messages, finishing the branches of dead processes, and deleting old inbox rows.
+
+Invariant: the relays need only their databases, so they keep running while the cluster is unreachable.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
+
+from quorate.django.configuration import Configuration, InvalidSetting, current_configuration
+from quorate.django.engines import adopt, engine_for, is_in_memory
+from quorate.django.messages import relays
+from quorate.django.project import lifetime
+from quorate.errors import QuorateError
+from quorate.primitives.decorators import ASYNC_KINDS, kind_of
+from quorate.sync.bridge.calls import Block
+from quorate.sync.transactions.outbox import for_relay
+from quorate.transactions.outbox.inbox import REMOVED_MAX, remove_old_deliveries
+from quorate.transactions.outbox.outbox import Outbox
+from quorate.transactions.outbox.publisher import Publish, Publisher
+from quorate.transactions.sql.connections import Connections
+from quorate.transactions.sql.database import CLEANUP_INTERVAL_S
+from quorate.transactions.tasks import cancel_all
+
+
+@contextmanager
+def run_worker() -> Iterator[None]:
+    """Does the work of `manage.py quorate_worker` in the background for the duration of a `with` block, for example in a test.
+
+    The worker publishes the outbox of each database in `QUORATE["DATABASES"]`, if a publisher is set. It also confirms or cancels the
+    actions of processes that have died, if a cluster is set. It keeps retrying while a database or the cluster is unreachable.
+
+    Raises:
+        BadRequest: If a database has not been migrated, or Quorate's own connections reach another schema than Django's.
+        ImproperlyConfigured: If the publisher is invalid, or a database is an in-memory SQLite database.
+    """
+    configuration = current_configuration()
+    with ExitStack() as running:
+        for alias in configuration.databases:
+            block = Block()
+            block.enter(_serving(alias, _connections(configuration, alias), _publisher(configuration), configuration))
+            running.callback(block.exit, None)
+        if configuration.has_cluster and lifetime.declarations:
+            lifetime.start_in_background()
+        yield
+
+
+def _connections(configuration: Configuration, alias: str) -> Connections:
+    if is_in_memory(alias):
+        raise InvalidSetting(
+            f"a worker cannot share the in-memory SQLite database {alias!r}",
+            f'In tests, check `outbox.pending()` instead, or set DATABASES["{alias}"]["TEST"]["NAME"] to the path of a file',
+        )
+    database = configuration.database(alias)
+    own = Connections(database.name or "django", engine_for(database))
+    adopt(alias, own)
+    return own
+
+
+def _publisher(configuration: Configuration) -> Publisher | Publish | None:
+    if (make := configuration.publisher_factory()) is None:
+        return None
+    publisher = make()
+    return publisher if callable(publisher) and kind_of(publisher) in ASYNC_KINDS else for_relay(publisher)
+
+
+@asynccontextmanager
+async def _serving(
+    alias: str, own: Connections, publisher: Publisher | Publish | None, configuration: Configuration
+) -> AsyncIterator[None]:
+    async with AsyncExitStack() as running:
+        running.push_async_callback(own.close)
+        outbox = Outbox(own, publisher, configuration.relay)
+        await outbox.start()
+        running.push_async_callback(outbox.stop)
+        relays[alias] = partial(asyncio.get_running_loop().call_soon_threadsafe, outbox._wake)
+        running.callback(relays.pop, alias, None)
+        running.push_async_callback(cancel_all, asyncio.create_task(_clean_inbox(own)))
+        yield
+
+
+async def _clean_inbox(own: Connections) -> None:
+    while True:
+        removed_count = 0
+        with suppress(QuorateError):  # The next cleanup finds any rows that cannot be deleted now.
+            async with own.control() as connection:
+                removed_count = await remove_old_deliveries(connection, own.dialect)
+        if removed_count < REMOVED_MAX:
+            await asyncio.sleep(CLEANUP_INTERVAL_S)

@@ -1,0 +1,46 @@
+"""Runs the cases in tests/support/django/site/cases with Django's own test runner, as a project would."""
+
+import re
+
+import pytest
+
+from tests.support.databases import mariadb, postgresql
+from tests.support.django.project import SITE, Project, only, project
+
+__all__ = ["mariadb", "postgresql", "project"]
+
+ALL = [f"cases.{path.stem}" for path in sorted((SITE / "cases").glob("[a-z]*.py"))]
+
+
+def run_cases(project: Project, *words: str) -> None:
+    project.settings["DATABASES"]["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "other.db"}
+    output = project.manage("test", "--noinput", "--failfast", *words)
+    assert re.search(r"Ran [1-9]\d* tests", output), output
+
+
+@only("sqlite")
+def test_the_cases_pass_in_an_in_memory_database(project: Project) -> None:
+    run_cases(project, *ALL)
+
+
+@pytest.mark.full
+def test_the_cases_pass_with_persistent_connections(project: Project) -> None:
+    project.database["CONN_MAX_AGE"] = None  # The runner must be able to drop the test database nevertheless.
+    if project.kind == "sqlite":
+        project.database["TEST"] = {"NAME": "test.db"}
+    run_cases(project, *ALL)
+
+
+@pytest.mark.full
+@only("postgresql")
+def test_the_cases_pass_with_psycopg2(project: Project) -> None:
+    project.environment["SITE_PSYCOPG2"] = "1"
+    assert "psycopg2\n" == project.python("print(connection.Database.__name__)")
+    run_cases(project, *ALL)
+
+
+@pytest.mark.full
+@only("postgresql")
+def test_the_cases_pass_in_parallel_and_without_migrations(project: Project) -> None:
+    project.database["TEST"] = {"MIGRATE": False}
+    run_cases(project, "--parallel", "2", *ALL)

@@ -1,0 +1,97 @@
+"""Writes inside a global transaction."""
+
+from contextlib import suppress
+from tempfile import TemporaryDirectory
+from unittest import skipUnless
+
+from asgiref.sync import async_to_sync
+from django.db import connection, connections, transaction
+from shop.actions import hooks, reserve
+from shop.models import Entry, entries
+
+from cases.actions import ActionCase, fail
+from quorate.django import WriteOutsideAction, allow_writes, coordinator, outbox
+from quorate.django.guard import _guard
+from quorate.sync.transactions import RolledBack
+from quorate.transactions import Coordinator
+
+
+class Guard(ActionCase):
+    databases = {"default", "other"}
+
+    def test_each_kind_of_write_is_refused_and_fails_the_transaction(self):
+        kept = Entry.objects.create(text="kept")
+        writes = {
+            "create": lambda: Entry.objects.create(text="stray"),
+            "other database": lambda: Entry.objects.using("other").create(text="stray"),
+            "update": lambda: Entry.objects.update(text="stray"),
+            "delete": lambda: Entry.objects.all().delete(),
+            "bulk_create": lambda: Entry.objects.bulk_create([Entry(text="stray")]),
+            "bulk_update": lambda: Entry.objects.bulk_update([Entry(id=kept.id, text="stray")], ["text"]),
+            "asynchronous": lambda: async_to_sync(Entry.objects.acreate)(text="stray"),
+            "raw": lambda: connection.cursor().execute("/* SELECT */ delete from shop_entry"),
+            "executemany": lambda: connection.cursor().executemany("INSERT INTO shop_entry (text) VALUES (%s)", [["stray"]]),
+            "CTE": lambda: connection.cursor().execute("WITH gone AS (DELETE FROM shop_entry RETURNING id) SELECT * FROM gone"),
+            "outbox": lambda: outbox.send("orders", 1),
+        }
+        for name, write in writes.items():
+            with self.subTest(name), self.assertRaises(RolledBack), coordinator.begin(), self.assertRaises(WriteOutsideAction):
+                write()
+
+        assert (["kept"], [], []) == (entries(), entries("other"), outbox.pending())
+
+    def test_reads_are_allowed(self):
+        Entry.objects.create(text="DELETE FROM")
+        with coordinator.begin(), transaction.atomic(), transaction.atomic():
+            assert 1 == len(Entry.objects.select_for_update().filter(text="DELETE FROM"))
+            assert 1 == len(list(Entry.objects.iterator()))
+            assert not Entry.objects.get_or_create(text="DELETE FROM")[1]
+            assert Entry.objects.explain()
+
+    @skipUnless(connection.vendor == "postgresql", "only psycopg composes statements")
+    def test_a_composed_statement_is_checked(self):
+        from django.db.backends.postgresql.psycopg_any import sql
+
+        with self.assertRaises(WriteOutsideAction), coordinator.begin():
+            connection.cursor().execute(sql.SQL("SELECT 1 FROM {}").format(sql.Identifier("shop_entry")))
+            connection.cursor().execute(sql.SQL("DELETE FROM {}").format(sql.Identifier("shop_entry")))
+
+    def test_an_allowed_write_survives_the_rollback(self):
+        with self.assertRaises(ValueError), coordinator.begin(), allow_writes():
+            Entry.objects.create(text="audit")
+            fail()
+
+        assert ["audit"] == entries()
+
+    def test_a_permission_covers_neither_later_writes_nor_a_later_transaction(self):
+        with self.assertRaises(WriteOutsideAction), allow_writes(), coordinator.begin():
+            reserve("a")
+            Entry.objects.create(text="stray")
+
+        assert ["try a", "cancel a"] == entries()
+
+    def test_an_action_cannot_write_to_another_database(self):
+        hooks["try"] = lambda: Entry.objects.using("other").create(text="stray")
+        with self.assertRaises(WriteOutsideAction), coordinator.begin():
+            reserve("a")
+
+        assert ([], []) == (entries(), entries("other"))
+
+    def test_the_guard_outlives_a_wrapper_inside_which_the_connection_was_opened(self):
+        fresh = connections.create_connection("default")
+        with fresh.execute_wrapper(lambda execute, *arguments: execute(*arguments)):
+            fresh.connect()
+        fresh.close()
+
+        assert [_guard] == fresh.execute_wrappers
+
+    def test_the_asynchronous_orm_is_refused_in_an_asyncio_transaction(self):
+        async def write(data):
+            async with Coordinator(data=data) as other, other.begin():
+                with suppress(WriteOutsideAction):
+                    await Entry.objects.acreate(text="stray")
+
+        with TemporaryDirectory() as data, self.assertRaises(RolledBack):
+            async_to_sync(write)(data)
+
+        assert [] == entries()

@@ -1,0 +1,84 @@
+"""The middleware and the rate limit decorator."""
+
+from contextlib import suppress
+from contextvars import Context
+
+from django.contrib.sessions.models import Session
+from django.test import SimpleTestCase
+from shop.models import entries
+
+from cases.actions import ActionCase, fail
+from quorate.django import coordinator, rate_limit
+from quorate.sync import BadRequest, RateLimiter
+from quorate.sync.bridge.calls import run
+from quorate.sync.transactions import RolledBack
+from quorate.transactions.client.context import current
+from quorate.transactions.client.joining import record_vote, request_header
+from quorate.transactions.header import HEADER
+from tests.support.waiting import wait_until
+
+
+class Joining(ActionCase):
+    def call(self, path: str) -> int:
+        """Calls a view as another service would, in an empty context."""
+        caller = current.get()
+
+        async def header() -> str:
+            await caller.announce()
+            return request_header(caller)
+
+        self.client.raise_request_exception = False
+        response = Context().run(self.client.get, path, headers={HEADER: run(header)})
+        record_vote(caller, response.headers.get(HEADER), "shop", response.status_code)
+        return response.status_code
+
+    def expect(self, *expected: str) -> None:
+        def is_there() -> bool:
+            with suppress(Exception):  # An in-memory database fails a read while a worker thread writes.
+                return list(expected) == entries()
+
+        wait_until(is_there, f"the entries are {expected}")
+
+    def test_the_action_of_a_joined_request_commits_with_its_caller_and_the_session_is_saved(self):
+        with coordinator.begin():
+            assert (200, ["try remote"], 1) == (self.call("/joining"), entries(), Session.objects.count())
+
+        self.expect("try remote", "confirm remote")
+
+    def test_the_action_of_a_joined_request_rolls_back_with_its_caller(self):
+        with self.assertRaises(ValueError), coordinator.begin():
+            self.call("/joining")
+            fail()
+
+        self.expect("try remote", "cancel remote")
+
+    def test_a_server_error_votes_no(self):
+        with self.assertLogs("django.request"), self.assertRaisesMessage(RolledBack, "voted no"), coordinator.begin():
+            self.call("/joining?status=503")
+
+        self.expect("try remote", "cancel remote")
+
+    def test_a_write_in_a_joined_view_votes_no(self):
+        with self.assertLogs("django.request"), self.assertRaisesMessage(RolledBack, "voted no"), coordinator.begin():
+            self.call("/joining?write")
+
+        self.expect("try remote", "cancel remote")
+
+    def test_an_invalid_header_is_a_bad_request(self):
+        with self.assertLogs("django.request"):
+            assert 400 == self.client.get("/joining", headers={HEADER: "nonsense"}).status_code
+
+
+class Limiting(SimpleTestCase):
+    def test_each_client_address_has_its_own_limit(self):
+        with self.assertLogs("django.request"):
+            responses = [self.client.get("/limited", REMOTE_ADDR=f"127.0.0.{last}") for last in (1, 1, 1, 2)]
+
+        assert [200, 200, 429, 200] == [response.status_code for response in responses]
+        assert int(responses[2].headers["Retry-After"]) > 0
+
+    def test_an_asynchronous_view_is_refused(self):
+        async def view(request): ...
+
+        with self.assertRaisesMessage(BadRequest, "asynchronous"):
+            rate_limit(RateLimiter("views", rate="1/s"))(view)

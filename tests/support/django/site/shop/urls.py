@@ -1,0 +1,40 @@
+"""The views of the test project."""
+
+from django.db.transaction import non_atomic_requests
+from django.http import HttpResponse
+from django.urls import path
+
+from quorate.django import client, coordinator, outbox, rate_limit
+from quorate.sync import DistributedRateLimiter
+from shop.actions import reserve
+from shop.models import Entry
+
+
+@non_atomic_requests
+def joining(request):
+    request.session["seen"] = True
+    reserve("remote")
+    if "write" in request.GET:
+        Entry.objects.create(text="stray")
+    return HttpResponse(status=int(request.GET.get("status", 200)))
+
+
+def sending(request):
+    outbox.send("orders", 1)
+    if "fail" in request.GET:
+        raise ValueError("the view has failed")
+    return HttpResponse()
+
+
+def beginning(request):
+    with coordinator.begin():
+        reserve("a")
+    return HttpResponse()
+
+
+@rate_limit(DistributedRateLimiter("views", rate="2/h", on=client, mode="strict"))
+def limited(request):
+    return HttpResponse()
+
+
+urlpatterns = [path(view.__name__, view) for view in (joining, sending, beginning, limited)]
