@@ -7,7 +7,7 @@ together with the connection's event listeners. The ORM above the connection sta
 import asyncio
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from sqlalchemy.engine import Connection, CursorResult
 from sqlalchemy.util import greenlet_spawn
@@ -16,6 +16,7 @@ from quorate.errors import BadRequest
 from quorate.sync.bridge.calls import shared_channel
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.transactions.transaction import in_transaction, interrupted
+from quorate.transactions.sql.open_transaction import transaction_of
 
 T = TypeVar("T")
 
@@ -34,12 +35,20 @@ class ThreadConnection(Connection):
 
     _quorate_runtime: Runtime
     _quorate_timeout_s: float
+    _quorate_in_use: asyncio.Lock
 
     @classmethod
-    def adopt(cls, connection: Connection, timeout_s: float) -> None:
+    def adopt(cls, connection: Connection, timeout_s: float) -> "ThreadConnection":
         """Makes the connection usable from threads. No single call can then take longer than `timeout_s`."""
         connection.__class__ = cls
-        vars(connection).update(_quorate_runtime=current_runtime(), _quorate_timeout_s=timeout_s)
+        vars(connection).update(_quorate_runtime=current_runtime(), _quorate_timeout_s=timeout_s, _quorate_in_use=asyncio.Lock())
+        return cast(ThreadConnection, connection)
+
+    async def _time_out(self) -> None:
+        """Releases the database locks. A running statement ends first, because the driver needs the connection to cancel it."""
+        async with self._quorate_in_use:
+            if (transaction := transaction_of(self)) is not None:
+                await transaction.time_out()
 
     def _on_loop(self, call: Callable[[], T], *, is_cleanup: bool = False) -> T:
         runtime = self._quorate_runtime
@@ -49,7 +58,7 @@ class ThreadConnection(Connection):
             return call()
 
         async def work() -> T:
-            async with asyncio.timeout(self._quorate_timeout_s):
+            async with asyncio.timeout(self._quorate_timeout_s), self._quorate_in_use:
                 result: T = await greenlet_spawn(call)
                 if isinstance(result, CursorResult) and result.cursor is not None:
                     await self._hand_over(result)

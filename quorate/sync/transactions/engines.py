@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child
+from quorate.sync.bridge.threads import GeventThreads, threads_in_use
 from quorate.sync.transactions.sqlite_forks import pause_during_forks
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.api.coordinator_client import Coordinator
@@ -64,6 +65,11 @@ class Engines:
                 raise BadRequest(f"the database must be given as a URL, an Engine or a sessionmaker, got {type(source).__name__}")
             url = source.url if isinstance(source, Engine | AsyncEngine) else source
             self._async_url = with_async_driver(url)
+            if self._async_url.get_backend_name() == "sqlite" and threads_in_use() is GeventThreads:
+                raise BadRequest(
+                    "SQLite cannot be used under gevent, because a connection that waits for its lock blocks the greenlet that holds the "
+                    "lock; use threads instead of gevent, or use PostgreSQL or MariaDB"
+                )
             self.engine = given or make_sync_engine(url)
         call_in_forked_child(self)
 
@@ -115,8 +121,13 @@ class Engines:
             )
 
         def read_ordinary() -> dict[str, object]:
-            with self.engine.connect() as ordinary:
-                return _settings(ordinary, label)
+            # The engine's own pool may be exhausted by callers of `Outbox.send`, who are waiting for this comparison.
+            copy = Engine(self.engine.pool.recreate(), self.engine.dialect, self.engine.url)
+            try:
+                with copy.connect() as ordinary:
+                    return _settings(ordinary, label)
+            finally:
+                copy.dispose()
 
         try:
             expected = await asyncio.to_thread(read_ordinary)

@@ -19,7 +19,6 @@ from quorate.sync.transactions.connection import ThreadConnection
 from quorate.sync.transactions.transaction import state_of
 from quorate.transactions.client.context import current
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S
-from quorate.transactions.sql.open_transaction import transaction_of
 from quorate.transactions.sql.sessions import JOINING, Sessions, refuse_other_connections
 
 T = TypeVar("T")
@@ -52,16 +51,10 @@ class ThreadSessions(Sessions):
         own = connection.sync_connection
         assert own is not None, "the connection has been started"
         context = current.get()
-        is_open = context is not None and not context.is_closed
         # A transaction's own deadline comes first. This limit is for confirm and cancel handlers, which have no other.
-        ThreadConnection.adopt(own, ACTION_TIMEOUT_S + (context.left if context is not None else 0))
-        if context is not None and is_open:
-
-            async def unlock() -> None:
-                if (transaction := transaction_of(own)) is not None:
-                    await transaction.time_out()
-
-            state_of(context).unlockers.append(unlock)
+        own = ThreadConnection.adopt(own, ACTION_TIMEOUT_S + (context.left if context is not None else 0))
+        if context is not None:
+            state_of(context).unlockers.append(own._time_out)
         binds = {key: own if bind is self.engine else bind for key, bind in (self.maker.kw.get("binds") or {}).items()}
         session = self.maker(bind=own, binds=binds, **JOINING)
         refuse_other_connections(session)

@@ -196,6 +196,38 @@ def test_a_fork_waits_until_the_loop_has_released_its_sqlite_locks(endpoints: st
     assert 102 == store.balances()[0]
 
 
+UNDER_GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import sys, gevent
+from sqlalchemy import create_engine, text
+from quorate import BadRequest
+from quorate.sync.transactions import Coordinator
+
+coordinator = Coordinator(sys.argv[1])
+bank = coordinator.database("bank", create_engine(sys.argv[2]), mode="xa")
+try:
+    coordinator.database("shop", "sqlite:///shop.db", mode="local")
+except BadRequest as error:
+    print(error)
+
+def deposit():
+    with coordinator.begin(), bank.session() as session:
+        session.execute(text("UPDATE account SET balance = balance + 1 WHERE id = 0"))
+        gevent.idle()
+
+gevent.joinall([gevent.spawn(deposit) for _ in range(8)], raise_error=True)
+"""
+
+
+@pytest.mark.parametrize("store", ["postgresql", "mariadb"], indirect=True)
+def test_greenlets_have_transactions_of_their_own_and_sqlite_is_refused(endpoints: str, store: Store) -> None:
+    command = [sys.executable, "-c", UNDER_GEVENT, endpoints, store.engine.url.render_as_string(hide_password=False)]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    assert (0, "", 108) == (ended.returncode, ended.stderr, store.balances()[0])
+    assert "database shop: SQLite cannot be used under gevent" in ended.stdout
+
+
 PREAMBLE = """
 import sys, threading
 from sqlalchemy import text

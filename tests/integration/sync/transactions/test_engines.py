@@ -65,6 +65,18 @@ def test_the_engine_and_the_options_of_a_sessionmaker_are_used(coordinator: Coor
     engine.dispose()
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("store", ["postgresql"], indirect=True)
+def test_the_first_message_can_be_sent_on_the_last_connection_of_the_pool(coordinator: Coordinator, store: Store) -> None:
+    engine = create_engine(store.engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
+    outbox = coordinator.database("bank", engine, mode="local").outbox()
+    with engine.begin() as connection:
+        outbox.send(connection, "orders", 1)
+
+    assert 1 == outbox.status().waiting
+    engine.dispose()
+
+
 def on_connect(engine: Engine, statement: str) -> Engine:
     @event.listens_for(engine, "connect")
     def configure(connection, _) -> None:
