@@ -56,4 +56,5 @@ ON_A_CLUSTER = (
 )
 SERVICES = "docs/guides/transactions/across-services.md"
 FLASK, FASTAPI = "docs/guides/frameworks/flask.md", "docs/guides/frameworks/fastapi.md"
-PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES, FLASK, FASTAPI)
+CELERY, TICKET_SHOP = "docs/guides/frameworks/celery.md", "examples/tickets/README.md"
+PROGRAMS = (*EMBEDDED, *ON_A_CLUSTER, SERVICES, FLASK, FASTAPI, CELERY, TICKET_SHOP)
