@@ -6,6 +6,7 @@ DATA = Path(os.environ["BOXOFFICE_DATA"])
 SECRET_KEY = "for the example only"
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 INSTALLED_APPS = ["boxoffice", "quorate.django"]
+TIME_ZONE = "UTC"
 ROOT_URLCONF = "boxoffice.views"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 LOGGING = {
