@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from quorate.django.configuration import current_configuration
+from quorate.django.configuration import InvalidSetting, configuration_or_problem
 from quorate.django.engines import adopt, engine_for, is_in_memory
 from quorate.django.guard import allow_writes
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
@@ -84,9 +84,10 @@ class _OrmAction(Action[P, T]):
         self.confirm(lambda *args, **kwargs: None)  # The confirm phase writes its barrier row even if the application has no handler.
 
     def _declare(self, function: Callable[..., Awaitable[T]]) -> TccAction[..., T]:
-        coordinator, database = lifetime.coordinator, current_configuration().database_name(self._alias)
-        name = f"{database}.{check_name(name_of(function), 'action', 40)}"
-        declared: TccAction[..., T] = TccAction(name, function, coordinator._current, _Database(self._alias, coordinator._participants))
+        coordinator = lifetime.coordinator
+        database = _Database(self._alias, coordinator._participants)
+        name = f"{database.name}.{check_name(name_of(function), 'action', 40)}"
+        declared: TccAction[..., T] = TccAction(name, function, coordinator._current, database)
         declared.is_ordered = True  # A later action may refer to the rows of an earlier one.
         coordinator._participants.add_action(declared)
         return declared
@@ -113,18 +114,20 @@ class _Database(LocalResource):
     """Passes each phase to `_run_phase`, once it is certain that the database belongs to this coordinator."""
 
     def __init__(self, alias: str, participants: Participants) -> None:
-        configuration = current_configuration()
-        self._alias = alias
+        configuration = configuration_or_problem()
+        self._alias = self.name = alias
         self._participants = participants
-        self._name = configuration.database_name(alias)
+        if isinstance(configuration, InvalidSetting):  # The coordinator cannot start, so the action never runs.
+            return
+        self.name = configuration.database_name(alias)
         # Quorate's own connections record the coordinator and delete old rows. A throwaway cluster or database needs neither.
-        if self._name not in participants.resources and not configuration.has_private_node and not is_in_memory(alias):
-            resource = SqlDatabase(self._name, engine_for(configuration.database(alias)), mode="local")
+        if self.name not in participants.resources and not configuration.has_private_node and not is_in_memory(alias):
+            resource = SqlDatabase(self.name, engine_for(configuration.database(alias)), mode="local")
             adopt(alias, resource.connections)
             participants.add_resource(resource)
 
     async def run(self, branch: BranchId, operation: Operation, work: Callable[[Any], Awaitable[T]]) -> T | None:
-        if (resource := self._participants.resources.get(self._name)) is not None:
+        if (resource := self._participants.resources.get(self.name)) is not None:
             await self._participants.open(resource, branch.coordinator)
         return await work(_Phase(self._alias, branch, operation))
 

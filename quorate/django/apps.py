@@ -8,7 +8,6 @@ from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
 
 from quorate.django.checks import check_settings
-from quorate.django.configuration import InvalidSetting, current_configuration
 from quorate.django.guard import install_guard
 from quorate.django.schema import APP_LABEL
 from quorate.django.testing import release_test_database, reset_tables
@@ -30,8 +29,4 @@ class QuorateConfig(AppConfig):
         post_migrate.connect(reset_tables, sender=self)
         if managing_connections not in worker_contexts:  # Tests that change INSTALLED_APPS call this method again.
             worker_contexts.append(managing_connections)
-        try:
-            current_configuration()
-        except InvalidSetting:
-            return  # The system check reports it, and every use of Quorate raises it.
         autodiscover_modules("actions")

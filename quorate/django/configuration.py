@@ -47,16 +47,16 @@ class InvalidSetting(ImproperlyConfigured):
         self.hint = hint
 
 
-class _Unconfigured(Client):
-    """The client of a project without ENDPOINTS. It is closed, so locks and actions can be declared on it, but each use fails at once."""
+class UnconfiguredClient(Client):
+    """The client of a project without valid ENDPOINTS. Locks and actions can be declared on it, but each use fails with `reason`."""
 
-    def __init__(self) -> None:
+    def __init__(self, reason: str) -> None:
         super().__init__("unconfigured.invalid:1", credentials=Credentials())
         self.abort()
-        self._network.closed_because = NO_ENDPOINTS
+        self._network.closed_because = self._reason = reason
 
     async def start(self, *, timeout: float | None = None) -> Client:
-        raise BadRequest(NO_ENDPOINTS)
+        raise BadRequest(self._reason)
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class Configuration:
             from quorate.django.private_node import PrivateNode  # Only tests import the server.
 
             return PrivateNode()
-        return _Unconfigured() if self._connect is None else self._connect()
+        return UnconfiguredClient(NO_ENDPOINTS) if self._connect is None else self._connect()
 
     def database(self, alias: str) -> DatabaseSettings:
         if alias not in self.databases:
@@ -202,16 +202,31 @@ def is_testing() -> bool:
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
-_cached: tuple[object, Configuration] | None = None
+_cached: tuple[object, Configuration | InvalidSetting] | None = None
 
 
-def current_configuration() -> Configuration:
-    """Returns the configuration. It is a new object after the setting has been overridden or a test database has been activated."""
+def configuration_or_problem() -> Configuration | InvalidSetting:
+    """Returns the configuration, or the reason why it is invalid. The result is a new object after the setting has been overridden or a
+    test database has been activated.
+
+    Declarations at import time use this function. If they raised the error, the system check would never get to report it.
+    """
     global _cached
     setting = getattr(settings, "QUORATE", NO_SETTING)
     inputs = setting, is_testing(), [database["NAME"] for database in connections.settings.values()]
     if _cached is None or _cached[0] != inputs:
         with current_runtime().lock:
             if _cached is None or _cached[0] != inputs:
-                _cached = inputs, Configuration(setting)
+                try:
+                    _cached = inputs, Configuration(setting)
+                except InvalidSetting as problem:
+                    _cached = inputs, problem
     return _cached[1]
+
+
+def current_configuration() -> Configuration:
+    """Returns the configuration. Raises InvalidSetting if it is invalid."""
+    found = configuration_or_problem()
+    if isinstance(found, InvalidSetting):
+        raise InvalidSetting(found.problem, found.hint) from found.__cause__
+    return found

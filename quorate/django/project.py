@@ -11,7 +11,7 @@ from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.cluster import client as aio
-from quorate.django.configuration import current_configuration
+from quorate.django.configuration import Configuration, UnconfiguredClient, configuration_or_problem
 from quorate.django.guard import allow_writes
 from quorate.errors import BadRequest
 from quorate.forks import register_at_fork
@@ -34,12 +34,14 @@ register_at_fork(after_in_child=_made.clear)
 
 class _ProjectClient(Client):
     def __init__(self) -> None:
-        self._source = current_configuration
+        self._source = configuration_or_problem
         super().__init__(self._connect)
 
     def _connect(self) -> aio.Client:
         current_runtime().close_soon(_made)
-        _made[:] = [inner := current_configuration().connect()]
+        found = configuration_or_problem()
+        inner = found.connect() if isinstance(found, Configuration) else UnconfiguredClient(str(found))
+        _made[:] = [inner]
         return inner
 
     def __getattr__(self, name: str) -> Any:
@@ -53,7 +55,7 @@ class _ProjectClient(Client):
 
 class _ProjectLifetime(Lifetime):
     def __init__(self) -> None:
-        self._source = current_configuration
+        self._source = configuration_or_problem
         super().__init__(lambda: coordinator_client.Coordinator(client._inner))
         make = self._make
 

@@ -41,14 +41,15 @@ _MYSQL_CALL = re.compile(r"\bCALL\s+(?:(`[^`]+`|[\w$]+)\s*\.\s*)?(`[^`]+`|[\w$]+
 
 _HARMLESS = re.compile(
     r"""[\s(]*(?:$ | (?:
-        SHOW | DESC | DESCRIBE | SET(?!\s+STATEMENT\b) | RESET | USE | PRAGMA | LISTEN | UNLISTEN | FETCH | MOVE | CLOSE
+        SHOW | DESC | DESCRIBE | SET(?!\s+STATEMENT\b(?!.*?\bFOR\s+SELECT\b)) | RESET | USE | PRAGMA | LISTEN | UNLISTEN
+        | FETCH | MOVE | CLOSE
         | BEGIN(?!\s+NOT\b) | START | SAVEPOINT | RELEASE | COMMIT | END | ROLLBACK | LOCK | UNLOCK | EXPLAIN(?!.*\bANALY[SZ]E\b)
     )\b)""",
     _FLAGS,
 )
-_QUERY = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|DECLARE|EXPLAIN|SET)\b", _FLAGS)
+_QUERY = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|DECLARE|EXPLAIN)\b", _FLAGS)
 _ROW_LOCK = re.compile(r"\bFOR\s+(?:NO\s+KEY\s+)?UPDATE\b", _FLAGS)
-_WRITE_IN_QUERY = re.compile(r"(?<![\w$.])(?:INTO\b(?!\s*@) | UPDATE\b.*\bSET\b | DELETE\s+FROM\b | CREATE\s)", _FLAGS)
+_WRITE_IN_QUERY = re.compile(r"(?<![\w$.])(?:INTO\b(?!\s*@) | UPDATE\b.*\bSET\b | DELETE\s | CREATE\s)", _FLAGS)
 
 
 def is_write(sql: str, *, is_mysql: bool) -> bool:

@@ -19,6 +19,14 @@ def run_cases(project: Project, *words: str) -> None:
 
 
 @only("sqlite")
+def test_the_central_cases_pass(project: Project) -> None:
+    run_cases(
+        project, "cases.actions.Transactions", "cases.actions.Barrier", "cases.messages.InTestCase", "cases.guard", "cases.views.Joining"
+    )
+
+
+@pytest.mark.full
+@only("sqlite")
 def test_the_cases_pass_in_an_in_memory_database(project: Project) -> None:
     run_cases(project, *ALL)
 

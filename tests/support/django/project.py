@@ -61,7 +61,8 @@ class Project:
             return [tuple(row) for row in results[-1]] if results[-1].returns_rows else []
 
     def _options(self) -> dict[str, Any]:
-        own = {"PYTHONPATH": f"{SITE}:{ROOT}", "DJANGO_SETTINGS_MODULE": "settings", "SITE_SETTINGS": json.dumps(self.settings)}
+        path = os.pathsep.join(map(str, [SITE, ROOT, *filter(None, [os.environ.get("PYTHONPATH")])]))
+        own = {"PYTHONPATH": path, "DJANGO_SETTINGS_MODULE": "settings", "SITE_SETTINGS": json.dumps(self.settings)}
         return {"cwd": self.folder, "env": {**os.environ, **own, **self.environment}, "text": True, "stderr": subprocess.STDOUT}
 
     def manage(self, *words: str, code: int = 0) -> str:

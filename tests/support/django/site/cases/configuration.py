@@ -56,6 +56,13 @@ class Checks(SimpleTestCase):
                 [message] = messages()
                 assert ("quorate.E001", True, True) == (message.id, problem in message.msg, hint in message.hint), message
 
+    @override_settings(QUORATE={"ENDPOINT": NOWHERE})
+    def test_an_invalid_setting_allows_declarations_and_fails_each_use(self):
+        lock = Lock("declared", on=client)
+        for use in (lock.__enter__, coordinator.begin):
+            with self.assertRaisesMessage(BadRequest, "unknown key 'ENDPOINT'"):
+                use()
+
     @override_settings(DATABASE_ROUTERS=[NoQuorateTables()])
     def test_a_router_that_excludes_the_tables_is_reported(self):
         assert ["quorate.E002"] == [message.id for message in messages()]

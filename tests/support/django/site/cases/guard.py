@@ -16,6 +16,10 @@ from quorate.sync.transactions import RolledBack
 from quorate.transactions import Coordinator
 
 
+async def create_asynchronously() -> None:
+    await Entry.objects.acreate(text="stray")
+
+
 class Guard(ActionCase):
     databases = {"default", "other"}
 
@@ -28,7 +32,7 @@ class Guard(ActionCase):
             "delete": lambda: Entry.objects.all().delete(),
             "bulk_create": lambda: Entry.objects.bulk_create([Entry(text="stray")]),
             "bulk_update": lambda: Entry.objects.bulk_update([Entry(id=kept.id, text="stray")], ["text"]),
-            "asynchronous": lambda: async_to_sync(Entry.objects.acreate)(text="stray"),
+            "asynchronous": async_to_sync(create_asynchronously),
             "raw": lambda: connection.cursor().execute("/* SELECT */ delete from shop_entry"),
             "executemany": lambda: connection.cursor().executemany("INSERT INTO shop_entry (text) VALUES (%s)", [["stray"]]),
             "CTE": lambda: connection.cursor().execute("WITH gone AS (DELETE FROM shop_entry RETURNING id) SELECT * FROM gone"),

@@ -3,6 +3,7 @@
 from contextlib import suppress
 from contextvars import Context
 
+from asgiref.sync import async_to_sync
 from django.contrib.sessions.models import Session
 from django.test import SimpleTestCase
 from shop.models import entries
@@ -19,7 +20,7 @@ from tests.support.waiting import wait_until
 
 
 class Joining(ActionCase):
-    def call(self, path: str) -> int:
+    def call(self, path: str, get=None) -> int:
         """Calls a view as another service would, in an empty context."""
         caller = current.get()
 
@@ -28,7 +29,7 @@ class Joining(ActionCase):
             return request_header(caller)
 
         self.client.raise_request_exception = False
-        response = Context().run(self.client.get, path, headers={HEADER: run(header)})
+        response = Context().run(get or self.client.get, path, headers={HEADER: run(header)})
         record_vote(caller, response.headers.get(HEADER), "shop", response.status_code)
         return response.status_code
 
@@ -51,6 +52,15 @@ class Joining(ActionCase):
             fail()
 
         self.expect("try remote", "cancel remote")
+
+    def test_a_request_joins_under_asgi(self):
+        with coordinator.begin():
+            assert 200 == self.call("/joining", async_to_sync(self.get_with_asgi))
+
+        self.expect("try remote", "confirm remote")
+
+    async def get_with_asgi(self, path: str, **options):
+        return await self.async_client.get(path, **options)
 
     def test_a_server_error_votes_no(self):
         with self.assertLogs("django.request"), self.assertRaisesMessage(RolledBack, "voted no"), coordinator.begin():

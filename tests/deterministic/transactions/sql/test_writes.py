@@ -1,0 +1,59 @@
+"""`is_write` tells the statements that change data from those that only read it or control the session."""
+
+import pytest
+
+from quorate.transactions.sql.statements import is_write
+
+READS = [
+    "SELECT 1",
+    "(SELECT id FROM a) UNION (SELECT id FROM b);",
+    "SELECT 'DELETE FROM a; UPDATE a SET b = 1' -- INSERT INTO a",
+    'SELECT "into", a.update, last_update FROM a',
+    "SELECT * FROM a FOR UPDATE OF a SKIP LOCKED",
+    "WITH r AS (SELECT * FROM a FOR NO KEY UPDATE) SELECT r.set FROM r",
+    "SELECT replace(name, 'a', 'b'), insert(name, 1, 1, 'x') FROM a",
+    "EXPLAIN DELETE FROM a",
+    "EXPLAIN ANALYZE SELECT 1",
+    'SAVEPOINT "s1"; RELEASE SAVEPOINT "s1"; ROLLBACK TO SAVEPOINT "s1"',
+    "BEGIN IMMEDIATE",
+    "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
+    "SHOW FULL TABLES",
+    "",
+]
+WRITES = [
+    "insert into a values (1)",
+    "/* SELECT */ UPDATE a SET b = 1",
+    "-- SELECT\nDELETE FROM a",
+    "SELECT 1; DELETE FROM a",
+    "WITH gone AS (DELETE FROM a RETURNING *) SELECT * FROM gone",
+    "WITH r AS (SELECT * FROM a FOR UPDATE) UPDATE a SET b = 1 FROM r",
+    "WITH r AS (SELECT 1) INSERT INTO a SELECT * FROM r",
+    "WITH r AS (SELECT 1) MERGE INTO a USING r ON true WHEN MATCHED THEN DELETE",
+    "EXPLAIN (ANALYZE) DELETE FROM a",
+    "SELECT * INTO copy FROM a",
+    "REPLACE INTO a VALUES (1)",
+    "TRUNCATE a",
+    "CREATE TABLE a (b INT)",
+    "CALL restock()",
+    "DO $$ BEGIN DELETE FROM a; END $$",
+]
+
+
+@pytest.mark.parametrize("is_mysql", [False, True])
+def test_reads_are_told_from_writes(is_mysql: bool) -> None:
+    assert WRITES == [sql for sql in (*READS, *WRITES) if is_write(sql, is_mysql=is_mysql)]
+
+
+@pytest.mark.parametrize(
+    ("expected", "sql"),
+    [
+        (False, "SELECT `into` FROM a WHERE b = 'it\\'s; DELETE FROM a' # ; DELETE FROM a"),
+        (False, "SELECT b INTO @b FROM a"),
+        (True, "/*!50000 DELETE FROM a */"),
+        (True, "SET STATEMENT max_statement_time = 1 FOR UPDATE a SET b = 1"),
+        (True, "BEGIN NOT ATOMIC DELETE FROM a; END"),
+        (True, "WITH r AS (SELECT 1 AS id) DELETE a FROM a JOIN r USING (id)"),
+    ],
+)
+def test_the_syntax_of_mariadb_and_mysql_is_understood(expected: bool, sql: str) -> None:
+    assert expected == is_write(sql, is_mysql=True)

@@ -1,0 +1,74 @@
+"""Quorate's own connections reach what Django's reach, or refuse to start."""
+
+from secrets import token_hex
+
+from tests.support.databases import mariadb, postgresql
+from tests.support.django.project import Project, only, project
+
+__all__ = ["mariadb", "postgresql", "project"]
+
+PUBLISH = """
+outbox.send("orders", 7)
+with run_worker():
+    wait_until(entries)
+"""
+CHANGE_SEARCH_PATH = """
+from django.db.backends.signals import connection_created
+from django.core.management import call_command
+connection_created.connect(lambda connection, **_: connection.cursor().execute("SET search_path = tenant"), weak=False)
+call_command("migrate", verbosity=0)
+"""
+
+
+@only("postgresql")
+def test_the_search_path_and_the_role_are_those_of_django(project: Project) -> None:
+    owner, login = f"owner_{token_hex(4)}", f"login_{token_hex(4)}"
+    project.sql(f"CREATE ROLE {owner}", f"CREATE USER {login} NOINHERIT IN ROLE {owner}", f"CREATE SCHEMA tenant AUTHORIZATION {owner}")
+    options = {"options": "-c search_path=tenant", "assume_role": owner, "sslmode": "disable", "isolation_level": 3}
+    project.database.update(USER=login, HOST="127.0.0.1,127.0.0.1", OPTIONS={**options, "server_side_binding": True})
+    project.manage("migrate")
+    project.python(PUBLISH)
+
+    assert [("orders 7",)] == project.sql("SELECT text FROM tenant.shop_entry")
+
+
+@only("postgresql")
+def test_a_schema_that_only_django_reaches_is_refused_until_a_url_leads_there(project: Project) -> None:
+    project.sql("CREATE SCHEMA tenant")
+    output = project.python(CHANGE_SEARCH_PATH + PUBLISH, code=1)
+    assert ".tenant, but Quorate's own reaches" in output
+    assert [] == project.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'public'")
+
+    project.quorate["DATABASES"]["default"]["URL"] = f"{project.url}?options=-c%20search_path%3Dtenant"
+    project.python(CHANGE_SEARCH_PATH + PUBLISH)
+
+
+@only("mariadb")
+def test_a_socket_and_an_option_file_are_used(project: Project) -> None:
+    user = f"u{token_hex(4)}"
+    project.sql(f"CREATE USER {user}@localhost IDENTIFIED BY 'secret'", f"GRANT ALL ON {project.database['NAME']}.* TO {user}@localhost")
+    (project.folder / "my.cnf").write_text(f"[client]\nuser = {user}\npassword = secret\n")
+    options = {"read_default_file": "my.cnf", "init_command": "SET sql_mode = 'STRICT_TRANS_TABLES'", "connect_timeout": 5}
+    project.database.update(USER="", PASSWORD="", HOST=str(project.server.folder / "socket"), OPTIONS=options)
+    project.manage("migrate")
+    project.python(PUBLISH)
+
+
+@only("mariadb")
+def test_required_encryption_is_not_dropped(project: Project) -> None:
+    project.manage("migrate")
+    program = """
+        from quorate.django.configuration import DatabaseSettings
+        from quorate.django.engines import engine_for
+        from quorate.sync.bridge.calls import run
+        connection.settings_dict["OPTIONS"]["ssl_mode"] = "VERIFY_IDENTITY"
+        run(engine_for(DatabaseSettings("default", None, None)).connect().start)
+    """
+    assert "sqlalchemy.exc.OperationalError" in project.python(program, code=1)
+
+
+@only("sqlite")
+def test_a_file_uri_is_understood(project: Project) -> None:
+    project.database.update(NAME="file:shop.db?mode=rwc", OPTIONS={"timeout": 20})
+    project.manage("migrate")
+    project.python(PUBLISH)
