@@ -168,7 +168,7 @@ def test_a_child_that_is_forked_inside_a_transaction_can_neither_use_nor_end_it(
             name, message = in_child(call)
             assert ("BadRequest", True) == (name, "belongs to the parent process" in message)
         assert "BadRequest" == in_child(lambda: block.__exit__(None, None, None))[0]
-        assert "NoTransaction" == in_child(bank.session().__enter__)[0]
+        assert in_child(bank.session().__enter__)[1].startswith("this operation must run inside a transaction")
         assert in_child(own_transaction) is None
         assert [100, 105, 100, 100] == store.balances()
         add(session, 1)

@@ -67,6 +67,7 @@ def test_a_step_that_is_interrupted_or_outlasts_the_timeout_is_compensated_after
     assert ["interrupted", "cancel interrupted", "slow", "cancel slow"] == calls
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("store", KINDS, indirect=True)
 def test_a_tcc_action_is_confirmed_or_cancelled_in_sessions_of_its_own(coordinator: Coordinator, store: Store) -> None:
     bank = coordinator.database("bank", store.url, mode="local")

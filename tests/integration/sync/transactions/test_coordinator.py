@@ -56,6 +56,7 @@ def test_keys_and_messages_commit_together_and_nested_blocks_share_the_outcome(t
         assert client.get("order/2") is not None
 
 
+@pytest.mark.full
 def test_a_failed_start_is_retried_and_a_closed_coordinator_stays_closed(coordinator: Coordinator, tmp_path: Path) -> None:
     together = threading.Barrier(8)
 

@@ -49,7 +49,7 @@ def test_an_unusable_database_is_refused_where_it_is_declared(url: object, maker
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("store", KINDS, indirect=True)
+@pytest.mark.parametrize("store", [*KINDS, "mysql"], indirect=True)
 def test_the_engine_and_the_options_of_a_sessionmaker_are_used(coordinator: Coordinator, store: Store) -> None:
     engine = create_engine(store.engine.url, isolation_level="SERIALIZABLE", json_serializer=lambda _: json.dumps("serialized"))
     bank = coordinator.database("bank", sessionmaker(engine, binds={Base: engine}, info={"tenant": 7}), mode="local")
@@ -135,6 +135,7 @@ def test_a_url_that_requires_tls_is_not_opened_in_plain_text(coordinator: Coordi
         bank.engine.connect()
 
 
+@pytest.mark.full
 def test_an_async_engine_with_the_same_settings_is_the_remedy(coordinator: Coordinator, store: Store, tmp_path) -> None:
     engine = on_connect(create_engine(store.url), "PRAGMA foreign_keys = ON")
     refused = Coordinator(data=tmp_path / "log")

@@ -40,8 +40,8 @@ def test_a_message_is_published_if_its_session_or_connection_commits(coordinator
         with begin() as opened:
             id = outbox.send(session or opened, "orders", number, key="eva")
         assert (number, id) == published.get(timeout=PATIENCE_S)
+        wait_until(lambda: outbox.status().waiting == 0 and outbox._inner._relay._woken._waiters, "the relay is idle")
 
-    wait_until(lambda: outbox.status().waiting == 0, "the outbox is empty")
     assert published.empty()
 
 
@@ -60,6 +60,7 @@ def test_the_session_of_a_transaction_can_send_and_deduplicate(coordinator: Coor
     assert ("sent", [True, True]) == (published.get(timeout=PATIENCE_S), firsts)
 
 
+@pytest.mark.full
 @every_driver
 def test_the_inbox_remembers_only_committed_deliveries(coordinator: Coordinator, store: Store) -> None:
     bank, firsts = coordinator.database("bank", store.url, mode="local"), []

@@ -49,6 +49,7 @@ def test_a_block_commits_and_an_exception_rolls_back(coordinator: Coordinator, b
         pass
 
 
+@pytest.mark.full
 @every_mode
 def test_the_orm_loads_lazily_flushes_automatically_and_uses_savepoints(coordinator: Coordinator, bank: Database, store: Store) -> None:
     with coordinator.begin(), bank.session() as session:
@@ -70,6 +71,7 @@ def test_the_orm_loads_lazily_flushes_automatically_and_uses_savepoints(coordina
     assert ([100, 105, 100, 100], ["a", "b", "c"]) == (store.balances(), store.notes())
 
 
+@pytest.mark.full
 @every_mode
 def test_a_result_can_be_streamed_and_abandoned(coordinator: Coordinator, bank: Database, store: Store) -> None:
     notes = [f"{number:03}" for number in range(120)]
@@ -99,6 +101,7 @@ def test_a_timeout_releases_the_locks_while_the_thread_is_busy(coordinator: Coor
     assert [105, 100, 100, 100] == store.balances()
 
 
+@pytest.mark.full
 @every_mode
 def test_after_the_timeout_every_call_and_the_end_of_the_block_raise(coordinator: Coordinator, bank: Database, store: Store) -> None:
     raised = []
@@ -131,6 +134,7 @@ def test_a_timeout_ends_a_blocked_statement(coordinator: Coordinator, bank: Data
     assert OPENING == store.balances()
 
 
+@pytest.mark.full
 @every_mode
 def test_ctrl_c_rolls_back(coordinator: Coordinator, bank: Database, store: Store) -> None:
     with pytest.raises(KeyboardInterrupt), coordinator.begin() as tx, bank.session() as session:
@@ -167,6 +171,7 @@ def test_ctrl_c_ends_a_blocked_statement_and_rolls_back(coordinator: Coordinator
     assert [105, 100, 100, 100] == store.balances()
 
 
+@pytest.mark.full
 @every_mode
 def test_an_error_in_the_final_flush_rolls_back(coordinator: Coordinator, bank: Database, store: Store) -> None:
     expected = IntegrityError if store.mode == "at" else RolledBack  # An AT session commits at the end of its own block.
