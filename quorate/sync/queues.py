@@ -33,7 +33,6 @@ class Job(Handle[aio.Job]):
         Raises:
             JobLost: Another worker may have taken the job.
         """
-        self._runtime.check_not_exiting()
         return self._inner.token
 
     def __enter__(self) -> Self:

@@ -16,6 +16,7 @@ HOLDERS = {
     "block that is never left": "lock.__enter__()",
     "daemon that sleeps": "in_daemon(lock(forever))",
     "daemon that checks its token": "in_daemon(check_token)",
+    "daemon that checks its token without a block": "g = lock.acquire(); in_daemon(lambda: any(not g.token for _ in iter(int, 1)))",
     "daemon that waits for the loss": "in_daemon(wait_for_loss)",
     "daemons that take turns": "[in_daemon(take_turns) for _ in range(8)]",
     "leader function": "election.leading(lambda term: term.lost.wait()).__enter__()",

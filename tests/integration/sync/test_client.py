@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.storage.errors import DirectoryInUse
+from quorate.primitives.backends.interface import SUBSCRIBE, UNSUBSCRIBE
 from quorate.sync import BadRequest, Client, Latch, LeaseExists, Lock, Queue, QuorateError, TooLarge, embedded, txn
 from tests.support.sync.threads import LONG_S, background_tasks, client, contenders, in_threads, name, started
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -129,3 +130,13 @@ def test_closing_a_client_ends_the_waits_of_other_threads(tmp_path: Path) -> Non
 
     errors = {kind: outcome.exception(PATIENCE_S) for kind, outcome in outcomes.items()}
     assert all(isinstance(error, QuorateError) for error in errors.values()), errors
+
+
+def test_a_subscription_has_its_reply_and_ends_with_an_error_when_its_client_closes(tmp_path: Path) -> None:
+    with embedded(tmp_path, timeout=PATIENCE_S) as client:
+        lease = client.lease(ttl=LONG_S)
+        with client.subscribe(SUBSCRIBE, "default", lease.id, end=UNSUBSCRIBE) as subscription:
+            assert subscription.reply is not None
+            reading = started(lambda: list(subscription))
+            client.close()
+            assert isinstance(reading.exception(PATIENCE_S), QuorateError)

@@ -12,7 +12,7 @@ from types import FrameType
 
 import pytest
 
-from quorate.sync import Barrier, Client, Election, InMemoryBackend, Lock, Queue, Semaphore
+from quorate.sync import Barrier, Client, Election, InMemoryBackend, Lock, Queue, Semaphore, ServiceClient
 from quorate.sync.bridge.runtime import current_runtime
 from tests.support.sync.threads import LONG_S, client, contenders, name
 from tests.support.waiting import wait_until
@@ -139,3 +139,18 @@ def test_an_interrupted_watch_loses_no_change(client: Client, name: str) -> None
             read()
 
     assert revisions[: len(seen)] == seen
+
+
+def test_an_interrupted_call_of_a_service_frees_its_slot_and_is_not_retried() -> None:
+    service, calls = ServiceClient("billing", on=["127.0.0.1:1"], concurrency=1), []
+
+    def interrupted(instance: object) -> None:
+        calls.append(instance)
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        service.call(interrupted, idempotent=True)
+    for _ in interrupting(lambda: service.call(str)):
+        assert service.call(str)
+
+    assert 1 == len(calls)

@@ -61,7 +61,7 @@ def test_threads_that_share_a_limiter_are_admitted_up_to_its_burst(client: Clien
 
     assert 5 == sum(in_threads(16, lambda: limiter.take("user").allowed))
     with pytest.raises(RateLimited):
-        limiter.wait("user", timeout=1)
+        limiter.wait("user", timeout=0.01)
 
 
 def test_a_decorated_function_waits_for_its_limiter_and_a_guard_does_not() -> None:
