@@ -143,7 +143,11 @@ class Engines:
 
 def _listeners(engine: Engine) -> set[tuple[str, Callable[..., object]]]:
     """Returns the listeners that run for each use of a connection. They can select a tenant, which a single comparison would not reveal."""
-    events = {"begin": engine.dispatch.begin, "engine_connect": engine.dispatch.engine_connect, "checkout": engine.pool.dispatch.checkout}
+    events: dict[str, Any] = {
+        "begin": engine.dispatch.begin,
+        "engine_connect": engine.dispatch.engine_connect,
+        "checkout": engine.pool.dispatch.checkout,
+    }
     return {(event, each) for event, found in events.items() for each in found if not getattr(each, "__module__", "").startswith(OBSERVERS)}
 
 

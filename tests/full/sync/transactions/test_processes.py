@@ -26,9 +26,10 @@ PROGRAM = Path(__file__).with_name("bank_program.py")
 OTHER = {"sync": "asyncio", "asyncio": "sync"}
 
 
-@pytest.fixture(scope="module")
-def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1) as cluster:
+@pytest.fixture
+def endpoints(tmp_path: Path) -> Iterator[str]:
+    """The cluster is not shared, because it could order the next test's processes to finish a branch of a process that has ended."""
+    with running_cluster(tmp_path / "cluster", nodes=1) as cluster:
         yield cluster.endpoints
 
 
@@ -49,11 +50,10 @@ class Services:
 
 
 @pytest.fixture
-def services(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Services]:
-    """The cluster is not shared, because it could order the next test's processes to finish a branch of a killed process."""
+def services(request: pytest.FixtureRequest, endpoints: str, tmp_path: Path) -> Iterator[Services]:
     (effects := tmp_path / "effects").touch()
-    with running_cluster(tmp_path / "cluster", nodes=1) as cluster, ExitStack() as stack:
-        yield Services(cluster.endpoints, [new_store(request, tmp_path, label) for label in request.param.split()], effects, stack)
+    with ExitStack() as stack:
+        yield Services(endpoints, [new_store(request, tmp_path, label) for label in request.param.split()], effects, stack)
 
 
 @pytest.mark.parametrize("api", OTHER)
