@@ -29,14 +29,22 @@ class Issued(NamedTuple):
         return self.key.private_bytes(encoding, form, NoEncryption())
 
 
-def issue(name, by=None, names=(), *, days=365, key=None, extensions=()) -> Issued:
-    """Without `names` it is an authority, and without `by` a root."""
+def issue(name, by=None, names=(), *, days=365, key=None, extensions=(), strict=False) -> Issued:
+    """Issues a certificate. Without `names`, it is an authority, and without `by`, it is a root.
+
+    A `strict` certificate has the extensions that the default TLS context requires from Python 3.13.
+    """
     key, now = key or ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     subject = x509.Name.from_rfc4514_string(name if "=" in name else f"CN={name}")
     issuer, signer = (by.certificate.subject, by.key) if by else (subject, key)
     ends = now + timedelta(days=days)
     builder = x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number(), now - timedelta(days=9), ends)
-    for extension in (x509.BasicConstraints(not names, None), *extensions):
+    builder = builder.add_extension(x509.BasicConstraints(not names, None), critical=strict)
+    if strict:
+        usage = x509.KeyUsage(True, False, False, False, False, not names, not names, False, False)
+        own, signers = x509.SubjectKeyIdentifier.from_public_key, x509.AuthorityKeyIdentifier.from_issuer_public_key
+        extensions = [*extensions, usage, own(key.public_key()), signers(signer.public_key())]
+    for extension in extensions:
         builder = builder.add_extension(extension, critical=False)
     if names:
         builder = builder.add_extension(x509.SubjectAlternativeName(map(_general_name, names)), critical=False)

@@ -1,7 +1,6 @@
 """The synchronous API in a process that gevent has patched. Each test runs a program, because patching cannot be undone."""
 
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,6 +8,7 @@ import pytest
 
 from tests.support.cluster.processes import running_cluster
 from tests.support.lock_servers import redis_server, zookeeper_server
+from tests.support.sync.programs import PYTHON
 from tests.support.waiting import PATIENCE_S
 
 __all__ = ["redis_server", "zookeeper_server"]
@@ -53,7 +53,7 @@ with sync.Election(name, on=on).leading(lead):
 
 
 def run(program: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-u", "-c", program], cwd=folder, capture_output=True, text=True, timeout=PATIENCE_S)
+    return subprocess.run([*PYTHON, "-u", "-c", program], cwd=folder, capture_output=True, text=True, timeout=PATIENCE_S)
 
 
 @pytest.fixture(params=["embedded", *(pytest.param(name, marks=pytest.mark.full) for name in ("cluster", "redis", "zookeeper"))])

@@ -25,8 +25,8 @@ class ApplicationRedis(redis.Redis):
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespace]:
     """A server that requires a password, and listens on TCP, on a Unix socket, and with TLS."""
-    folder, authority = tmp_path_factory.mktemp("redis"), issue("authority")
-    files = save(folder, "server", [issue("server", authority, ["127.0.0.1"])], [authority])
+    folder, authority = tmp_path_factory.mktemp("redis"), issue("authority", strict=True)
+    files = save(folder, "server", [issue("server", authority, ["127.0.0.1"], strict=True)], [authority])
     port, tls_port = reserved_port(), reserved_port()
     (folder / "redis.conf").write_text(
         f"bind 127.0.0.1\nport {port}\ntls-port {tls_port}\nunixsocket {folder}/s\nrequirepass secret\nsave ''\ntls-auth-clients no\n"

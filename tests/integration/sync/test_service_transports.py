@@ -262,10 +262,10 @@ def test_the_timeout_of_the_service_does_not_apply_to_the_body(library, start):
 
 
 def test_the_certificate_must_be_valid_for_the_service_name(library, start, tmp_path):
-    authority, names = issue("authority"), []
+    authority, names = issue("authority", strict=True), []
 
     def instance_with_certificate_for(name: str) -> Instance:
-        files = save(tmp_path, name, [issue(name, authority, [name])], [authority])
+        files = save(tmp_path, name, [issue(name, authority, [name], strict=True)], [authority])
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         tls.load_cert_chain(files.certificate, files.key)
         tls.sni_callback = lambda _socket, name, _context: names.append(name)

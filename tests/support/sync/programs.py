@@ -23,6 +23,8 @@ from tests.support.waiting import PATIENCE_S, TimedOut
 
 __all__ = ["cluster", "name", "redis_server", "site", "start", "zookeeper_server"]
 
+PYTHON = (sys.executable, "-W", "ignore:This process (pid=:DeprecationWarning")
+"""Python 3.12 and later warn when a process with threads forks."""
 PRELUDE = """\
 import atexit, gc, os, signal, sys, threading, time
 from quorate.sync import Barrier, Busy, Counter, DistributedRateLimiter, Election, Latch, Lock, LockLost, QuorateError, Queue, RateLimiter
@@ -75,7 +77,7 @@ class Program:
         self._errors = path.with_suffix(".stderr")
         with self._errors.open("wb") as errors:
             self.process = subprocess.Popen(
-                [sys.executable, path, name],
+                [*PYTHON, path, name],
                 stdin=-1,
                 stdout=-1,
                 stderr=errors,

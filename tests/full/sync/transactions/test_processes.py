@@ -20,6 +20,7 @@ from quorate.sync.transactions import Coordinator, sqlite_forks
 from tests.support.cluster.processes import running_cluster
 from tests.support.forks import in_child
 from tests.support.sync.bank import OPENING, Stop, Store, add, new_store
+from tests.support.sync.programs import PYTHON
 from tests.support.waiting import PATIENCE_S, wait_until
 
 PROGRAM = Path(__file__).with_name("bank_program.py")
@@ -260,7 +261,7 @@ ENDINGS = {
 @pytest.mark.parametrize("store", ["sqlite-at", "postgresql-xa", "mariadb-local"], indirect=True)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_the_interpreter_exits_quietly_without_a_call_of_close(endpoints: str, store: Store, ending: str) -> None:
-    command = [sys.executable, "-c", PREAMBLE + ENDINGS[ending], endpoints, store.url, store.mode]
+    command = [*PYTHON, "-c", PREAMBLE + ENDINGS[ending], endpoints, store.url, store.mode]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
 
     assert (0, "", OPENING) == (ended.returncode, ended.stderr, store.balances())
