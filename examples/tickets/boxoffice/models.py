@@ -1,3 +1,5 @@
+"""The shop's tables."""
+
 from django.db import models
 
 

@@ -1,3 +1,5 @@
+"""The Django settings. supervisor.py provides the environment variables."""
+
 import os
 from pathlib import Path
 

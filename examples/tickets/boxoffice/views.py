@@ -1,3 +1,5 @@
+"""The HTTP endpoints, with the rate limit and the lock that protect a sale."""
+
 from uuid import uuid4
 
 from django.http import HttpRequest, JsonResponse

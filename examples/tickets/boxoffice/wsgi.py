@@ -1,3 +1,5 @@
+"""The WSGI application that gunicorn serves."""
+
 from importlib import import_module
 
 from django.conf import settings

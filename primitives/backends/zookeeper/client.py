@@ -6,6 +6,7 @@ wrapping the socket that kazoo's handler creates.
 """
 
 import asyncio
+import atexit
 import socket
 import struct
 from collections.abc import Callable
@@ -85,11 +86,13 @@ class ThreadedClient:
     def _run(self, hosts: str, ttl: float, options: dict[str, Any]) -> None:
         try:
             on_granted = partial(self._call_on_loop, self._listener.on_granted)
-            handler = TappedHandler(options.get("handler") or SequentialThreadingHandler(), self._now_ms, on_granted)
+            threads = options.get("handler") or SequentialThreadingHandler()
+            handler = TappedHandler(threads, self._now_ms, on_granted)
             client = KazooClient(hosts, timeout=ttl, **{"connection_retry": RECONNECT, **options, "handler": handler})
             client.add_listener(partial(self._on_state, client))
             try:
                 client.start_async()
+                atexit.unregister(threads.stop)  # Otherwise kazoo would stop before quorate.sync has released its locks at exit.
                 self._serve(client)
             finally:
                 deadline = Timer(CLOSE_S_MAX, handler.abort)

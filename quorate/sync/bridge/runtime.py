@@ -20,7 +20,7 @@ from typing import ParamSpec, TypeVar
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import register_at_fork
-from quorate.sync.bridge.threads import SystemThreads, replace_inherited_uvloop_threads, threads_in_use
+from quorate.sync.bridge.threads import SystemThreads, threads_in_use
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -45,7 +45,6 @@ class Runtime:
         self.lock = threading.RLock()
         """The lock under which asyncio objects are constructed, because their constructors share state through the client."""
         self.is_exiting = False
-        self._has_inherited_loop = False
         self.loop: asyncio.AbstractEventLoop
         self.threads: SystemThreads
         self._started_with: type[SystemThreads] | None = None
@@ -118,8 +117,6 @@ class Runtime:
             self.loop.call_soon_threadsafe(lambda: self.spawn(close_in_order()), context=Context())
 
     def _on_exit(self) -> None:
-        if self._has_inherited_loop:
-            replace_inherited_uvloop_threads()
         if self._started_with is None:
             return
         self.is_exiting = True
@@ -185,7 +182,6 @@ def current_runtime() -> Runtime:
 def _on_forked() -> None:
     global _current
     parent, _current = _current, Runtime()
-    _current._has_inherited_loop = parent._has_inherited_loop or parent._started_with is SystemThreads
     parent._leave_to_parent()
 
 
@@ -222,6 +218,6 @@ def _exit_with_multiprocessing(runtime: Runtime) -> None:
     Finalize(None, lambda: last.start() if threading.main_thread().is_alive() else runtime._on_exit(), exitpriority=0)
 
 
-# Starting the loop and constructing objects import modules. A child that is forked during an import would wait for that import forever.
+# Constructing an object can import modules. A child that is forked during an import would wait for that import forever.
 register_at_fork(before=lambda: _current.lock.acquire(), after_in_parent=lambda: _current.lock.release(), after_in_child=_on_forked)
 atexit.register(_LastExitHandler())

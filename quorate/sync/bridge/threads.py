@@ -5,12 +5,11 @@ so every greenlet that shared the thread would appear to run inside the loop.
 """
 
 import asyncio
-import socket
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, Protocol
 
@@ -40,12 +39,9 @@ class SystemThreads:
 
     def start_loop(self) -> asyncio.AbstractEventLoop:
         """Starts an event loop in a new thread, and returns the loop."""
-        try:
-            import uvloop
-        except ImportError:
-            loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop()  # Windows' default loop lacks `add_reader`, which psycopg needs.
-        else:
-            loop = uvloop.new_event_loop()
+        # uvloop is no alternative, because its thread pool for host name lookups can hang or crash a forked child. The default loop of
+        # Windows lacks `add_reader`, which psycopg needs.
+        loop = asyncio.SelectorEventLoop()
         threading.Thread(target=_run_forever, args=(loop,), name="quorate", daemon=True).start()
         return loop
 
@@ -131,16 +127,6 @@ def _run_forever(loop: asyncio.AbstractEventLoop) -> None:
         # asyncio stops the loop if a task raises one of these, as it does when an application's function calls sys.exit().
         with suppress(KeyboardInterrupt, SystemExit):
             loop.run_forever()
-
-
-def replace_inherited_uvloop_threads() -> None:
-    """Prevents a segmentation fault at the exit of a process whose parent has resolved a host name with uvloop.
-
-    libuv joins the threads of its pool at exit, although they do not exist in a forked child. A request for the pool starts new threads.
-    """
-    if (uvloop := sys.modules.get("uvloop")) is not None:
-        with closing(uvloop.new_event_loop()) as loop:
-            loop.run_until_complete(loop.getnameinfo(("127.0.0.1", 0), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV))
 
 
 def threads_in_use() -> type[SystemThreads]:

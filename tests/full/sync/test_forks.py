@@ -109,23 +109,25 @@ def test_forks_do_not_disturb_threads_that_are_calling(site: Site, start: Start)
     assert (0, "") == program.end()
 
 
-def test_a_fork_during_the_first_call_of_another_thread_does_not_leave_the_child_with_a_locked_import(start: Start) -> None:
+def test_a_fork_while_another_thread_creates_a_backend_does_not_leave_the_child_with_a_locked_import(start: Start) -> None:
     program = start(
         "sync.InMemoryBackend()",
         """
-        is_importing, is_forking, counter = threading.Event(), threading.Event(), Counter(name, on=on)
+        is_importing, is_forking = threading.Event(), threading.Event()
+        def create():
+            sync.Backend(lambda: __import__("colorsys") and __import__("quorate").InMemoryBackend())
         def on_event(event, arguments):
-            if event == "exec" and "uvloop" in getattr(arguments[0], "co_filename", ""):
+            if event == "exec" and "colorsys" in getattr(arguments[0], "co_filename", ""):
                 is_importing.set()
                 is_forking.wait()
         sys.addaudithook(on_event)
         os.register_at_fork(before=is_forking.set)
-        in_daemon(counter.add)
+        in_daemon(create)
         is_importing.wait()
         if os.fork():
             wait_for_child()
         else:
-            counter.add()
+            create()
         """,
     )
 

@@ -1,3 +1,5 @@
+"""Creates the tables, one concert and an empty sales report."""
+
 from django.db import migrations, models
 
 SEAT_COUNT = 10_000
