@@ -1,8 +1,8 @@
 """Compares the synchronous API with the asyncio client, and with kazoo on a real ZooKeeper ensemble.
 
-Run it with `PYTHONPATH=scripts python -m benchmarks.threads [ROUNDS]`. It takes about two minutes, and needs the `zookeeper` extra and
-`scripts/bench --install-peers`. The contestants take turns within each round, and each ratio is the median of the rounds' ratios. All
-threads share one client, and kazoo connects to ZooKeeper's leader, as Quorate's client does.
+Run it with `PYTHONPATH=scripts python -m benchmarks.threads [ROUNDS]`. It takes about two minutes with the default of nine rounds, and
+needs the `zookeeper` extra and `scripts/bench --install-peers`. The contestants take turns within each round, and each ratio is the median
+of the rounds' ratios. All threads share one client, and kazoo connects to ZooKeeper's leader, as Quorate's client does.
 """
 
 import asyncio
