@@ -123,7 +123,7 @@ class Watch:
         return events.popleft()
 
     def close(self) -> None:
-        """Closes the watch and discards its unread events. A task that is waiting for the next event stops iterating."""
+        """Closes the watch and discards its unread events. An iteration that is waiting for the next event ends."""
         self._closed = True
         self._events.clear()
         self._batches.clear()

@@ -6,14 +6,19 @@ import sys
 import textwrap
 from importlib import import_module
 from pkgutil import resolve_name
-from typing import Any
+from typing import Any, get_args
 
+from sphinx.addnodes import pending_xref
 from sphinx.application import Sphinx
 from sphinx.pycode import ModuleAnalyzer
+from sphinx.transforms.post_transforms import SphinxPostTransform
 from sphinx.util import logging
 
 from quorate._renamed import ARGUMENTS, EXPORTS, MEMBERS
+from quorate.sync.bridge.wrappers import Attribute
 
+PUBLIC_MODULES = (*EXPORTS, "quorate.cluster.local", "quorate.sync", "quorate.sync.transactions")
+SYNCHRONOUS_PACKAGES = ("quorate.sync", "quorate.django")
 LISTED_NAME = re.compile(r"^- `(quorate[\w.]*)\.(\w+)`$", re.MULTILINE)
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 
@@ -30,6 +35,12 @@ def _directive(module: str, name: str) -> str:
         options = [":members:", ":undoc-members:", f":exclude-members: {', '.join(['code', *old_names])}"]
         if any(map(_is_public, value.__bases__)):
             options.append(":show-inheritance:")
+        if value.__module__.startswith("quorate.sync."):  # These classes inherit public members from internal base classes.
+            skipped = [
+                base.__name__ for base in value.__mro__[1:] if _is_public(base) or base.__module__ in ("builtins", "collections.abc")
+            ]
+            options.append(f":inherited-members: {', '.join(skipped)}")
+            _annotate_attributes(value)
         kind = "autoexception" if issubclass(value, BaseException) else "autoclass"
         return f".. {kind}:: {module}.{name}\n" + textwrap.indent("\n".join(options), "   ")
     if inspect.isroutine(value):
@@ -37,8 +48,14 @@ def _directive(module: str, name: str) -> str:
     return f".. py:data:: {name}\n   :module: {module}\n\n" + textwrap.indent(_constant_docstring(module, name), "   ")
 
 
+def _annotate_attributes(kind: type) -> None:
+    """Turns each `name = Attribute[T](...)` into the annotation `name: T`, from which autodoc takes the attribute's type."""
+    attributes = inspect.getmembers_static(kind, lambda member: isinstance(member, Attribute))
+    kind.__annotations__ = inspect.get_annotations(kind) | {name: get_args(each.__orig_class__)[0] for name, each in attributes}
+
+
 def _is_public(kind: type) -> bool:
-    return any(getattr(import_module(module), kind.__name__, None) is kind for module in (*EXPORTS, "quorate.cluster.local"))
+    return any(getattr(import_module(module), kind.__name__, None) is kind for module in PUBLIC_MODULES)
 
 
 def _constant_docstring(module: str, name: str) -> str:
@@ -75,9 +92,27 @@ def abbreviate_defaults(
     return signature and re.sub(r"<[^<>]*(<locals>[^<>]*)?(<lambda>)?>", "...", signature), returns
 
 
+class QualifyNames(SphinxPostTransform):
+    """Links a name that both APIs have, such as `Client`, to the class of the API in which the name appears."""
+
+    default_priority = 5  # It must run before Sphinx resolves the references.
+
+    def run(self, **options: Any) -> None:
+        objects = self.env.domains.python_domain.objects
+        classes = [name for name, entry in objects.items() if entry.objtype in ("class", "exception") and not entry.aliased]
+        for reference in self.document.findall(pending_xref):
+            if module := reference.get("py:module"):
+                is_synchronous = module.startswith(SYNCHRONOUS_PACKAGES)
+                matches = [name for name in classes if name.endswith(f".{reference['reftarget']}")]
+                own = [name for name in matches if name.startswith(SYNCHRONOUS_PACKAGES) == is_synchronous]
+                if len(own) == 1:
+                    reference["reftarget"] = own[0]
+
+
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("source-read", expand_names)
     app.connect("autodoc-before-process-signature", hide_old_arguments)
     app.connect("autodoc-process-signature", abbreviate_defaults)
     app.connect("autodoc-process-docstring", convert_markdown, priority=400)  # It must run before Napoleon.
+    app.add_post_transform(QualifyNames)
     return {"parallel_read_safe": True}

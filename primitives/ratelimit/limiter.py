@@ -359,7 +359,7 @@ class RateLimiter(WaitingLimiter):
 
         Raises:
             RateLimited: The request cannot be admitted within the timeout. The error is raised as soon as that is certain.
-            Overloaded: 100,000 tasks are already waiting for this key.
+            Overloaded: 100,000 calls are already waiting for this key.
         """
         if not self.allow(key, cost):
             await self._wait_after_refusal(key, cost, timeout)

@@ -123,7 +123,7 @@ def adopt(alias: str, own: Connections) -> None:
 
 
 async def _check_location(alias: str, own: AsyncConnection) -> None:
-    """Raises BadRequest if the database has not been migrated, or if Quorate's connection reaches another schema than Django's.
+    """Raises BadRequest if the database has not been migrated, or if Quorate's connection reaches a different schema than Django's.
 
     The schemas differ if the application changes its connections after opening them, for example in a `connection_created` receiver.
     """

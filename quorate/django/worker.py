@@ -32,7 +32,7 @@ def run_worker() -> Iterator[None]:
     actions of processes that have died, if a cluster is set. It keeps retrying while a database or the cluster is unreachable.
 
     Raises:
-        BadRequest: If a database has not been migrated, or Quorate's own connections reach another schema than Django's.
+        BadRequest: If a database has not been migrated, or Quorate's own connections reach a different schema than Django's.
         ImproperlyConfigured: If the publisher is invalid, or a database is an in-memory SQLite database.
     """
     configuration = current_configuration()

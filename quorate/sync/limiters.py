@@ -105,7 +105,7 @@ class DistributedRateLimiter(Wrapper[shared.DistributedRateLimiter], SyncPolicy)
 
     name = Attribute[str]("The name of the limiter.")
     rate = Attribute[Rate]("The rate that all processes together admit for each key.")
-    mode = Attribute[Mode]("The way in which the processes share the limit.")
+    mode = Attribute[Mode]("The mode, which determines how the processes share the limit.")
     max_per_period = Attribute[int]("The maximum number of requests that all processes together can admit for one key in one period.")
     take = blocking(shared.DistributedRateLimiter.take)
     require = blocking(shared.DistributedRateLimiter.require)

@@ -48,7 +48,8 @@ def _cancelled() -> Exception:
 
 
 def without_await(text: str) -> str:
-    """Rewrites the code in an error message or a docstring for the synchronous API."""
+    """Rewrites an error message or a docstring of the asyncio API for the synchronous API."""
+    text = text.replace("async iterator", "iterator").replace("asynchronous iterator", "iterator")
     return text.replace("async with", "with").replace("async for", "for").replace("`await ", "`")
 
 

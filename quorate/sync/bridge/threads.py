@@ -39,7 +39,7 @@ class SystemThreads:
 
     def start_loop(self) -> asyncio.AbstractEventLoop:
         """Starts an event loop in a new thread, and returns the loop."""
-        # uvloop is no alternative, because its thread pool for host name lookups can hang or crash a forked child. The default loop of
+        # uvloop cannot be used, because its thread pool for host name lookups can hang or crash a forked child. The default loop of
         # Windows lacks `add_reader`, which psycopg needs.
         loop = asyncio.SelectorEventLoop()
         threading.Thread(target=_run_forever, args=(loop,), name="quorate", daemon=True).start()

@@ -15,7 +15,7 @@ from quorate.sync.bridge.calls import call_in_thread, run
 from quorate.sync.bridge.wrappers import Wrapper
 
 SOCKET_MARGIN_S = 0.02
-"""How much later than the service's timeout a socket times out. The caller therefore always gets the service's TimeoutError."""
+"""The time that is added to socket timeouts, so that the service's timeout expires first and the caller gets its TimeoutError."""
 
 
 class Response(Protocol):

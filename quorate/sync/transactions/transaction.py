@@ -3,7 +3,7 @@
 Invariants:
 
 - All of a thread's transactional calls run in one task, as the statements of one coroutine would.
-- A thread cannot be interrupted at the deadline. Its database locks are released then nevertheless, and its next call raises RolledBack.
+- A thread cannot be interrupted at the deadline. Its database locks are still released on time, and its next call raises RolledBack.
 - A forked child is not part of its parent's transaction, and cannot end it.
 """
 

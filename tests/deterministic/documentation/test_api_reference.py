@@ -33,7 +33,7 @@ def exported(module: str) -> dict[str, object]:
     return {name: value for name in names if not inspect.ismodule(value := getattr(import_module(module), name))}
 
 
-@pytest.mark.parametrize("module", [*PUBLIC_MODULES, "quorate.django", "quorate.sync"])
+@pytest.mark.parametrize("module", [*PUBLIC_MODULES, "quorate.django", "quorate.sync", "quorate.sync.transactions"])
 def test_every_public_name_is_listed(module: str) -> None:
     listed = {(name.rpartition(".")[2], id(resolve_name(name))) for name in LISTED}
 
