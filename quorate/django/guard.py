@@ -4,15 +4,17 @@ Invariant: a refused write never reaches the database, and it fails the global t
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import _GeneratorContextManager, contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar, overload
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.errors import BadRequest
 from quorate.transactions.client.context import TransactionContext, current
 from quorate.transactions.sql.statements import is_write
+
+F = TypeVar("F", bound=Callable[..., object])
 
 _permission: ContextVar[tuple[TransactionContext | None, str | None]] = ContextVar("quorate_write_permission", default=(None, None))
 """The transaction in which writes are allowed, and the only alias that they may use, or None for every alias."""
@@ -25,8 +27,15 @@ class WriteOutsideAction(BadRequest):
     """
 
 
-@contextmanager
-def allow_writes(using: str | None = None) -> Iterator[None]:
+@overload
+def allow_writes(using: F) -> F: ...
+
+
+@overload
+def allow_writes(using: str | None = None) -> "_GeneratorContextManager[None]": ...
+
+
+def allow_writes(using: str | Callable[..., object] | None = None) -> object:
     """Allows writes inside the current global transaction that are not part of it. Use it in a `with` statement or as a decorator.
 
     The writes commit as they would without Quorate, and **they remain if the global transaction is rolled back**. That suits an audit log
@@ -35,6 +44,12 @@ def allow_writes(using: str | None = None) -> Iterator[None]:
     Args:
         using: The alias of the only database that may be written. By default, all databases may be written.
     """
+    # Like `transaction.atomic`, the decorator needs no parentheses.
+    return _allowing(None)(using) if callable(using) else _allowing(using)
+
+
+@contextmanager
+def _allowing(using: str | None) -> Iterator[None]:
     token = _permission.set((current.get(), using))
     try:
         yield

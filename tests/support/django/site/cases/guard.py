@@ -67,6 +67,16 @@ class Guard(ActionCase):
 
         assert ["audit"] == entries()
 
+    def test_the_decorator_works_with_and_without_parentheses(self):
+        def audit(text):
+            Entry.objects.create(text=text)
+
+        with coordinator.begin():
+            allow_writes(audit)("without")
+            allow_writes()(audit)("with")
+
+        assert ["without", "with"] == entries()
+
     def test_a_permission_covers_neither_later_writes_nor_a_later_transaction(self):
         with self.assertRaises(WriteOutsideAction), allow_writes(), coordinator.begin():
             reserve("a")
