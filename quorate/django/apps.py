@@ -13,6 +13,7 @@ from quorate.django.schema import APP_LABEL
 from quorate.django.testing import release_test_database, reset_tables
 from quorate.django.threads import managing_connections
 from quorate.sync.bridge.calls import worker_contexts
+from quorate.sync.bridge.threads import worker_finalizers
 
 
 class QuorateConfig(AppConfig):
@@ -29,4 +30,6 @@ class QuorateConfig(AppConfig):
         post_migrate.connect(reset_tables, sender=self)
         if managing_connections not in worker_contexts:  # Tests that change INSTALLED_APPS call this method again.
             worker_contexts.append(managing_connections)
+            # A persistent connection is part of a reference cycle, so it would outlive its thread until a full garbage collection.
+            worker_finalizers.append(connections.close_all)
         autodiscover_modules("actions")

@@ -20,6 +20,9 @@ IDLE_S = 60.0
 
 Job = Callable[[], object]
 
+worker_finalizers: list[Job] = []
+"""The functions that a worker thread calls just before it ends. They close what the thread has kept in its thread-local state."""
+
 
 class Mailbox(Protocol):
     """A queue that any thread can write to and that the thread that created it reads."""
@@ -61,7 +64,8 @@ class SystemThreads:
                 self._idle[inbox] = True
             except Empty:
                 if self._idle.pop(inbox, False):  # Otherwise `start_worker` has just chosen this thread.
-                    return
+                    break
+        _finalize_worker()
 
 
 class GeventThreads(SystemThreads):
@@ -97,7 +101,11 @@ class GeventThreads(SystemThreads):
     def start_worker(self, job: Job) -> None:
         from gevent import spawn
 
-        self._hub.loop.run_callback_threadsafe(spawn, job)
+        def work() -> None:
+            job()
+            _finalize_worker()
+
+        self._hub.loop.run_callback_threadsafe(spawn, work)
 
 
 class GeventMailbox:
@@ -120,6 +128,11 @@ class GeventMailbox:
             if not self._has_items.wait(timeout or IDLE_S) and timeout is not None:
                 raise Empty
         return self._items.popleft()
+
+
+def _finalize_worker() -> None:
+    for finalize in worker_finalizers:
+        finalize()
 
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:

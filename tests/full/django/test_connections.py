@@ -2,6 +2,8 @@
 
 from secrets import token_hex
 
+import pytest
+
 from tests.support.databases import mariadb, postgresql
 from tests.support.django.project import Project, only, project
 
@@ -72,3 +74,25 @@ def test_a_file_uri_is_understood(project: Project) -> None:
     project.database.update(NAME="file:shop.db?mode=rwc", OPTIONS={"timeout": 20})
     project.manage("migrate")
     project.python(PUBLISH)
+
+
+@only("postgresql")
+@pytest.mark.parametrize("is_patched", [False, True], ids=["threads", "gevent"])
+def test_a_worker_thread_closes_its_persistent_connection_when_it_ends(project: Project, is_patched: bool, monkeypatch) -> None:
+    if is_patched:
+        (project.folder / "sitecustomize.py").write_text("from gevent import monkey; monkey.patch_all()")
+        monkeypatch.setenv("PYTHONPATH", str(project.folder))
+    project.database["CONN_MAX_AGE"] = None
+    program = """
+        from django.db import connections
+        from quorate.sync.bridge import calls, threads
+
+        def connect():
+            connections["default"].ensure_connection()
+            return connections["default"].connection
+
+        threads.IDLE_S = 0.05
+        opened = calls.run(lambda: calls.call_in_thread(connect, in_worker=True))
+        wait_until(lambda: opened.closed, "the connection is closed")
+    """
+    project.python(program)
