@@ -1,5 +1,6 @@
 """A Sphinx extension that generates the Python API reference. It expands each name that a page in reference/api lists."""
 
+import builtins
 import inspect
 import re
 import sys
@@ -19,6 +20,10 @@ from quorate.sync.bridge.wrappers import Attribute
 
 PUBLIC_MODULES = (*EXPORTS, "quorate.cluster.local", "quorate.sync", "quorate.sync.transactions")
 SYNCHRONOUS_PACKAGES = ("quorate.sync", "quorate.django")
+SYNCHRONOUS_PAGES = ("docs/reference/api/sync", "docs/reference/api/django")
+INTERNAL_ARGUMENT = re.compile(r"\((inner|make|lifetime|runtime): ")
+"""The first argument of a synchronous class that only Quorate instantiates."""
+QUALIFIED_NAME = re.compile(r"`quorate(\.\w+)+`")
 LISTED_NAME = re.compile(r"^- `(quorate[\w.]*)\.(\w+)`$", re.MULTILINE)
 FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 
@@ -45,7 +50,7 @@ def _directive(module: str, name: str) -> str:
         return f".. {kind}:: {module}.{name}\n" + textwrap.indent("\n".join(options), "   ")
     if inspect.isroutine(value):
         return f".. autofunction:: {module}.{name}"
-    return f".. py:data:: {name}\n   :module: {module}\n\n" + textwrap.indent(_constant_docstring(module, name), "   ")
+    return f".. py:data:: {name}\n   :module: {module}\n\n" + textwrap.indent(_with_links(_constant_docstring(module, name)), "   ")
 
 
 def _annotate_attributes(kind: type) -> None:
@@ -80,15 +85,28 @@ def convert_markdown(app: Sphinx, kind: str, name: str, value: Any, options: Any
         lines[0] = f": {lines[0]}"  # Napoleon reads the text before the first colon as a type, so this gives it an empty one.
 
 
+def link_counterparts(app: Sphinx, kind: str, name: str, value: Any, options: Any, lines: list[str]) -> None:
+    """Turns names such as `quorate.Lock` into links, because the synchronous API refers to the asyncio API for its arguments."""
+    if name.startswith(SYNCHRONOUS_PACKAGES):
+        lines[:] = map(_with_links, lines)
+
+
+def _with_links(text: str) -> str:
+    return QUALIFIED_NAME.sub(r":py:obj:\g<0>", text)
+
+
 def hide_old_arguments(app: Sphinx, value: Any, is_bound: bool) -> None:
     if getattr(value, "__qualname__", "").removesuffix(".__init__") in ARGUMENTS:
         vars(value).pop("__signature__", None)
 
 
-def abbreviate_defaults(
+def format_signature(
     app: Sphinx, kind: str, name: str, value: Any, options: Any, signature: str | None, returns: str | None
 ) -> tuple[str | None, str | None]:
-    """Replaces defaults such as `<function f>` with `...`, because Sphinx only formats a signature that is valid Python."""
+    """Hides internal constructors, and replaces defaults such as `<function f>` with `...`, because Sphinx only formats valid Python."""
+    is_wrapper = kind == "class" and name.startswith(SYNCHRONOUS_PACKAGES)
+    if is_wrapper and INTERNAL_ARGUMENT.match(signature or "") and "Args:" not in value.__doc__:
+        return "", None
     return signature and re.sub(r"<[^<>]*(<locals>[^<>]*)?(<lambda>)?>", "...", signature), returns
 
 
@@ -100,19 +118,22 @@ class QualifyNames(SphinxPostTransform):
     def run(self, **options: Any) -> None:
         objects = self.env.domains.python_domain.objects
         classes = [name for name, entry in objects.items() if entry.objtype in ("class", "exception") and not entry.aliased]
+        is_synchronous = self.env.docname.startswith(SYNCHRONOUS_PAGES)
+        own = [name for name in classes if name.startswith(SYNCHRONOUS_PACKAGES) == is_synchronous]
         for reference in self.document.findall(pending_xref):
-            if module := reference.get("py:module"):
-                is_synchronous = module.startswith(SYNCHRONOUS_PACKAGES)
-                matches = [name for name in classes if name.endswith(f".{reference['reftarget']}")]
-                own = [name for name in matches if name.startswith(SYNCHRONOUS_PACKAGES) == is_synchronous]
-                if len(own) == 1:
-                    reference["reftarget"] = own[0]
+            if reference.get("refdomain") != "py":
+                continue
+            if hasattr(builtins, target := reference["reftarget"]):
+                reference.attributes.pop("refspecific", None)  # Otherwise `bytes` would lead to an attribute of that name.
+            elif len(matches := [name for name in own if name.endswith(f".{target}")]) == 1:
+                reference["reftarget"] = matches[0]
 
 
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("source-read", expand_names)
     app.connect("autodoc-before-process-signature", hide_old_arguments)
-    app.connect("autodoc-process-signature", abbreviate_defaults)
+    app.connect("autodoc-process-signature", format_signature)
     app.connect("autodoc-process-docstring", convert_markdown, priority=400)  # It must run before Napoleon.
+    app.connect("autodoc-process-docstring", link_counterparts)
     app.add_post_transform(QualifyNames)
     return {"parallel_read_safe": True}

@@ -134,6 +134,7 @@ def like(method: Callable[..., object], wrapper: Callable[..., object], returns:
     # `functools.wraps` would set `__wrapped__`, from which decorators and frameworks conclude that the method must be awaited.
     signature = inspect.signature(method)
     vars(wrapper)["__signature__"] = signature if returns is None else signature.replace(return_annotation=returns)
+    wrapper.__annotations__ = {}  # Documentation tools would prefer the wrapper's own annotations to those of the signature.
     wrapper.__name__, wrapper.__qualname__ = method.__name__, method.__qualname__
     return documented_like(method)(wrapper)
 

@@ -65,3 +65,23 @@ def undocumented(name: str) -> list[str]:
 
 def test_every_listed_class_function_and_method_has_a_docstring() -> None:
     assert [] == [missing for name in LISTED for missing in undocumented(name)]
+
+
+def synchronous_methods() -> dict[str, object]:
+    classes = [name for name in LISTED if name.startswith("quorate.sync.") and inspect.isclass(resolve_name(name))]
+    members = {f"{name}.{key}": each for name in classes for key, each in inspect.getmembers(resolve_name(name), inspect.isfunction)}
+    return {name: each for name, each in members.items() if "._" not in name}
+
+
+def test_no_synchronous_method_is_documented_as_asynchronous() -> None:
+    asynchronous = re.compile(r"\bawait\b|async (with|for|iterator)|asynchronous iterator")
+
+    assert [] == [name for name, method in synchronous_methods().items() if asynchronous.search(inspect.getdoc(method) or "")]
+
+
+def test_no_synchronous_method_has_annotations_that_contradict_its_signature() -> None:
+    def contradicts(method: object) -> bool:
+        returns = inspect.signature(method).return_annotation
+        return inspect.get_annotations(method).get("return", returns) != returns
+
+    assert [] == [name for name, method in synchronous_methods().items() if contradicts(method)]
