@@ -5,6 +5,7 @@ engine cannot be copied, so their effects are compared before the first connecti
 """
 
 import asyncio
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -16,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import call_in_forked_child
+from quorate.logs import application_logger
 from quorate.sync.bridge.threads import GeventThreads, threads_in_use
 from quorate.sync.transactions.sqlite_forks import pause_during_forks
 from quorate.transactions.actions.functions import name_of
@@ -65,11 +67,6 @@ class Engines:
                 raise BadRequest(f"the database must be given as a URL, an Engine or a sessionmaker, got {type(source).__name__}")
             url = source.url if isinstance(source, Engine | AsyncEngine) else source
             self._async_url = with_async_driver(url)
-            if self._async_url.get_backend_name() == "sqlite" and threads_in_use() is GeventThreads:
-                raise BadRequest(
-                    "SQLite cannot be used under gevent, because a connection that waits for its lock blocks the greenlet that holds the "
-                    "lock; use threads instead of gevent, or use PostgreSQL or MariaDB"
-                )
             self.engine = given or make_sync_engine(url)
         call_in_forked_child(self)
 
@@ -80,6 +77,8 @@ class Engines:
 
     def declare(self, coordinator: Coordinator, declare: Callable[[AsyncEngine], T]) -> T:
         """Calls `declare` with an asynchronous engine for this process, and makes the declared database check and close its engines."""
+        if threads_in_use() is GeventThreads:  # A preloaded application is patched only after the fork, so each process checks this.
+            self._check_gevent()
         if isinstance(self._source, AsyncEngine):
             engine = self._source
         else:
@@ -96,6 +95,20 @@ class Engines:
         if self._is_given != isinstance(self._source, AsyncEngine):
             connections.check_first = partial(self._compare, connections)
         return declared
+
+    def _check_gevent(self) -> None:
+        """Reports a driver that blocks all greenlets while it waits for a lock, including the greenlet that holds the lock."""
+        if self.engine.dialect.name == "sqlite":
+            raise BadRequest(
+                f"database {self._name}: SQLite cannot be used under gevent, because a connection that waits for its lock blocks the "
+                "greenlet that holds the lock; use threads instead of gevent, or use PostgreSQL or MariaDB"
+            )
+        if remedy := _gevent_remedy(self.engine.dialect.driver):
+            application_logger().warning(
+                "the database driver blocks all greenlets, so waiting for a row lock can hang this process",
+                database=self._name,
+                remedy=remedy,
+            )
 
     async def _close(self, engine: AsyncEngine) -> None:
         """Closes the idle connections of the engines that the application did not supply."""
@@ -139,6 +152,15 @@ class Engines:
                 f"its Engine and the connections of its transactions differ: {'; '.join(differences)}. An engine's connect_args and "
                 f'"connect" listeners cannot be copied. Move these settings into the URL, or {BOTH_ENGINES}'
             )
+
+
+def _gevent_remedy(driver: str) -> str | None:
+    """Returns what would make a synchronous driver cooperate with gevent, or None if the driver already does."""
+    if driver == "psycopg" and sys.modules["psycopg.waiting"].wait.__name__ == "wait_c":
+        return "call gevent.monkey.patch_all() before psycopg is imported; with gunicorn --preload, call it in gunicorn.conf.py"
+    if driver == "psycopg2" and sys.modules["psycopg2.extensions"].get_wait_callback() is None:
+        return "use psycopg, or patch psycopg2 with psycogreen"
+    return "use PyMySQL instead of mysqlclient" if driver == "mysqldb" else None
 
 
 def _listeners(engine: Engine) -> set[tuple[str, Callable[..., object]]]:

@@ -229,6 +229,36 @@ def test_greenlets_have_transactions_of_their_own_and_sqlite_is_refused(endpoint
     assert "database shop: SQLite cannot be used under gevent" in ended.stdout
 
 
+PATCHED_IN_THE_WORKER = """
+import os, sys
+from quorate.sync.transactions import Coordinator
+
+coordinator = Coordinator(sys.argv[1])
+coordinator.database("bank", sys.argv[2], mode="local")
+if os.fork():
+    raise SystemExit(os.waitstatus_to_exitcode(os.wait()[1]))
+from gevent import monkey; monkey.patch_all(ssl=False)
+coordinator.start()
+"""
+
+
+@pytest.mark.parametrize(
+    ("store", "code", "explanation"),
+    [
+        ("sqlite", 1, "SQLite cannot be used under gevent"),
+        ("postgresql", 0, "call gevent.monkey.patch_all() before psycopg is imported"),
+        ("postgresql+psycopg2", 0, "psycogreen"),
+    ],
+    indirect=["store"],
+)
+def test_a_preloaded_driver_that_blocks_all_greenlets_is_reported(endpoints: str, store: Store, code: int, explanation: str) -> None:
+    """This is what `gunicorn --preload -k gevent` does."""
+    command = [sys.executable, "-c", PATCHED_IN_THE_WORKER, endpoints, store.url]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+
+    assert (code, True) == (ended.returncode, explanation in ended.stderr), ended.stderr
+
+
 PREAMBLE = """
 import sys, threading
 from sqlalchemy import text
