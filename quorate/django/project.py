@@ -7,11 +7,12 @@ on first use after a fork or a change of the configuration.
 from collections.abc import Callable
 from typing import Any, Literal, ParamSpec, TypeVar
 
+from django.apps import apps
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.cluster import client as aio
-from quorate.django.configuration import Configuration, UnconfiguredClient, configuration_or_problem
+from quorate.django.configuration import Configuration, InvalidSetting, UnconfiguredClient, configuration_or_problem
 from quorate.django.guard import allow_writes
 from quorate.errors import BadRequest
 from quorate.forks import register_at_fork
@@ -65,6 +66,13 @@ class _ProjectLifetime(Lifetime):
             return instance
 
         self._make = make_and_record
+
+    def started(self, *, reopen: bool = False) -> coordinator_client.Coordinator:
+        if not apps.is_installed("quorate.django"):
+            raise InvalidSetting(
+                '"quorate.django" is not in INSTALLED_APPS, so writes outside actions would silently survive a rollback', "Add it there"
+            )
+        return super().started(reopen=reopen)
 
     def stop(self) -> None:
         """Stops the coordinator until its next use."""

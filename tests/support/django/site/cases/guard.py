@@ -5,6 +5,7 @@ from tempfile import TemporaryDirectory
 from unittest import skipUnless
 
 from asgiref.sync import async_to_sync
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, connections, transaction
 from shop.actions import hooks, reserve
 from shop.models import Entry, entries
@@ -43,6 +44,11 @@ class Guard(ActionCase):
                 write()
 
         assert (["kept"], [], []) == (entries(), entries("other"), outbox.pending())
+
+    def test_a_transaction_cannot_begin_without_the_application_that_installs_the_guard(self):
+        uninstalled = self.modify_settings(INSTALLED_APPS={"remove": "quorate.django"})
+        with uninstalled, self.assertRaisesMessage(ImproperlyConfigured, '"quorate.django" is not in INSTALLED_APPS'):
+            coordinator.begin()
 
     def test_reads_are_allowed(self):
         Entry.objects.create(text="DELETE FROM")
