@@ -26,6 +26,8 @@ SLACK_S = 60.0
 BEFORE_KILL_S = 0.5
 RECOVERY_WINDOW_S = 1.0  # The cluster counts as recovered if a write succeeded this close to the end of the load.
 
+WRITE_OPS = ("write", "separate-write")
+
 Row = dict[str, object]
 """One line of the --json output."""
 
@@ -189,7 +191,7 @@ def cell(system: System, op: str, in_flight: int, durations: Durations) -> Row:
         "cpu_cores": cores,
         "cpu_us_per_op": round(sum(cores.values()) / response["ops_per_s"] * 1e6, 1) if response["ops_per_s"] else float("inf"),
     }
-    if op == "write" and response["ops_per_s"] > 0:
+    if op in WRITE_OPS and response["ops_per_s"] > 0:
         row["cpu_us_per_write"] = {role: round(used / response["ops_per_s"] * 1e6, 1) for role, used in cores.items()}
     return row
 

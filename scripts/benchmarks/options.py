@@ -11,12 +11,15 @@ from quorate.protocols.engines import ENGINES
 
 PEERS = ("etcd", "zookeeper", "redis")
 KINDS = ("native", "python")
-OPS = ("write", "read", "failover")
+OPS = ("write", "separate-write", "read", "failover")
+"""The operations that are measured by default."""
 QUORATE_OPS = ("held-handover", "task-handover")
 """Operations that are measured on Quorate only."""
 LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
 LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
 """The clients of other systems that are included in the lock benchmarks."""
+PEER_CLIENTS = {"separate-write": ("etcd", "zookeeper")} | dict.fromkeys(QUORATE_OPS, ())
+"""The clients of other systems that support an operation, for each operation that not all of them support."""
 IN_FLIGHT_MAX = 4096
 KILL_AT_S = 4.0
 FAILOVER_S = 16.0
@@ -31,13 +34,17 @@ run, never absolute figures from different runs.
 The load consists of closed loops with N requests in flight, over 10,000 random keys with 100-byte values. One process drives
 Quorate with ordinary `await client.put(...)` calls. The other systems use their native Go and Java clients ("etcd", "zookeeper")
 and Python clients from PyPI ("etcd-python", ...). At the end, every write that Quorate acknowledged is read back. The system
-"quorate" uses Raft, and --engines adds clusters with other engines."""
+"quorate" uses Raft, and --engines adds clusters with other engines.
+
+In "write" and "read", the loops share one Quorate client, or up to eight clients of another system. In "separate-write", every
+loop has a client of its own, with its own connection and session, so no client can combine requests."""
 EXAMPLES = """\
 examples:
   scripts/bench --quick                                  measure only Quorate; takes two minutes
   scripts/bench --install-peers                          install Debian's etcd, ZooKeeper, Redis, Go and Java (as root)
   scripts/bench --against etcd,zookeeper                 run the full comparison; takes an hour
   scripts/bench --against etcd --clients native --ops write --in-flight 64,256 --rounds 3
+  scripts/bench --against etcd --clients native --ops separate-write --in-flight 64,256     use 64 and 256 separate clients
   scripts/bench --engines zab,kraft,multipaxos --ops write --in-flight 64,256     compare other engines with Raft
   scripts/bench --quick --baseline ../baseline           compare this checkout with another one
   scripts/bench --transactions --in-flight 1,16,64       compare two-phase commit on PostgreSQL with its upper bound
@@ -131,8 +138,7 @@ def parse(words: list[str]) -> Options:
         "--ops",
         type=_names((*OPS, *LOCK_OPS)),
         metavar="LIST",
-        help="operations to measure: write,read,failover,lock,handover,held-handover,task-handover (default: the first three, or "
-        "none with --state or --soak)",
+        help=f"operations to measure: {', '.join((*OPS, *LOCK_OPS))} (default: {','.join(OPS)}, or none with --state or --soak)",
     )
     add("--in-flight", type=_counts, default=[1, 16, 64, 256], metavar="LIST", help="requests in flight (default: 1,16,64,256)")
     add(

@@ -11,7 +11,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.cluster import Row
+from benchmarks.cluster import WRITE_OPS, Row
 from benchmarks.quorate_cluster import BASELINE
 from benchmarks.results import Results
 from benchmarks.targets import judge
@@ -65,6 +65,7 @@ class Report:
         results = Results(rows)
         titles = {
             "write": "Writes",
+            "separate-write": "Writes from separate clients",
             "read": "Linearizable reads",
             "lock": "Uncontended locks, acquired and released",
             "handover": "Contended lock handover, from release to the next acquisition",
@@ -92,7 +93,7 @@ class Report:
         return table
 
     def _cells(self, results: Results, op: str, title: str) -> None:
-        table = self._table(title, "system", "in flight", f"{op}s/s", "p50 ms", "p99 ms", "max ms", "errors")
+        table = self._table(title, "system", "in flight", "per second", "p50 ms", "p99 ms", "max ms", "errors")
         for in_flight in results.in_flight(op):
             for system in results.systems(op):
                 rows = results.rows(op=op, system=system, in_flight=in_flight)
@@ -113,15 +114,17 @@ class Report:
     def _costs(self, results: Results, op: str, title: str) -> None:
         """Prints CPU usage and sync rates as medians over all rounds."""
         columns = ["system", "in flight", "cores: L / F / F", "client", "fdatasyncs/s: L / F / F"]
-        if op == "write":
+        if op in WRITE_OPS:
             columns.append("CPU us per write: client / L / F / F")
         table = self._table(f"{title}: resource usage (L leader, F follower)", *columns)
         for in_flight in results.in_flight(op):
             for system in results.systems(op):
                 rows = results.rows(op=op, system=system, in_flight=in_flight)
+                if not rows:
+                    continue
                 cores, syncs, used = (results.by_role(field, rows) for field in ("cpu_cores", "fsyncs_per_s", "cpu_us_per_write"))
                 cells = [format_roles(cores, MEMBERS, 2), format_roles(cores, ("client",), 2), format_roles(syncs, MEMBERS, 0)]
-                if op == "write":
+                if op in WRITE_OPS:
                     cells.append(format_roles(used, ("client", *MEMBERS), 0))
                 table.add_row(system, str(in_flight), *cells)
             table.add_section()

@@ -20,7 +20,7 @@ from benchmarks.checkouts import ROOT
 from benchmarks.cluster import Cluster, Row, System, cell, failover, fill
 from benchmarks.endurance import measure_state, soak
 from benchmarks.local import running as local
-from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, QUORATE_OPS, Options
+from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, PEER_CLIENTS, Options
 from benchmarks.processes import BenchError, Children, LoadGenerator
 from benchmarks.quorate_cluster import BASELINE, CLIENT, Quorate, system_name
 from benchmarks.report import Report
@@ -103,7 +103,7 @@ class Run:
             systems = self._systems[turn:] + self._systems[:turn]
             for op, in_flight in cells if round_ < options.rounds else []:
                 for system in systems:
-                    if op in QUORATE_OPS and not isinstance(system.cluster, Quorate):
+                    if not supports(system, op):
                         continue
                     progress(f"round {round_ + 1}: {op} at {in_flight} in flight, {system.name}")
                     self._take(system, self._facts(system, op, round_), partial(cell, system, op, in_flight, options.durations))
@@ -150,10 +150,11 @@ class Run:
     def estimate_s(self) -> float:
         """Returns the estimated duration of all measurements, in seconds."""
         options, durations = self._options, self._options.durations
-        cells = sum(op != "failover" for op in options.ops) * len(options.in_flight) * options.rounds
+        cells = sum(op != "failover" and supports(system, op) for op in options.ops for system in self._systems)
+        cells *= len(options.in_flight) * options.rounds
         failovers = options.trials * sum(system.fails_over for system in self._systems) * ("failover" in options.ops)
         each = durations.warm + durations.measured + BETWEEN_CELLS_S
-        return cells * len(self._systems) * each + failovers * (durations.failover + AROUND_FAILOVER_S)
+        return cells * each + failovers * (durations.failover + AROUND_FAILOVER_S)
 
     def run_endurance(self) -> None:
         """Runs the --state and --soak benchmarks. Each benchmark gets a new cluster, and no other cluster runs at the same time."""
@@ -177,6 +178,11 @@ class Run:
             cluster.end()
         self._systems.clear()
         self._clusters.clear()
+
+
+def supports(system: System, op: str) -> bool:
+    """Returns True if the system's load generator can measure the operation."""
+    return isinstance(system.cluster, Quorate) or op not in PEER_CLIENTS or system.name in PEER_CLIENTS[op]
 
 
 def progress(text: str) -> None:

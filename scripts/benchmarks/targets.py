@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from operator import eq, ge, gt, le, lt
+from operator import eq, ge, le, lt
 from statistics import median
 
 from benchmarks.results import Results
@@ -39,12 +39,11 @@ def _compare(text: str, value: float | None, good: Callable[[float, float], bool
 
 
 def _writes(results: Results) -> Iterator[Target]:
-    for in_flight, least in ((64, 2.0), (256, 1.5)):
-        rate = results.ratio("ops_per_s", "write", "etcd", in_flight)
-        yield _compare(f"writes at {in_flight}: at least {least} x etcd", rate, ge, least)
     for in_flight in (64, 256):
-        rate = results.ratio("ops_per_s", "write", "zookeeper", in_flight)
-        yield _compare(f"writes at {in_flight}: more than ZooKeeper", rate, gt, 1)
+        for peer, name in (("etcd", "etcd"), ("zookeeper", "ZooKeeper")):
+            yield _compare(f"writes at {in_flight}: at least 4 x {name}", results.ratio("ops_per_s", "write", peer, in_flight), ge, 4)
+        rate = results.ratio("ops_per_s", "separate-write", "etcd", in_flight)
+        yield _compare(f"writes from {in_flight} separate clients: at least 2.5 x etcd", rate, ge, 2.5)
     for in_flight in (64, 256):
         yield _compare(f"p99 of writes at {in_flight}: below etcd's", results.ratio("p99_ms", "write", "etcd", in_flight), lt, 1)
     yield _compare("p50 of writes at 1: no worse than etcd's", results.ratio("p50_ms", "write", "etcd", 1), le, 1)
@@ -85,6 +84,7 @@ def _locks(results: Results) -> Iterator[Target]:
 
 
 def _reads(results: Results) -> Iterator[Target]:
+    yield _compare("reads at 1: at least as many as ZooKeeper", results.ratio("ops_per_s", "read", "zookeeper", 1), ge, 1)
     for in_flight in (64, 256):
         text = f"reads at {in_flight}: at least 2 x the better of etcd and ZooKeeper"
         ratios = [results.ratio("ops_per_s", "read", peer, in_flight) for peer in ("etcd", "zookeeper")]

@@ -4,6 +4,7 @@ With "spread", linearizable reads go to all nodes in turn instead of to the lead
 
 The generator reads one request per line from standard input. It accepts those of generator.py and the following:
 
+    separate-write IN_FLIGHT WARM_S SECONDS        like write, but each loop has its own client, connections and session
     failover WRITERS KILL_AT_S SECONDS TIMELINE    print @kill and a JSON row; save the times (us) of successful writes in TIMELINE
     task-handover IN_FLIGHT WARM_S SECONDS         like handover, but the contenders share one client instead of having one each
     held-handover IN_FLIGHT WARM_S SECONDS         like handover, but each contender holds the lock for 5 ms
@@ -18,8 +19,8 @@ import asyncio
 import itertools
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from random import randrange
@@ -99,11 +100,21 @@ class Load:
         """Records the writes in the ledger. All writers must have finished."""
         self._ledger.settle(itertools.chain.from_iterable(writer.writes() for writer in writers))
 
-    async def write(self, in_flight: int, warm_s: float, measured_s: float) -> None:
+    @asynccontextmanager
+    async def _clients(self, count: int) -> AsyncIterator[list[Client]]:
+        """Returns a context manager for `count` clients, each of which has found the leader and opened its session."""
+        async with AsyncExitStack() as opened:
+            clients = [await opened.enter_async_context(connect(self._endpoints)) for _ in range(count)]
+            for first in range(0, count, FILLERS):
+                await asyncio.gather(*(client.put(b"connected", b"") for client in clients[first : first + FILLERS]))
+            yield clients
+
+    async def write(self, client_count: int, in_flight: int, warm_s: float, measured_s: float) -> None:
         cell = Cell(QuorateError)
         writers = [self._writer(walk()) for _ in range(in_flight)]
-        async with connect(self._endpoints) as client:
-            await cell.measure((writer.run(cell, client) for writer in writers), measured_s, warm_s=warm_s)
+        async with self._clients(client_count) as clients:
+            loops = (writer.run(cell, client) for writer, client in zip(writers, itertools.cycle(clients)))
+            await cell.measure(loops, measured_s, warm_s=warm_s)
         self._settle(writers)
         cell.report()
 
@@ -114,9 +125,7 @@ class Load:
         cell.report()
 
     async def lock(self, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
-        async with AsyncExitStack() as opened:
-            count = in_flight if op in ("handover", "held-handover") else 1
-            clients = [await opened.enter_async_context(connect(self._endpoints)) for _ in range(count)]
+        async with self._clients(in_flight if op in ("handover", "held-handover") else 1) as clients:
             await lock_loops(op, [partial(Lock, on=client) for client in clients], in_flight, warm_s, measured_s)
 
     async def fill(self) -> None:
@@ -211,7 +220,9 @@ def main() -> None:
             case ["fill"]:
                 uvloop.run(load.fill())
             case ["write", in_flight, warm_s, measured_s]:
-                uvloop.run(load.write(int(in_flight), float(warm_s), float(measured_s)))
+                uvloop.run(load.write(1, int(in_flight), float(warm_s), float(measured_s)))
+            case ["separate-write", in_flight, warm_s, measured_s]:
+                uvloop.run(load.write(int(in_flight), int(in_flight), float(warm_s), float(measured_s)))
             case ["read", in_flight, warm_s, measured_s]:
                 uvloop.run(load.read(int(in_flight), float(warm_s), float(measured_s)))
             case [("lock" | "handover" | "held-handover" | "task-handover") as op, in_flight, warm_s, measured_s]:

@@ -25,9 +25,10 @@ class ZooKeeper(Cluster):
             home.mkdir()
             (home / "myid").write_text(f"{number + 1}\n")
             # The first three settings come from ZooKeeper's sample configuration. Disabling the admin server avoids port conflicts.
+            # All clients have the same address, from which a server accepts only 60 connections by default.
             (data / f"zoo{number}.cfg").write_text(
                 f"tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={home}\nclientPort={port}\nclientPortAddress=127.0.0.1\n"
-                f"admin.enableServer=false\n4lw.commands.whitelist=srvr,mntr\n{servers}"
+                f"admin.enableServer=false\nmaxClientCnxns=0\n4lw.commands.whitelist=srvr,mntr\n{servers}"
             )
 
     @property

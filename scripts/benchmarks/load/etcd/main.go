@@ -3,7 +3,8 @@
 //	etcdload ENDPOINTS     reads one request per line from standard input:
 //	  fill                                           write every key once
 //	  write|read IN_FLIGHT WARM_S SECONDS            prints @start, @end and one JSON row
-//	  lock|handover IN_FLIGHT WARM_S SECONDS         the same with mutexes
+//	  separate-write IN_FLIGHT WARM_S SECONDS        like write, but each loop has its own client and connection
+//	  lock|handover IN_FLIGHT WARM_S SECONDS         like write, but with mutexes
 //	  failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
 //
 // A read is etcd's linearizable Get. Loop i uses connection i%C, where C is at most eight. Connection j uses only endpoint j%n,
@@ -160,15 +161,24 @@ func connections(inFlight int) int {
 }
 
 func measure(endpoints []string, op string, inFlight int, warm, seconds float64) {
-	clients := dial(endpoints, connections(inFlight), false)
+	count := connections(inFlight)
+	if op == "separate-write" {
+		count = inFlight
+	}
+	clients := dial(endpoints, count, false)
 	defer hangUp(clients)
+	for _, client := range clients { // A client connects on its first request.
+		if _, err := client.Get(context.Background(), key(0)); err != nil {
+			fail(err)
+		}
+	}
 	loops(inFlight, warm, seconds, func(w int, random *rand.Rand) (time.Duration, error) {
 		client, k, begun := clients[w%len(clients)], key(random.Intn(keys)), time.Now()
 		var err error
-		if op == "write" {
-			_, err = client.Put(context.Background(), k, value)
-		} else {
+		if op == "read" {
 			_, err = client.Get(context.Background(), k)
+		} else {
+			_, err = client.Put(context.Background(), k, value)
 		}
 		return time.Since(begun), err
 	})
@@ -277,7 +287,7 @@ func main() {
 		switch {
 		case len(words) == 1 && words[0] == "fill":
 			fill(endpoints)
-		case len(words) == 4 && (words[0] == "write" || words[0] == "read"):
+		case len(words) == 4 && (words[0] == "write" || words[0] == "separate-write" || words[0] == "read"):
 			measure(endpoints, words[0], int(number(words[1])), number(words[2]), number(words[3]))
 		case len(words) == 4 && (words[0] == "lock" || words[0] == "handover"):
 			measureLocks(endpoints, words[0], int(number(words[1])), number(words[2]), number(words[3]))

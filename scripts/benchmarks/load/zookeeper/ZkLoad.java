@@ -3,9 +3,10 @@
 //   java ZkLoad SERVERS     reads one request per line from standard input; one JVM handles all of them, so the JIT stays warm:
 //     fill                                           create every key
 //     write|read IN_FLIGHT WARM_S SECONDS            prints @start, @end and one JSON row
+//     separate-write IN_FLIGHT WARM_S SECONDS        like write, but each loop has its own session
 //     failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
 //
-// A read is sync followed by getData on the same session, which is ZooKeeper's linearizable read. There are at most eight sessions.
+// A read is sync followed by getData on the same session, which is ZooKeeper's linearizable read. Loops share at most eight sessions.
 // Session j connects only to server j%n, except during a failover, when each session has all servers and reconnects automatically.
 import java.io.*;
 import java.util.*;
@@ -36,6 +37,14 @@ public class ZkLoad {
         return sessions;
     }
 
+    /** Closes the sessions concurrently, because closing one takes 100 ms. */
+    static void close(ZooKeeper[] sessions) throws Exception {
+        ExecutorService closers = Executors.newCachedThreadPool();
+        for (ZooKeeper session : sessions) closers.submit(() -> { session.close(); return null; });
+        closers.shutdown();
+        closers.awaitTermination(30, TimeUnit.SECONDS);
+    }
+
     static void print(String format, Object... values) { System.out.printf(Locale.ROOT, format + "%n", values); System.out.flush(); }
 
     static void fill() throws Exception {
@@ -64,7 +73,7 @@ public class ZkLoad {
 
     /** The latencies of one session, in nanoseconds. All callbacks of a session run on a single event thread. */
     static final class Latencies {
-        long[] values = new long[1 << 16]; int count;
+        long[] values = new long[1 << 12]; int count;
         void add(long value) { if (count == values.length) values = Arrays.copyOf(values, count * 2); values[count++] = value; }
     }
 
@@ -90,9 +99,9 @@ public class ZkLoad {
         }
     }
 
-    static void measure(boolean writes, int inFlight, double warm, double seconds) throws Exception {
+    static void measure(boolean writes, int sessionsMax, int inFlight, double warm, double seconds) throws Exception {
         Phase phase = new Phase();
-        ZooKeeper[] sessions = open(Math.min(inFlight, SESSIONS_MAX));
+        ZooKeeper[] sessions = open(Math.min(inFlight, sessionsMax));
         Latencies[] latencies = new Latencies[sessions.length];
         for (int i = 0; i < latencies.length; i++) latencies[i] = new Latencies();
         phase.live.set(inFlight);
@@ -109,7 +118,7 @@ public class ZkLoad {
         for (int i = 0; i < 1000 && phase.live.get() > 0; i++) Thread.sleep(10);
         long[] all = Arrays.stream(latencies).flatMapToLong(l -> Arrays.stream(l.values, 0, l.count)).sorted().toArray();
         int n = all.length;
-        for (ZooKeeper session : sessions) session.close();
+        close(sessions);
         if (n == 0) print("{\"errors\": %d, \"ops_per_s\": 0.0}", phase.errors.get());
         else print("{\"errors\": %d, \"ops_per_s\": %.1f, \"p50_ms\": %.4f, \"p99_ms\": %.4f, \"max_ms\": %.3f}",
             phase.errors.get(), n / elapsed, all[n / 2] / 1e6, all[(int) (n * 0.99)] / 1e6, all[n - 1] / 1e6);
@@ -163,8 +172,10 @@ public class ZkLoad {
             String[] w = line.trim().split(" +");
             switch (w[0]) {
                 case "fill": fill(); break;
-                case "write": case "read":
-                    measure(w[0].equals("write"), Integer.parseInt(w[1]), Double.parseDouble(w[2]), Double.parseDouble(w[3])); break;
+                case "write": case "separate-write": case "read":
+                    measure(!w[0].equals("read"), w[0].equals("separate-write") ? Integer.MAX_VALUE : SESSIONS_MAX,
+                        Integer.parseInt(w[1]), Double.parseDouble(w[2]), Double.parseDouble(w[3]));
+                    break;
                 case "failover": new Failover(w[4]).run(Integer.parseInt(w[1]), Double.parseDouble(w[2]), Double.parseDouble(w[3])); break;
                 default: throw new IllegalArgumentException("invalid request: " + line);
             }
