@@ -22,19 +22,27 @@ ACCESS_GROUP = "_access"
 BUILT_IN_GROUPS = (ACCESS_GROUP, "_topics", "_transactions")
 """The groups of Quorate's built-in services. Other groups with the OWN_GROUP prefix belong to third-party services."""
 
-COMMANDS_VERSION = 2
+COMMANDS_VERSION = 3
 """The version of the replicated commands in this release. It covers the key-value commands and the command wrappers in
 replica/group_machine.py.
 
 A release that adds commands or groups, or changes the effect of a command, must increment this version together with PROTOCOL_VERSION
-(peers/hello.py). Version 0 represents the releases that predate versioning.
+(peers/hello.py).
+
+- Version 0 represents the releases that predate versioning.
+- Version 1 added transaction branches and the groups in `FIRST_OWN_GROUPS`.
+- Version 2 added lease owners and all other service groups.
+- Version 3 added batches, which hold several writes of one client in one log entry.
 """
 
-OLDER_COMMANDS_VERSION = 1
-OLDER_OWN_GROUPS = ("_topics", "_transactions")
-"""The command version of the previous release, and the groups that the built-in services of that release use. Newer commands and groups are
-not used until the rolling upgrade is finished (see node/upgrade.py).
-"""
+OLDER_COMMANDS_VERSION = 2
+"""The command version of the previous release. Newer commands are not used until the rolling upgrade is finished (node/upgrade.py)."""
+
+FIRST_COMMANDS_VERSION = 1
+"""The command version of a cluster that has never finished an upgrade, and of a node that has not learned its cluster's version yet."""
+
+FIRST_OWN_GROUPS = ("_topics", "_transactions")
+"""The service groups that every cluster has, regardless of its command version and its settings."""
 
 COMMAND_BYTES_MAX = 2 * 1_048_576
 """The maximum size of a command. It is large enough for a put of the largest allowed value plus the session header, and is well below the
@@ -104,3 +112,8 @@ class ReplicatedLog(Protocol):
 
     def leadership(self) -> AsyncIterator[Leadership]:
         """Returns an asynchronous iterator that yields the current leadership state and then each change."""
+
+
+def version_of_group(group: str) -> int:
+    """Returns the command version from which a service group can be created."""
+    return FIRST_COMMANDS_VERSION if group in FIRST_OWN_GROUPS else 2

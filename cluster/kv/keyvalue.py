@@ -42,7 +42,6 @@ from quorate.cluster.kv_api.limits import (
     decoded,
 )
 from quorate.cluster.replica.group_machine import UnknownCommands
-from quorate.cluster.replicated_log import OLDER_COMMANDS_VERSION
 from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.protocols.core import Entry, MemoryUse
 
@@ -58,7 +57,8 @@ class KeyValueMachine:
     """
 
     newest_version = max(codes.VERSIONS.values())
-    older_version = OLDER_COMMANDS_VERSION
+    follows_commands_version = True
+    """The versions in `codes.VERSIONS` are command versions of the log, so they show which commands an earlier release supports."""
 
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules

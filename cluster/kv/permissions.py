@@ -58,8 +58,8 @@ def written_key(command: bytes) -> bytes | None:
 
 
 def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
-    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command. During a rolling upgrade, it always
-    returns None, because the previous release does not support lease owners.
+    """Rewrites a lease grant so that it records the lease's owner. Returns None for any other command. It always returns None if
+    the log's command version predates lease owners.
     """
     if not isinstance(machine := replica.machine, KeyValueMachine):
         return None

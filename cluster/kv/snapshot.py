@@ -36,7 +36,7 @@ PREPARED = 6
 OUTCOMES = 7
 OWNED_LEASES = 8
 """The type tag of a snapshot array that holds leases with owners. Such an array is written only if a lease has an owner. Leases get owners
-only after the rolling upgrade from the previous release is finished.
+only from command version 2.
 """
 
 SLICE_BYTES = 262_144

@@ -71,8 +71,8 @@ class GroupHost:
         self._service_groups = ServiceGroups(config, directory, start, self._make_recovered, self._begin)
         self.on_hosted: Callable[[Replica], None] = lambda replica: None
         """Called with each replica once it is running."""
-        self.on_upgraded: Callable[[], None] = lambda: None
-        """Called when a group has been upgraded to this release's command format."""
+        self.on_version: Callable[[int], None] = lambda version: None
+        """Called with a group's command version whenever the group has applied a version marker or a snapshot."""
         self._network: PeerNetwork
         self._log = logger()
         self.unknown: dict[str, None] = {}
@@ -118,7 +118,7 @@ class GroupHost:
         )
         inner = make_machine(config.machine)
         machine = self._service_groups.default_machine(inner, self._committed_members) if group == DEFAULT_GROUP else GroupMachine(inner)
-        machine.is_upgraded, machine.on_upgraded = lambda: directory.is_upgraded, self.on_upgraded
+        machine.allowed_version, machine.on_version = lambda: directory.commands_version, self.on_version
         work = ReplicaSnapshots(snapshots, transport, self._start, config.log.snapshot_mib << 20)
         replica = Replica(
             group,

@@ -180,8 +180,7 @@ class Node(WiredNode):
         self._bootstrapper = Bootstrapper(self.config, identity, self.environment.resolve)
         initial = await self._bootstrapper.run()
         if initial.members:
-            if self._bootstrapper.is_upgraded:
-                directory.record_upgraded()
+            directory.record_commands_version(self._bootstrapper.commands_version)
             directory.record_bootstrap(initial)
             describe_cluster(identity, directory)
             self._log.info("joined the cluster", members=list(initial.names), cluster_id=self.cluster_id)

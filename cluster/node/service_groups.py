@@ -12,7 +12,7 @@ from contextvars import copy_context
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replicated_log import ACCESS_GROUP, BUILT_IN_GROUPS, OLDER_OWN_GROUPS, OWN_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, BUILT_IN_GROUPS, FIRST_OWN_GROUPS, OWN_GROUP
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.logs import logger
 from quorate.protocols.core import Configuration, StateMachine
@@ -72,7 +72,7 @@ class ServiceGroups:
         block a rolling restart.
         """
         created_groups = self._machine.created_groups if self._machine is not None else {}
-        return [group for group in self.names if (group in created_groups or group in OLDER_OWN_GROUPS) and group not in self._unhosted]
+        return [group for group in self.names if (group in created_groups or group in FIRST_OWN_GROUPS) and group not in self._unhosted]
 
     def serve(self) -> None:
         """Starts hosting new groups as they appear in the default group's log and snapshots. The default group must be hosted already."""

@@ -4,8 +4,11 @@ Until the upgrade is finished, nodes send, log and store only data that the olde
 the upgrade appends a version marker to the default group's log. The marker is an entry that contains this release's command version.
 
 When a node applies the marker, it raises the format version of its data directory and stops accepting the older protocol. The node also
-appends a marker to the log of every group that it leads. Groups that do not exist in the older release are created only after the marker
-has been applied (group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
+appends a marker to the log of every group that it leads. Commands and groups that do not exist in the older release are used only after
+the marker has been applied (group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
+
+The format of the data directory records the command version that the cluster has reached, and only a marker raises it. A cluster that has
+not finished an earlier upgrade therefore keeps its earlier version, and a single marker finishes both upgrades.
 """
 
 import asyncio
@@ -44,16 +47,17 @@ class Upgrade:
         if self._network.identity.member and not self._directory.is_upgraded:
             yield StatusLine("upgrade", "not finished: see `quorate upgrade status`")
 
-    def on_finished(self) -> None:
-        """Records in the data directory that the upgrade has finished, after the version marker has been applied.
+    def on_version(self, version: int) -> None:
+        """Records in the data directory that a log has reached this command version.
 
         Raises `OSError` if the data directory cannot be written.
         """
-        if not self._directory.is_upgraded:
-            self._directory.record_upgraded()
-            self._network.identity.is_upgraded = True
+        if version > self._directory.commands_version:
+            self._directory.record_commands_version(version)
+            self._network.identity.commands_version = version
             self._network.configuration_changed()
-            self._log.info("upgrade finished")
+            if self._directory.is_upgraded:
+                self._log.info("upgrade finished")
 
     async def _finish(self) -> None:
         replica = self._node.replica(DEFAULT_GROUP)

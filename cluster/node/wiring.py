@@ -33,7 +33,7 @@ from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.turns import TurnScheduler
-from quorate.cluster.replicated_log import OLDER_OWN_GROUPS
+from quorate.cluster.replicated_log import version_of_group
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import Journal
@@ -133,7 +133,7 @@ class WiredNode(ServingNode):
         network.set_listed({name: member.peer for name, member in config.members.items()})
         hosting.connect(network)
         addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
-        hosting.on_upgraded = upgrade.on_finished
+        hosting.on_version = upgrade.on_version
         self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
 
     def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
@@ -215,13 +215,13 @@ class WiredNode(ServingNode):
         raise BadRequest(f"no group {group!r} on this node; available groups: {', '.join(self.groups)}")
 
     def _awaits_upgrade(self, group: str) -> bool:
-        return group in self.service_groups and group not in OLDER_OWN_GROUPS and not self.opened.directory.is_upgraded
+        return group in self.service_groups and version_of_group(group) > self.opened.directory.commands_version
 
     def absence_reason(self, group: str) -> str:
         if not self.groups:
             return self.waiting_reason
         return (
-            f"group {group!r} is new in this release, and {UNFINISHED_UPGRADE}"
+            f"group {group!r} cannot be created yet, because {UNFINISHED_UPGRADE}"
             if self._awaits_upgrade(group)
             else f"no group {group!r} on this node"
         )
@@ -259,4 +259,4 @@ class WiredNode(ServingNode):
 def describe_cluster(identity: PeerIdentity, directory: DataDirectory) -> None:
     """Copies the cluster information from the data directory into the identity that this node presents to its peers."""
     identity.bootstrap = directory.bootstrap.encode() if directory.bootstrap is not None else b""
-    identity.cluster_id, identity.is_upgraded = directory.cluster_id, directory.is_upgraded
+    identity.cluster_id, identity.commands_version = directory.cluster_id, directory.commands_version

@@ -19,8 +19,9 @@ import asyncio
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.peers.dialing import HELLO_S_MAX, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
-from quorate.cluster.peers.hello import PROTOCOL_VERSION, Welcome
+from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Welcome
 from quorate.cluster.peers.member_discovery import MemberDiscovery
+from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERSION, OLDER_COMMANDS_VERSION
 from quorate.cluster.storage.directory import BACKUP_SEPARATOR
 from quorate.cluster.wire.tcp import Resolve, resolve
 from quorate.errors import QuorateError
@@ -50,8 +51,8 @@ class Bootstrapper:
         self._log = logger()
         self._refusal = ""
         self._discovery = MemberDiscovery(config.discover, identity, resolve) if config.discover.is_on else None
-        self.is_upgraded = False
-        """True if none of the cluster's initial members runs the older release."""
+        self.commands_version = FIRST_COMMANDS_VERSION
+        """The newest command version that all of the cluster's initial members support."""
         self.detail = "checking whether the other members already belong to a cluster"
 
     async def run(self) -> Configuration:
@@ -112,7 +113,7 @@ class Bootstrapper:
             return None, [
                 f"{name} ({reason}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
             ]
-        self.is_upgraded = all(welcome.protocol == PROTOCOL_VERSION for welcome in welcomes.values())
+        self.commands_version = _commands_version_of(min((welcome.protocol for welcome in welcomes.values()), default=PROTOCOL_VERSION))
         return self._config.configuration(storages), []
 
     async def _query(self, name: str) -> tuple[str, Configuration | Welcome | str]:
@@ -139,7 +140,7 @@ class Bootstrapper:
         initial = Configuration.decode(welcome.bootstrap, 0)
         mine = initial.get(self._config.node)
         if mine is not None and mine.storage == self._identity.storage:
-            self.is_upgraded = welcome.oldest_protocol == PROTOCOL_VERSION
+            self.commands_version = _commands_version_of(welcome.oldest_protocol)
             return initial
         return self._wait_to_be_added(peer)
 
@@ -157,6 +158,11 @@ class Bootstrapper:
         )
         self._log.warning("this disk is new to the cluster", detail=self.detail)
         return Configuration()
+
+
+def _commands_version_of(protocol: int) -> int:
+    """Returns the command version that every node with this peer protocol version supports."""
+    return {PROTOCOL_VERSION: COMMANDS_VERSION, OLDER_PROTOCOL_VERSION: OLDER_COMMANDS_VERSION}.get(protocol, FIRST_COMMANDS_VERSION)
 
 
 def _backup_of(storage: str) -> str:

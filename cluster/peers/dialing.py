@@ -4,14 +4,13 @@ The dialing node sends `Hello`, and the peer responds with `Welcome`. After this
 """
 
 import asyncio
-from collections.abc import Sequence
 from functools import partial
 
 from quorate.cluster.peers.handshake import PeerIdentity
-from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Welcome, from_row, requires_older_protocol, to_row
+from quorate.cluster.peers.hello import Welcome, from_row, to_row
 from quorate.cluster.wire.rpc import PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
-from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, Resolve, connect, resolve, set_keepalive, split_address
-from quorate.errors import BadRequest, ProtocolError, from_wire
+from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Connect, Resolve, connect, resolve, set_keepalive, split_address
+from quorate.errors import ProtocolError, from_wire
 from quorate.protocols.core import NodeId
 
 HELLO_S_MAX = 2.0
@@ -26,11 +25,10 @@ On a healthy connection, heartbeats are acknowledged several times per second.
 class PeerOutbound(Stream):
     """An outbound peer connection. It sends `Hello` and waits for `Welcome`, and from then on is used only for sending."""
 
-    def __init__(self, identity: PeerIdentity, destination: NodeId, protocol: int, outbox: Outbox | None) -> None:
+    def __init__(self, identity: PeerIdentity, destination: NodeId, outbox: Outbox | None) -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX, outbox=outbox)
         self._identity = identity
         self._destination = destination
-        self._protocol = protocol
         loop = asyncio.get_running_loop()
         self.welcomed: asyncio.Future[Welcome] = loop.create_future()
         self.ended: asyncio.Future[None] = loop.create_future()
@@ -38,7 +36,7 @@ class PeerOutbound(Stream):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         set_keepalive(transport, PEER_TIMEOUT_S)
-        hello = self._identity.hello_to(self._destination, self._protocol)
+        hello = self._identity.hello_to(self._destination)
         self.send(pack((REQUEST, 0, "hello", to_row(hello))))
 
     def _on_frame(self, frame: object) -> None:
@@ -74,21 +72,9 @@ async def say_hello(
     for which the caller can set a separate limit.
     """
     addresses = await resolve(*split_address(address))
-    try:
-        return await _say_hello(identity, destination, addresses, PROTOCOL_VERSION, outbox)
-    except BadRequest as refusal:
-        if not requires_older_protocol(refusal):
-            raise
-    older = identity.common_protocol(destination or address, range(OLDER_PROTOCOL_VERSION, OLDER_PROTOCOL_VERSION + 1))
-    return await _say_hello(identity, destination, addresses, older, outbox)
-
-
-async def _say_hello(
-    identity: PeerIdentity, destination: NodeId, addresses: Sequence[Address], protocol: int, outbox: Outbox | None
-) -> tuple[PeerOutbound, Welcome]:
     dial: Connect[PeerOutbound] = connect if identity.tls is None else partial(identity.tls.connect, destination)
     async with asyncio.timeout(HELLO_S_MAX + NEXT_ADDRESS_S * (len(addresses) - 1)):
-        _, stream = await dial(lambda: PeerOutbound(identity, destination, protocol, outbox), addresses)
+        _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox), addresses)
         try:
             return stream, await stream.welcomed
         except BaseException:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from quorate.cluster.peers.hello import ANY_NODE, OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
+from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERSION
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
@@ -40,8 +41,8 @@ class PeerIdentity:
         is behind a proxy.
         """
         self.quota_bytes = 0
-        self.is_upgraded = False
-        """True if the cluster has finished its upgrade to this release."""
+        self.commands_version = FIRST_COMMANDS_VERSION
+        """The command version that the cluster has reached. It is below `COMMANDS_VERSION` until the upgrade is finished."""
         self.cluster_id = ""
         self.record_cluster_id: Callable[[str], None] = lambda cluster_id: None
         """A callback that durably stores a cluster id learned from a peer. It can raise `OSError`."""
@@ -53,11 +54,11 @@ class PeerIdentity:
     @property
     def protocols(self) -> range:
         """The protocol versions that this node currently supports."""
-        return range(PROTOCOL_VERSION if self.is_upgraded else OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
+        return range(PROTOCOL_VERSION if self.commands_version == COMMANDS_VERSION else OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
 
-    def hello_to(self, destination: NodeId, protocol: int = PROTOCOL_VERSION) -> Hello:
+    def hello_to(self, destination: NodeId) -> Hello:
         return Hello(
-            protocol=protocol,
+            protocol=PROTOCOL_VERSION,
             cluster=self.cluster,
             source=self.node,
             destination=destination,
@@ -112,7 +113,7 @@ class PeerIdentity:
         if highest in ours and highest in theirs:
             return highest
         remedy = "only two consecutive releases can run in one cluster, and only until `quorate upgrade finish`"
-        if highest == OLDER_PROTOCOL_VERSION:
+        if highest < ours.start == PROTOCOL_VERSION:
             remedy = f"the cluster of {self.node} has finished its upgrade, so install the same release on {peer}. {_leftover_advice(peer)}"
         raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
 
@@ -124,9 +125,9 @@ class PeerIdentity:
         self._check_cluster_id(hello.source, hello.storage, hello.cluster_id)
         self.check_storage(hello.source, hello.storage, hello.claim)
         is_anonymous_member = hello.claim and not hello.cluster_id
-        if is_anonymous_member and self.is_upgraded and not self._is_member(hello.source, hello.storage):
-            # All members know the cluster id by the end of an upgrade, so this peer must have joined another cluster under the older
-            # release.
+        if is_anonymous_member and self.commands_version > FIRST_COMMANDS_VERSION and not self._is_member(hello.source, hello.storage):
+            # All members know the cluster id by the end of any upgrade, so this peer must have joined another cluster under a release
+            # that had no cluster ids.
             raise BadRequest(
                 f"{hello.source} appears to belong to another cluster: it reports being a cluster member, but has no cluster id and "
                 f"is not a member of this cluster. {_leftover_advice(hello.source)}"

@@ -1,19 +1,17 @@
 """Defines `Hello` and `Welcome`, the two messages that open a peer connection, in each protocol version that this release supports.
 
 A `Hello` offers a range of versions, and the highest common version is used. Later versions only append fields, and a reader ignores
-unknown fields. Version 5 does not support ranges or extra fields. A version 5 node rejects any other `Hello` with an error that names
-version 5, and the dialing node then reconnects using that version.
+unknown fields.
 """
 
 import dataclasses
-import re
 from dataclasses import dataclass
 from typing import TypeVar, get_origin
 
-from quorate.errors import ProtocolError, QuorateError
+from quorate.errors import ProtocolError
 from quorate.protocols.core import NodeId
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 """The version of the peer protocol.
 
 - Version 2 added the engine name to `Hello`.
@@ -21,11 +19,12 @@ PROTOCOL_VERSION = 6
 - Version 4 added the term in which each of those configurations was proposed.
 - Version 5 added command versions to logs.
 - Version 6 added a range of versions, the cluster id and the client address to `Hello`.
+- Version 7 has the same messages as version 6, and shows that the node supports command version 3.
 
 A release that increases `COMMANDS_VERSION` (cluster/replicated_log.py) must increase this version too, because the leader uses the protocol
 version to determine which members can read the new commands.
 """
-OLDER_PROTOCOL_VERSION = 5
+OLDER_PROTOCOL_VERSION = 6
 """The protocol version of the previous release, which is supported until the upgrade is finished (upgrade.py)."""
 
 ANY_NODE = ""
@@ -34,9 +33,7 @@ ANY_NODE = ""
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The message with which a node introduces itself on a peer connection. Fields with default values do not exist in protocol
-    version 5.
-    """
+    """The message with which a node introduces itself on a peer connection. Earlier releases omit fields that have default values."""
 
     protocol: int
     """The newest protocol version that the sender supports."""
@@ -85,23 +82,20 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The response to `Hello`, which contains the responding node's identity and initial configuration.
-
-    Fields with default values do not exist in protocol version 5.
-    """
+    """The response to `Hello`, which contains the responding node's identity and initial configuration."""
 
     storage: str
     bootstrap: bytes
     """The encoded initial configuration, or empty bytes if the responding node does not have it."""
     member: bool
     """True if the responding node is a member of a cluster."""
-    protocol: int = OLDER_PROTOCOL_VERSION
+    protocol: int
     """The protocol version of this connection."""
-    oldest_protocol: int = OLDER_PROTOCOL_VERSION
-    cluster_id: str = ""
-    node: NodeId = ""
-    address: str = ""
-    client_address: str = ""
+    oldest_protocol: int
+    cluster_id: str
+    node: NodeId
+    address: str
+    client_address: str
     connected: dict[NodeId, str] = dataclasses.field(default_factory=dict)
     """The addresses that the responding node's peers have announced.
 
@@ -113,9 +107,8 @@ T = TypeVar("T", Hello, Welcome)
 
 
 def to_row(message: Hello | Welcome) -> list[object]:
-    """Returns the message as a list of field values, omitting the fields that its protocol version does not have."""
-    is_older = message.protocol == OLDER_PROTOCOL_VERSION
-    return [getattr(message, field.name) for field in dataclasses.fields(message) if not is_older or _is_required(field)]
+    """Returns the message as a list of field values."""
+    return [getattr(message, field.name) for field in dataclasses.fields(message)]
 
 
 def from_row(kind: type[T], row: list[object]) -> T:
@@ -129,11 +122,3 @@ def from_row(kind: type[T], row: list[object]) -> T:
 
 def _is_required(field: dataclasses.Field[object]) -> bool:
     return field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
-
-
-def requires_older_protocol(refusal: QuorateError) -> bool:
-    """Returns True if this error comes from a node that speaks protocol version 5 and has rejected a newer `Hello`.
-
-    The error can be recognized only by its text.
-    """
-    return re.match(rf"the caller speaks peer protocol \d+, \S+ speaks {OLDER_PROTOCOL_VERSION}:", refusal.message) is not None

@@ -39,8 +39,6 @@ REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
 FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
-LOW_DISK_PROTOCOL = 6
-"""The protocol version that introduced the "low_disk" notification."""
 NONMEMBERS_MAX = 64
 """The maximum number of links to non-members. A non-member is a node that has connected but is not listed in any known configuration."""
 
@@ -158,8 +156,6 @@ class PeerLink:
         self._stream: PeerOutbound | None = None
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
-        self.protocol = 0
-        """The protocol version in use while the link is up."""
         self.dropped_count = 0
         self.refusal = ""
         """The reason why the last handshake was rejected by either side, or an empty string if it was not rejected."""
@@ -226,7 +222,7 @@ class PeerLink:
         try:
             self._network.identity.check_welcome(self.peer, welcome)
             self.refusal = ""
-            self._stream, self.protocol = stream, welcome.protocol
+            self._stream = stream
             self._network.on_link(self.peer, True)
             self._network.on_reported_addresses(welcome.connected)
             await stream.ended
@@ -446,12 +442,9 @@ class PeerNetwork:
         link.send(self._last_frame)
 
     def notify_low_disk(self) -> None:
-        """Notifies the peers that this node is low on disk (disk_reserve.py).
-
-        Peers that run an older release are skipped, because they do not know this notification and would close the connection.
-        """
+        """Notifies the peers that this node is low on disk (disk_reserve.py)."""
         for link in self.links.values():
-            if link.is_up and link.protocol >= LOW_DISK_PROTOCOL:
+            if link.is_up:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
 
     def on_hello(self, hello: Hello) -> None:

@@ -2,7 +2,7 @@
 
 All nodes must agree on the log position from which a new kind of command is allowed. If the log's command version is lower than the version
 that the leader is allowed to use, the leader first proposes a `VERSION` entry, called a version marker. The marker contains the version of
-the leader's release, or the version of the previous release while an upgrade is unfinished (upgrade.py).
+the leader's release, or the version that the cluster had before while an upgrade is unfinished (upgrade.py).
 
 A replica stops if it does not support the log's version, or if it finds an unknown command after a marker. Continuing would make its state
 diverge. Entries before the first marker were written by a release without versioning. That release rejected an unknown command by returning
@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from itertools import chain
 from struct import Struct
 
-from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION, OLDER_OWN_GROUPS
+from quorate.cluster.replicated_log import COMMANDS_VERSION, version_of_group
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.core import Configuration, RenumberedMachine, StateMachine, VersionedMachine
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, ChunkReader, Sessions, Status
@@ -78,10 +78,10 @@ class GroupMachine(Sessions):
         """The command version of the log as of the last applied entry, or 0 if no version marker has been applied yet."""
         self.created_groups: Mapping[str, Configuration] = {}
         """The initial members of each created group."""
-        self.is_upgraded: Callable[[], bool] = lambda: True
-        """Returns True if the log is allowed to contain entries that the older release cannot read."""
-        self.on_upgraded: Callable[[], None] = lambda: None
-        """Called when the log reaches this release's command version."""
+        self.allowed_version: Callable[[], int] = lambda: COMMANDS_VERSION
+        """Returns the command version that this node records in the log when it is the leader."""
+        self.on_version: Callable[[int], None] = lambda version: None
+        """Called with the log's command version whenever a version marker or a snapshot has been applied."""
         self._versioned = inner if isinstance(inner, VersionedMachine) else None
         self._begin_version(0, 0)
         self._service_groups = service_groups
@@ -109,8 +109,8 @@ class GroupMachine(Sessions):
     def _refuse(self, versioned: VersionedMachine, required_version: int | None) -> None:
         if required_version is None or required_version > versioned.newest_version:
             raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE_ADVICE}")
-        if self.version and not self.is_upgraded():
-            raise BadRequest(f"the command is new in this release and cannot be used yet, because {UNFINISHED_UPGRADE}")
+        if self.version and self._allowed_version < COMMANDS_VERSION:
+            raise BadRequest(f"the command cannot be used yet, because {UNFINISHED_UPGRADE}")
         raise Unavailable(
             "the command cannot be accepted yet, because the leader is still recording which command versions the cluster "
             "supports; retry shortly"
@@ -142,18 +142,20 @@ class GroupMachine(Sessions):
 
     @property
     def _allowed_version(self) -> int:
-        return COMMANDS_VERSION if self.is_upgraded() else OLDER_COMMANDS_VERSION
+        return self.allowed_version()
 
     def mark(self, version: int) -> bytes:
         """Returns the version marker that raises the log's command version to `version`.
 
-        A marker for the previous release's version leaves the state machine's own version unchanged.
+        A marker for the version of an earlier release does not enable any command that the state machine lacked in that release.
         """
+        newest = self._newest_machine_version
         if version == COMMANDS_VERSION:
-            return version_mark(version, self._newest_machine_version)
-        # If the log has no version marker yet, use the version that the state machine had in the older release, if it declares one.
-        older: int = getattr(self.inner, "older_version", self._newest_machine_version)
-        return version_mark(version, self._machine_version if self.version else older)
+            return version_mark(version, newest)
+        if getattr(self.inner, "follows_commands_version", False):
+            return version_mark(version, min(version, newest))
+        # The version that another state machine had in the earlier release is known only from the log.
+        return version_mark(version, self._machine_version if self.version else newest)
 
     def _wanted(self) -> Iterator[bytes]:
         """Yields the control commands that the leader still needs to propose: a version marker, or the creation of service groups."""
@@ -162,7 +164,7 @@ class GroupMachine(Sessions):
             yield self.mark(allowed)
             return
         for group in self._service_groups:
-            if group not in self.created_groups and (is_newest or group in OLDER_OWN_GROUPS):
+            if group not in self.created_groups and version_of_group(group) <= self.version:
                 yield create_group_envelope(group, self._members())
 
     def _apply_control(self, kind: int, index: int, data: bytes) -> bytes:
@@ -201,8 +203,7 @@ class GroupMachine(Sessions):
         self.version, self._machine_version = version, machine_version
         if self._versioned is not None:
             self._versioned.version = machine_version
-        if version == COMMANDS_VERSION:
-            self.on_upgraded()
+        self.on_version(version)
 
     @property
     def _newest_machine_version(self) -> int:

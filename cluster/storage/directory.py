@@ -29,19 +29,22 @@ from random import Random, SystemRandom
 from typing import NamedTuple
 from zlib import crc32
 
+from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION
 from quorate.cluster.storage.errors import DamagedDirectory, DirectoryInUse, NewerFormat, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles, make_directory, read_file, replace_file
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
-FORMAT = 3
-"""The format version of the data directory.
+FORMAT = 4
+"""The newest format version of the data directory.
 
 - 1: The log has no command versions, and there is no groups.json. Such a directory is opened as it is and becomes format 2.
-- 3: The files are the same as in format 2, but the cluster has finished its upgrade, so the older release refuses to open them.
+- 2 to 4: The files are the same, but each format allows a newer command version in the logs (`FORMATS`). A release that cannot read those
+  commands therefore refuses to open the directory.
 """
-OLDER_FORMAT = 2
+FORMATS = {1: 2, 2: 3, 3: FORMAT}
+"""Maps each command version (cluster/replicated_log.py) to the format of a directory whose logs are allowed to use that version."""
 
 BACKUP_SEPARATOR = "@"
 """In a storage id, this separator precedes the identifier of the backup that the disk was restored from."""
@@ -92,6 +95,12 @@ class DataDirectory:
         the id yet.
         """
         return cluster_id_of(self.bootstrap) if self.bootstrap is not None else str(self._identity.get("cluster_id", ""))
+
+    @property
+    def commands_version(self) -> int:
+        """The newest command version that the logs in this directory are allowed to use."""
+        stored = self._identity.get("format")
+        return next((version for version, format in FORMATS.items() if format == stored), FIRST_COMMANDS_VERSION)
 
     @property
     def is_upgraded(self) -> bool:
@@ -201,8 +210,9 @@ class DataDirectory:
         assert not self.cluster_id, self.cluster_id
         self._amend_identity(cluster_id=cluster_id)
 
-    def record_upgraded(self) -> None:
-        self._amend_identity(format=FORMAT)
+    def record_commands_version(self, version: int) -> None:
+        """Durably raises the directory's format, so that the logs are allowed to use this command version. The format is never lowered."""
+        self._amend_identity(format=FORMATS[max(version, self.commands_version)])
 
     def record_addresses(self, addresses: str) -> bool:
         """Records the node's current addresses. Returns True if the node has ever been started with different addresses."""
@@ -311,7 +321,7 @@ class DataDirectory:
                 )
             self._sync_parent()
             self.storage = self._rng.randbytes(16).hex()
-            self._amend_identity(format=OLDER_FORMAT, cluster=cluster, engine=engine, node=node, storage=self.storage)
+            self._amend_identity(format=FORMATS[FIRST_COMMANDS_VERSION], cluster=cluster, engine=engine, node=node, storage=self.storage)
             return
         for name, ours in (("cluster", cluster), ("engine", engine), ("node", node)):
             theirs = _text(identity, name, path)
@@ -327,8 +337,7 @@ class DataDirectory:
                 storage=f"{self._rng.randbytes(16).hex()}{START_TIME_SEPARATOR}{unix_ms}{BACKUP_SEPARATOR}{identity['backup']}"
             )
         self.storage = _text(self._identity, "storage", path)
-        if not self.is_upgraded:
-            self._amend_identity(format=OLDER_FORMAT)
+        self.record_commands_version(FIRST_COMMANDS_VERSION)
 
     def _sync_parent(self) -> None:
         """Syncs the parent directory. An earlier start might have created the data directory without making its directory entry durable."""

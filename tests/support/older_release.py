@@ -9,12 +9,11 @@ import pytest
 from tests.support.packages import describe
 from tests.support.paths import ROOT
 
-COMMIT = "512c06d"
 LATEST_RELEASE = "29d1e7e"
 PARTS = ("pyproject.toml", "quorate", "cluster", "primitives", "protocols", "transactions")
 
 
-def extract_older_release(folder: Path, *parts: str, commit: str = COMMIT) -> None:
+def extract_older_release(folder: Path, *parts: str, commit: str = LATEST_RELEASE) -> None:
     """All of it, unless parts are named."""
     archive = subprocess.run(["git", "archive", commit, *parts], cwd=ROOT, capture_output=True)
     if archive.returncode:
@@ -23,7 +22,7 @@ def extract_older_release(folder: Path, *parts: str, commit: str = COMMIT) -> No
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
 
 
-def install_older_release(folder: Path, commit: str = COMMIT) -> dict[str, str]:
+def install_older_release(folder: Path, commit: str = LATEST_RELEASE) -> dict[str, str]:
     """The environment in which Python finds it before this one."""
     extract_older_release(folder, *PARTS, commit=commit)
     project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["project"]

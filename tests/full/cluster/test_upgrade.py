@@ -7,7 +7,7 @@ import pytest
 
 from quorate import ChangeRefused, connect
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDER_OWN_GROUPS
+from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
 from tests.support.older_release import install_older_release
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until
@@ -43,14 +43,14 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
             await client.group(group).snapshot(cluster.client_address(name))
         await asyncio.to_thread(cluster.stop, name)
         cluster.start(name, environment=release)
-        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), f"{name} takes part", blocking=True)
+        await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), f"{name} takes part", blocking=True)
         await until(lambda: cluster.leader() == name or not quorate("leader", "transfer", name).code, f"{name} leads", blocking=True)
         await client.put("leader", name)  # so that this client knows it
         await load.progress(50)
 
     with LocalCluster.create(tmp_path, engine=engine, settings={"log": {"segment_mib": 1}}) as cluster:
         cluster.start(environment=older)
-        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
+        await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, Workload(cluster.endpoints, writers=2, readers=1) as load:
             assert 5 == (await asyncio.to_thread(quorate, "upgrade", "finish")).code
             await restart("n1")
@@ -67,7 +67,7 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
 
             assert {"finished": True} == await asyncio.to_thread(quorate.json, "upgrade", "finish")
             await until(
-                lambda: ["finished"] * 3 == states(quorate) and hosts(cluster, *OLDER_OWN_GROUPS), "all have finished", blocking=True
+                lambda: ["finished"] * 3 == states(quorate) and hosts(cluster, *FIRST_OWN_GROUPS), "all have finished", blocking=True
             )
             await load.progress(50)
             assert load.writers == len(load.counters), "a write failed"
@@ -83,6 +83,6 @@ async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path
     with LocalCluster.create(tmp_path, nodes=2) as cluster:
         cluster.start("n1", environment=older)
         cluster.start("n2")
-        await until(lambda: hosts(cluster, *OLDER_OWN_GROUPS), "both serve", patience_s=90, blocking=True)
+        await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "both serve", patience_s=90, blocking=True)
 
         assert ["older release", "may go back"] == states(Terminal(tmp_path))

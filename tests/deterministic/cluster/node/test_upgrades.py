@@ -5,7 +5,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, OLDER_COMMANDS_VERSION, OLDER_OWN_GROUPS
+from quorate.cluster.kv_api.commands import encode, lease_grant_to
+from quorate.cluster.kv_api.decoding import decode_lease_grant
+from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS, OLDER_COMMANDS_VERSION
 from quorate.errors import ChangeRefused, Unavailable
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
@@ -14,15 +16,16 @@ from tests.deterministic.cluster.node.steps import GROUP, LIMIT, do, install_wor
 
 
 @contextmanager
-def unfinished_cluster(settings: RunSettings) -> Iterator[SimulatedCluster]:
-    """Its directories are as the older release leaves them when it has formed a cluster."""
+def unfinished_cluster(settings: RunSettings, version: int = FIRST_COMMANDS_VERSION) -> Iterator[SimulatedCluster]:
+    """Starts a cluster on the directories that a release with this command version leaves when it has formed a cluster."""
     with SimulatedCluster(1, settings) as cluster:
         with ExitStack() as stack:
             first = {name: stack.enter_context(opened(host)) for name, host in cluster.hosts.items() if not host.config.join}
             for directory in first.values():
+                directory.record_commands_version(version)
                 directory.record_bootstrap(cluster.hosts["n1"].config.configuration({name: its.storage for name, its in first.items()}))
         cluster.start()
-        older = {(group, OLDER_COMMANDS_VERSION) for group in (DEFAULT_GROUP, *OLDER_OWN_GROUPS)}
+        older = {(group, version) for group in (DEFAULT_GROUP, *FIRST_OWN_GROUPS)}
         assert cluster.run_until(lambda: older <= versions(cluster), LIMIT)
         yield cluster
 
@@ -37,11 +40,11 @@ def test_nothing_new_is_written_until_the_upgrade_is_finished_with_all_members(i
     with unfinished_cluster(RunSettings(engine=engine)) as cluster:
         client, _ = cluster.client("c1")
         cluster.hosts["n3"].crash(power_loss=False)
-        with pytest.raises(Unavailable, match=f"group '{GROUP}' is new.*`quorate upgrade finish`"):
+        with pytest.raises(Unavailable, match=f"group '{GROUP}' cannot be created yet.*`quorate upgrade finish`"):
             do(cluster, client.group(GROUP).propose(b"word", timeout=2))
         with pytest.raises(ChangeRefused, match="n3 is not connected"):
             do(cluster, client.call("finish_upgrade"))
-        assert {(group, OLDER_COMMANDS_VERSION) for group in (DEFAULT_GROUP, *OLDER_OWN_GROUPS)} == versions(cluster)
+        assert {(group, FIRST_COMMANDS_VERSION) for group in (DEFAULT_GROUP, *FIRST_OWN_GROUPS)} == versions(cluster)
         assert {False} == told(cluster, "upgrade_finished")
         cluster.hosts["n3"].start()
         cluster.run_for(SECOND)
@@ -53,6 +56,22 @@ def test_nothing_new_is_written_until_the_upgrade_is_finished_with_all_members(i
         assert cluster.run_until(lambda: is_quiet(cluster) and newest == versions(cluster), LIMIT)
         assert {True} == told(cluster, "upgrade_finished")
         do(cluster, client.call("finish_upgrade"))
+
+
+def test_a_cluster_of_the_previous_release_keeps_its_version_and_its_features_until_the_finish(install_words) -> None:  # noqa: F811
+    install_words()
+    with unfinished_cluster(RunSettings(nodes=1, joining=1), OLDER_COMMANDS_VERSION) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
+        do(cluster, client.group(GROUP).propose(b"word", timeout=20))
+        decode_lease_grant(do(cluster, client.propose(encode(lease_grant_to(b"an owner", 60_000, id=0)), timeout=20)))
+        assert cluster.run_until(lambda: is_quiet(cluster) and 2 == len([*cluster.replicas()]), LIMIT)
+
+        assert {OLDER_COMMANDS_VERSION} == {version for _, version in versions(cluster)}
+        assert {OLDER_COMMANDS_VERSION} == {host.node.opened.directory.commands_version for host in cluster.hosts.values()}
+        assert {False} == told(cluster, "upgrade_finished")
+        do(cluster, client.call("finish_upgrade"))
+        assert cluster.run_until(lambda: {COMMANDS_VERSION} == {version for _, version in versions(cluster)}, LIMIT)
 
 
 def test_a_new_cluster_is_finished_and_who_joins_it_learns_that_and_its_id_for_good() -> None:

@@ -4,6 +4,7 @@ import pytest
 
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import PROTOCOL_VERSION, Hello, from_row, to_row
+from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, Member
 
@@ -37,7 +38,7 @@ def test_a_known_member_with_its_own_disk_is_let_in() -> None:
 @pytest.mark.parametrize(
     ("changes", "both_sides"),
     [
-        ({"protocol": 9}, ["protocol 9", f"speaks 5 to {PROTOCOL_VERSION}"]),
+        ({"protocol": 9}, ["protocol 9", f"speaks 6 to {PROTOCOL_VERSION}"]),
         ({"cluster": "other"}, ["'other'", "'demo'"]),
         ({"engine": "zab"}, ["n2 runs the engine zab", "n1 runs raft"]),
         ({"destination": "n3"}, ["n3", "but reached n1"]),
@@ -142,22 +143,31 @@ def test_the_highest_common_version_is_spoken_and_the_older_one_only_until_the_u
     node = identity()
     later = from_row(Hello, [*to_row(hello(protocol=PROTOCOL_VERSION + 1, oldest_protocol=PROTOCOL_VERSION)), "a later field"])
     assert PROTOCOL_VERSION == node.welcome(later).protocol
-    assert ["disk-1", b"", False] == to_row(node.welcome(hello(protocol=5)))
-    assert 10 == len(to_row(node.hello_to("n2", 5)))
-
-    node.is_upgraded = True
-    with pytest.raises(BadRequest, match="has finished its upgrade"):
+    assert 6 == node.welcome(hello(protocol=6, oldest_protocol=5)).protocol
+    with pytest.raises(BadRequest, match="only two consecutive releases"):
         node.welcome(hello(protocol=5))
+
+    node.commands_version = COMMANDS_VERSION
+    with pytest.raises(BadRequest, match="has finished its upgrade"):
+        node.welcome(hello(protocol=6))
 
 
 @pytest.mark.parametrize("source", ["n2", "n4"])
-@pytest.mark.parametrize("its", [{"cluster_id": "old"}, {"cluster_id": ""}, {"protocol": 5}])
+@pytest.mark.parametrize("its", [{"cluster_id": "old"}, {"cluster_id": ""}, {"protocol": 6}, {"protocol": 5}])
 def test_no_later_configuration_lets_a_node_of_the_old_cluster_into_the_restored_one(source: str, its: dict[str, object]) -> None:
     restored = identity()
-    restored.cluster_id, restored.is_upgraded = "new", True
+    restored.cluster_id, restored.commands_version = "new", COMMANDS_VERSION
 
     with pytest.raises(BadRequest, match=f"quorate member replace {source}"):
         restored.welcome(hello(source=source, storage="disk-9", claim=[7, 99], **its))
+
+
+def test_a_member_of_an_unknown_cluster_is_refused_during_a_rolling_upgrade() -> None:
+    node = identity()
+    node.cluster_id, node.commands_version = "ours", OLDER_COMMANDS_VERSION
+
+    with pytest.raises(BadRequest, match="appears to belong to another cluster"):
+        node.welcome(hello(source="n4", storage="disk-9", claim=[7, 99]))
 
 
 def test_the_cluster_id_is_learned_from_a_member_alone() -> None:

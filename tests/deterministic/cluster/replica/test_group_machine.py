@@ -139,13 +139,22 @@ def test_a_command_of_this_release_waits_for_its_mark() -> None:
 
 def test_a_newer_version_of_the_machine_waits_for_the_end_of_the_upgrade() -> None:
     machine = GroupMachine(NextRelease())
-    machine.is_upgraded = lambda: False
-    older = version_mark(OLDER_COMMANDS_VERSION, KEYS_VERSION)
+    machine.allowed_version = lambda: OLDER_COMMANDS_VERSION
+    older = version_mark(OLDER_COMMANDS_VERSION, OLDER_COMMANDS_VERSION)
     machine.apply(entry(1, older))
 
     assert ([], [older]) == (list(machine.due(0, 1)), list(machine.opening(0, 2)))
     with pytest.raises(BadRequest, match="quorate upgrade finish"):
         machine.check(plain(UNKNOWN))
+
+
+@pytest.mark.parametrize(("logged", "allowed"), [(0, 1), (0, 2), (1, 2)])
+def test_a_marker_for_an_earlier_release_enables_exactly_the_key_value_commands_of_that_release(logged: int, allowed: int) -> None:
+    machine = GroupMachine(NextRelease())
+    machine.allowed_version = lambda: allowed
+    machine.apply(entry(1, version_mark(logged, logged)))
+
+    assert [version_mark(allowed, allowed)] == list(machine.due(0, 1))
 
 
 def test_the_leader_marks_the_log_then_founds_what_is_missing_with_the_members_of_that_moment() -> None:

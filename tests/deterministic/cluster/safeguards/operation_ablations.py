@@ -13,7 +13,7 @@ from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica import group_machine
 from quorate.cluster.replica.group_machine import GroupMachine
-from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_OWN_GROUPS
+from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.cluster.storage import directory
 from quorate.cluster.storage.directory import BACKUP_SEPARATOR
 from tests.deterministic.cluster.safeguards import backup_ablations, disk_ablations, gossip_ablations
@@ -30,7 +30,7 @@ from tests.deterministic.cluster.safeguards.restore_campaigns import (
     only_one_backup_forms,
     used_directories_stay,
 )
-from tests.deterministic.cluster.safeguards.upgrade_campaign import NEW_GROUP, nothing_new_before_finish
+from tests.deterministic.cluster.safeguards.upgrade_campaign import nothing_new_before_finish
 from tests.support.cluster.safeguards.campaign import Ablation
 
 _find, _observe = MemberDiscovery.find, Deadlines._observe
@@ -106,7 +106,7 @@ ABLATIONS = {
     nothing_new_before_finish: {
         "MarksAtOnce": Ablation([GroupMachine], "_allowed_version", COMMANDS_VERSION, 0, "new version"),
         "TakesNewCommands": Ablation([GroupMachine], "_refuse", lambda *_: None, 0, "new command"),
-        "FoundsNewGroups": Ablation([group_machine], "OLDER_OWN_GROUPS", (*OLDER_OWN_GROUPS, NEW_GROUP), 0, "new group"),
+        "FoundsNewGroups": Ablation([group_machine], "version_of_group", lambda _: 0, 0, "new group"),
         "FinishesWithoutAll": Ablation([Upgrade], "_check_members", lambda *_: None, 0, "finished without a member"),
     },
     **gossip_ablations.ABLATIONS,

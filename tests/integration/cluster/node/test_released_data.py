@@ -41,7 +41,7 @@ def test_its_log_gives_the_same_state_though_it_holds_an_unknown_command(tmp_pat
 async def test_a_node_goes_on_with_it_and_raises_its_format_when_the_upgrade_is_finished(tmp_path: Path, fixture: str) -> None:
     shutil.copytree(RELEASED.with_name(fixture) / "data", tmp_path / "data")
     config = alone(tmp_path, cluster="released", groups=["orders"])
-    for stored_format in (2, 3):
+    for stored_format in (2, 4):
         async with running(config) as n1, connect(config.client.listen) as client:
             values = [await client.get("before"), await client.get("after"), await client.group("orders").get("order")]
             await client.put("new", "1")

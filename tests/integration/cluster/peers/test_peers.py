@@ -119,7 +119,7 @@ async def test_a_peer_of_another_version_is_told_both_whatever_else_its_hello_sa
     reader, _ = await dialled(node, [0, 0, "hello", [99, "and", {"more": "fields"}]])
     answer = str(msgpack.unpackb(await reader.read()))
 
-    assert "protocol 99" in answer and f"speaks 5 to {PROTOCOL_VERSION}" in answer, answer
+    assert "protocol 99" in answer and f"speaks 6 to {PROTOCOL_VERSION}" in answer, answer
 
 
 async def test_who_connects_and_says_nothing_is_sent_away(nodes: dict[NodeId, Node]) -> None:
@@ -320,7 +320,7 @@ async def test_a_connection_that_ends_before_anybody_awaits_its_welcome_logs_not
     """As when the dial is cancelled just after the connection was made."""
     logged: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["message"]))
-    stream = PeerOutbound(Node("n1").identity, "n2", PROTOCOL_VERSION, None)
+    stream = PeerOutbound(Node("n1").identity, "n2", None)
     stream.connection_lost(None)
     assert stream.welcomed.done()
     del stream
