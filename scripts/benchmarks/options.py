@@ -20,6 +20,9 @@ LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
 """The clients of other systems that are included in the lock benchmarks."""
 PEER_CLIENTS = {"separate-write": ("etcd", "zookeeper")} | dict.fromkeys(QUORATE_OPS, ())
 """The clients of other systems that support an operation, for each operation that not all of them support."""
+WORKLOADS = ("quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at", "saga", "empty-saga")
+"""The default workloads of --transactions. benchmarks/transactions.py describes them."""
+DBOS_WORKLOADS = ("dbos", "empty-dbos")
 IN_FLIGHT_MAX = 4096
 KILL_AT_S = 4.0
 FAILOVER_S = 16.0
@@ -48,6 +51,7 @@ examples:
   scripts/bench --engines zab,kraft,multipaxos --ops write --in-flight 64,256     compare other engines with Raft
   scripts/bench --quick --baseline ../baseline           compare this checkout with another one
   scripts/bench --transactions --in-flight 1,16,64       compare two-phase commit on PostgreSQL with its upper bound
+  scripts/bench --transactions --workloads saga,dbos --in-flight 1,16      compare a two-step saga with a DBOS workflow
   scripts/bench --locks --against etcd,zookeeper,redis --in-flight 1,16,64,128    measure lock throughput and handover latency
   scripts/bench --local                                  compare in-process primitives with libraries from PyPI; takes 30 seconds
   scripts/bench --state --soak 600                       measure memory, restarts and snapshots of a million keys; count elections
@@ -74,6 +78,7 @@ class Options:
     state_keys: int
     soak_s: float
     transactions: bool
+    workloads: list[str]
     local: bool
     json: Path | None
     data: Path | None
@@ -159,6 +164,13 @@ def parse(words: list[str]) -> Options:
         help="measure only distributed transactions and their failover, on a temporary PostgreSQL server",
     )
     add(
+        "--workloads",
+        type=_names((*WORKLOADS, *DBOS_WORKLOADS)),
+        metavar="LIST",
+        help=f"what --transactions measures: {', '.join((*WORKLOADS, *DBOS_WORKLOADS))} (default: all but the last two, which install "
+        "DBOS from PyPI); failover is measured only with quorate",
+    )
+    add(
         "--local",
         action="store_true",
         help="compare only the in-process rate limiters, circuit breakers and hashing with libraries from PyPI",
@@ -176,6 +188,8 @@ def parse(words: list[str]) -> Options:
         parser.error("--only-peers cannot be combined with --engines")
     if given.baseline and (given.only_peers or given.transactions or given.local or given.state or given.soak):
         parser.error("--baseline cannot be combined with --only-peers, --transactions, --local, --state or --soak")
+    if given.workloads and not given.transactions:
+        parser.error("--workloads requires --transactions")
     if given.data is not None and not given.data.is_dir():
         parser.error(f"--data must be an existing directory, got {given.data}")
     if given.locks and given.ops:
@@ -208,6 +222,7 @@ def parse(words: list[str]) -> Options:
         state_keys=given.state_keys,
         soak_s=given.soak,
         transactions=given.transactions,
+        workloads=given.workloads or list(WORKLOADS),
         local=given.local,
         json=given.json,
         data=given.data,

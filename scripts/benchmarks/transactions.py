@@ -13,14 +13,27 @@ Three variants use only the cluster:
     decisions  transactions that are only registered and decided
     puts       plain writes
 
-The last three run the UPDATE in one database:
+Three run the UPDATE in one database:
 
     update     in a local transaction
     images     with the row read before and after it, in three statements, without an undo record or a global lock
     at         in AT mode, with row images, an undo record, a global lock and a decision
+
+The last four run a saga of two steps, one after the other, with a compensation. DBOS runs in its own process and virtual environment:
+
+    saga        the UPDATE in each database as a TCC action. Each step is registered on a majority of three nodes before it runs, and
+                commits together with a row that makes it take effect once. The decision is replicated too.
+    dbos        the same steps as transactions of a DBOS workflow. Each step commits together with such a row. The start of the workflow,
+                the result of each step and the end are committed in a third database on the same server, which has no replica.
+    empty-saga  steps that do nothing, which shows the cost of the coordinator alone
+    empty-dbos  the same for DBOS
+
+Every write of both systems is synced to disk before the saga returns, except for Quorate's final report that the branches have finished.
+After a crash of the application, Quorate compensates an undecided saga, whereas DBOS resumes it.
 """
 
 import asyncio
+import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
@@ -36,8 +49,9 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from benchmarks.cluster import MEMBERS, Row, longest_gap_ms
-from benchmarks.options import Options
-from benchmarks.processes import BenchError, Children
+from benchmarks.options import DBOS_WORKLOADS, Options
+from benchmarks.peers import LOAD, python_with
+from benchmarks.processes import BenchError, Children, LoadGenerator
 from benchmarks.quorate_cluster import Quorate
 from benchmarks.results import Results
 from quorate import QuorateError, connect
@@ -46,7 +60,15 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.quantiles import quantile
 from quorate.testkit import closed_loop
 from quorate.testkit.comparison.transactions.observations import AccountObserver
-from quorate.testkit.comparison.transactions.transfers import AtTransfers, Transfers, TwoPhaseTransfers, UncoordinatedTransfers, deposit
+from quorate.testkit.comparison.transactions.transfers import (
+    AtTransfers,
+    Leg,
+    SagaTransfers,
+    Transfers,
+    TwoPhaseTransfers,
+    UncoordinatedTransfers,
+    deposit,
+)
 from quorate.testkit.databases import servers
 from quorate.transactions import Coordinator, Database, Outcome, RolledBack
 from quorate.transactions.log import CoordinatorLog
@@ -56,10 +78,15 @@ from quorate.transactions.sql.dialect import CONNECTIONS_MAX
 ACCOUNTS = 10_000
 """The number of accounts. It is large enough that two transactions rarely contend for a row."""
 IMAGE = text("SELECT id, balance, held FROM account WHERE id = :account FOR UPDATE")
-SYSTEMS = "quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at"
+DBOS = ("dbos==3.4.0",)
+"""The version is pinned so that later runs compare with the same release."""
+DBOS_START_TIMEOUT_S = 60.0
 TARGETS = (
     ("quorate", "one-put", 16, 0.9),
     ("quorate", "one-put", 64, 0.9),
+    ("quorate", "local", 16, 0.65),
+    ("at", "update", 16, 0.45),
+    *((saga, workflow, in_flight, 1.0) for saga, workflow in (("saga", "dbos"), ("empty-saga", "empty-dbos")) for in_flight in (1, 16)),
     ("decisions", "puts", 64, 1 / 3),
     ("keys", "puts", 64, 0.1),
 )
@@ -119,8 +146,16 @@ class LocalSessions(UncoordinatedTransfers):
             yield session
 
 
+async def first_step(account: int, cents: int) -> None:
+    pass
+
+
+async def second_step(account: int, cents: int) -> None:
+    pass
+
+
 class Load:
-    """Provides the operation to measure for each of the variants in `SYSTEMS`."""
+    """Provides the operation to measure for each variant that runs in this process."""
 
     def __init__(self, client: Client, urls: Sequence[str]) -> None:
         self._client = client
@@ -129,6 +164,9 @@ class Load:
         self._coordinators = self._tx, memory, one_put
         self._xa, self._automatic = TwoPhaseTransfers(self._tx, *urls), AtTransfers(self._tx, *urls)
         engines = self._xa.bank.engine, self._xa.shop.engine
+        saga, empty_steps = SagaTransfers(self._tx, *engines), [self._tx.action(step) for step in (first_step, second_step)]
+        for step in empty_steps:
+            step.cancel(first_step)
         self._plain = create_async_engine(urls[0], pool_size=CONNECTIONS_MAX, max_overflow=0)
         """A SQLAlchemy engine without the event listeners that a `Coordinator` installs."""
         self.added = 0
@@ -146,6 +184,8 @@ class Load:
             "update": self._update,
             "images": self._images,
             "at": self._at,
+            "saga": partial(self._saga, saga.debit, saga.credit),
+            "empty-saga": partial(self._saga, *empty_steps),
         }
 
     async def open(self, running: AsyncExitStack) -> None:
@@ -160,6 +200,11 @@ class Load:
         """Makes one transfer between accounts, running its two updates concurrently."""
         async with transfers.begin():
             await asyncio.gather(transfers.debit(self._account(), 1), transfers.credit(self._account(), 1))
+
+    async def _saga(self, debit: Leg, credit: Leg) -> None:
+        async with self._tx.begin():
+            await debit(self._account(), 1)
+            await credit(self._account(), 1)
 
     async def _keys(self) -> None:
         """Writes one key in each group. Retries after a conflict with another transaction, as an application would."""
@@ -208,6 +253,19 @@ async def cell(work: Callable[[], Awaitable[object]], in_flight: int, warm_s: fl
     return {"ops_per_s": round(driver.rate(), 1), "p50_ms": p50, "p99_ms": p99}
 
 
+async def start_dbos(server: servers.Server, urls: Sequence[str], children: Children, log: Path) -> LoadGenerator:
+    """Starts the DBOS application on the same accounts, with its system database on the same server."""
+    databases = [server.url(await server.new_database(), "psycopg"), *(url.replace("+asyncpg", "+psycopg") for url in urls)]
+    python = await asyncio.to_thread(python_with, DBOS)
+    return LoadGenerator(children.spawn([python, LOAD / "dbos_load.py", *databases, str(ACCOUNTS)], log, piped=True), "dbos", log)
+
+
+async def dbos_cell(dbos: LoadGenerator, system: str, in_flight: int, warm_s: float, measured_s: float) -> Row:
+    lines = dbos.request(system, in_flight, warm_s, measured_s, timeout_s=warm_s + measured_s + DBOS_START_TIMEOUT_S)
+    row: Row = json.loads((await asyncio.to_thread(list, lines))[-1])
+    return row
+
+
 async def failover(load: Load, cluster: Quorate, client: Client) -> Row:
     """Kills the coordinator's leader with SIGKILL under load, and measures the longest interval without a completed transaction."""
     driver = closed_loop.Driver(QuorateError)
@@ -235,16 +293,22 @@ async def _measure(options: Options, data: Path, children: Children, emit: Calla
         observer = await running.enter_async_context(aclosing(await AccountObserver.create(server, ACCOUNTS)))
         load = Load(client, observer.urls)
         await load.open(running)
-        for work in load.works.values():
-            await cell(work, 16, 0, options.durations.warm)
+        cells = {system: partial(cell, work) for system, work in load.works.items()}
+        systems = options.workloads
+        if not set(systems).isdisjoint(DBOS_WORKLOADS):
+            dbos = await start_dbos(server, observer.urls, children, data / "client-dbos.log")
+            running.callback(children.end, dbos.child)
+            cells |= {system: partial(dbos_cell, dbos, system) for system in DBOS_WORKLOADS}
+        for system in systems:
+            await cells[system](16, 0, options.durations.warm)
         for round_ in range(options.rounds):
-            turn = round_ % len(SYSTEMS)
+            turn = round_ % len(systems)
             for in_flight in options.in_flight:
-                for system in SYSTEMS[turn:] + SYSTEMS[:turn]:
+                for system in systems[turn:] + systems[:turn]:
                     progress(f"round {round_ + 1}: {system} at {in_flight} in flight")
-                    row = await cell(load.works[system], in_flight, options.durations.warm / 4, options.durations.measured)
+                    row = await cells[system](in_flight, options.durations.warm / 4, options.durations.measured)
                     emit({"system": system, "op": "transactions", "in_flight": in_flight, "round": round_} | row)
-        for trial in range(options.trials if "failover" in options.ops else 0):
+        for trial in range(options.trials if "failover" in options.ops and "quorate" in systems else 0):
             progress(f"failover {trial + 1}")
             emit({"system": "quorate", "op": "transactions-failover", "round": trial} | await failover(load, cluster, client))
         await asyncio.sleep(2)
@@ -278,10 +342,11 @@ def report(rows: Sequence[Row]) -> None:
         "system", "in flight", "per second", "p50 ms", "p99 ms", "quorate / system", title="Transactions over two PostgreSQL databases"
     )
     for in_flight in results.in_flight("transactions"):
-        for system in SYSTEMS:
+        for system in results.systems("transactions"):
             cells = results.rows(op="transactions", system=system, in_flight=in_flight)
             if all(rates := results.values("ops_per_s", cells)):
-                ratio = "" if system == "quorate" else f"{median(ratio_of('quorate', system, in_flight)):.2f}"
+                ratios = ratio_of("quorate", system, in_flight)
+                ratio = f"{median(ratios):.2f}" if ratios and system != "quorate" else ""
                 times = (f"{median(results.values(field, cells)):,.2f}" for field in ("p50_ms", "p99_ms"))
                 table.add_row(system, str(in_flight), f"{median(rates):,.0f}", *times, ratio)
         table.add_section()

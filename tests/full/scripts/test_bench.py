@@ -28,3 +28,15 @@ def test_a_short_run_writes_a_row_for_each_cell_and_finds_every_write_again(tmp_
     assert 0 == rows[-1]["lost"]
     assert rows[-1]["acknowledged"] > rows[-1]["keys"] == 10_000
     assert [] == os.listdir(data)
+
+
+def test_sagas_take_turns_with_dbos_workflows_and_lose_no_money(tmp_path: Path) -> None:
+    file, systems = tmp_path / "rows.json", ["saga", "dbos", "empty-saga", "empty-dbos"]
+    words = "--quick", "--in-flight", "2", "--secs", "0.5", "--rounds", "2", "--json", file
+    done = bench("--transactions", "--workloads", ",".join(systems), *words)
+    assert done.returncode == 0, done.stderr
+    _, *cells, check = [json.loads(line) for line in file.read_text().splitlines()]
+
+    assert [*systems, *systems[1:], systems[0]] == [row["system"] for row in cells]
+    assert min(row["ops_per_s"] for row in cells) > 0
+    assert (0, 0) == (check["money_made_or_lost"], check["still_prepared"])

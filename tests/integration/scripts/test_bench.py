@@ -142,3 +142,11 @@ async def test_a_contest_measures_each_library_in_each_round_and_tells_whether_t
 
     assert [(0, "quorate"), (0, "theirs"), (1, "theirs"), (1, "quorate")] == [(row["round"], row["system"]) for row in rows]
     assert re.search(r"SLOW: [\d.]+ times as fast as the best library \(expected at least 1000\)", capsys.readouterr().out)
+
+
+def test_dbos_is_measured_only_on_request(capsys: pytest.CaptureFixture[str]) -> None:
+    assert {"saga"} == {"saga", "dbos"} & set(options.parse(["--transactions"]).workloads)
+    assert ["saga", "dbos"] == options.parse(["--transactions", "--workloads", "saga,dbos"]).workloads
+    with pytest.raises(SystemExit):
+        options.parse(["--workloads", "saga,dbos"])
+    assert "--workloads requires --transactions" in capsys.readouterr().err
