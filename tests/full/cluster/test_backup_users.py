@@ -12,7 +12,7 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from tests.support.documentation.tours import Tour
-from tests.support.older_release import LATEST_RELEASE, install_older_release
+from tests.support.older_release import install_older_release
 
 pytestmark = [pytest.mark.timeout(300)]
 
@@ -80,7 +80,7 @@ def test_secrets_are_not_written_to_a_terminal(cluster: LocalCluster, tmp_path: 
 
 
 def test_backups_work_across_the_last_release(cluster: LocalCluster, tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older", LATEST_RELEASE)
+    older = install_older_release(tmp_path / "older")
     tour = start_with_a_user(cluster, tmp_path, older)
     old_command = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cluster.cli.main"
     tour.run(f"quorate put x 1 && quorate backup new && {old_command} backup old && {old_command} backup verify new", codes=[0])

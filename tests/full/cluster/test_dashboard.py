@@ -11,7 +11,7 @@ from quorate.primitives.coordination.lock_status import list_wait_queues
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster, wait_complete
-from tests.support.older_release import LATEST_RELEASE, install_older_release
+from tests.support.older_release import install_older_release
 from tests.support.waiting import until
 
 
@@ -72,7 +72,7 @@ async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_tra
 
 async def test_nodes_of_this_and_the_latest_release_show_each_other(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster") as cluster:
-        cluster.start("n2", "n3", environment=install_older_release(tmp_path / "release", LATEST_RELEASE))
+        cluster.start("n2", "n3", environment=install_older_release(tmp_path / "release"))
         cluster.start("n1")
         wait_complete(cluster)
         async with connect(cluster.endpoints, timeout=60) as client:

@@ -1,6 +1,12 @@
 """Rolling upgrades with the real code of the release before this one."""
 
 import asyncio
+import json
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -8,12 +14,31 @@ import pytest
 from quorate import ChangeRefused, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
+from tests.support.documentation.tours import Tour
 from tests.support.older_release import install_older_release
+from tests.support.paths import ROOT
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
+
+CONCURRENT_WRITES = 40
+OLDER_LOAD = """
+import asyncio, json, sys
+import quorate
+from tests.support.workload import Workload
+
+async def main():
+    async with Workload(sys.argv[1], writers=4, readers=1, place=1_000) as load:
+        await load.progress(1)
+        print(quorate.__file__, flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+        await load.progress(50)
+    print(json.dumps({"failed_count": len(load.counters) - load.writers, "violations": await load.verify()}))
+
+asyncio.run(main())
+"""
 
 
 @pytest.fixture
@@ -25,6 +50,10 @@ def states(quorate: Terminal) -> list[str]:
     return [member["state"] for member in quorate.json("upgrade", "status")["members"]]
 
 
+def formats(cluster: LocalCluster) -> list[int]:
+    return [json.loads((cluster.directory.data_path(name) / "identity.json").read_text())["format"] for name in cluster.names]
+
+
 def hosts(cluster: LocalCluster, *groups: str) -> bool:
     """Whether exactly these work on every node."""
     working = [
@@ -32,6 +61,27 @@ def hosts(cluster: LocalCluster, *groups: str) -> bool:
         for status in cluster.statuses().values()
     ]
     return all({DEFAULT_GROUP, *groups} == each for each in working)
+
+
+@asynccontextmanager
+async def older_load(endpoints: str, older: dict[str, str]) -> AsyncIterator[None]:
+    """Runs a workload with the client of the older release during the block, and then verifies it."""
+    environment = os.environ | older | {"PYTHONPATH": f"{older['PYTHONPATH']}{os.pathsep}{ROOT}"}
+    program = await asyncio.create_subprocess_exec(
+        sys.executable, "-P", "-c", OLDER_LOAD, endpoints, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    )
+    try:
+        assert (await program.stdout.readline()).decode().startswith(older["PYTHONPATH"])
+        yield
+        program.stdin.close()
+        report = await program.stdout.read()
+    except BaseException:
+        if program.returncode is None:
+            program.kill()
+        raise
+    finally:
+        await program.wait()
+    assert {"failed_count": 0, "violations": []} == json.loads(report)
 
 
 async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, older: dict[str, str]) -> None:
@@ -51,7 +101,11 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
     with LocalCluster.create(tmp_path, engine=engine, settings={"log": {"segment_mib": 1}}) as cluster:
         cluster.start(environment=older)
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the older release serves", patience_s=90, blocking=True)
-        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, Workload(cluster.endpoints, writers=2, readers=1) as load:
+        async with (
+            connect(cluster.endpoints, timeout=PATIENCE_S) as client,
+            Workload(cluster.endpoints, writers=4, readers=1) as load,
+            older_load(cluster.endpoints, older),
+        ):
             assert 5 == (await asyncio.to_thread(quorate, "upgrade", "finish")).code
             await restart("n1")
             assert ["may go back", "older release", "older release"] == await asyncio.to_thread(states, quorate)
@@ -76,7 +130,7 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
         cluster.kill("n1")
         cluster.start("n1", environment=older)
         await until(lambda: cluster.exit_code("n1") is not None, "the older release refuses the data", blocking=True)
-        assert "format version 3, this program knows up to 2" in cluster.log_path("n1").read_text()
+        assert "format version 4, this program knows up to 3" in cluster.log_path("n1").read_text()
 
 
 async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path: Path, older: dict[str, str]) -> None:
@@ -86,3 +140,69 @@ async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "both serve", patience_s=90, blocking=True)
 
         assert ["older release", "may go back"] == states(Terminal(tmp_path))
+        assert [3, 3] == formats(cluster)
+
+
+async def test_the_older_release_cannot_join_after_the_finish(tmp_path: Path, older: dict[str, str]) -> None:
+    with LocalCluster.create(tmp_path) as cluster:
+        cluster.start()
+        cluster.wait_ready(timeout_s=PATIENCE_S)
+        cluster.kill("n3")
+        cluster.wipe("n3")
+        cluster.start("n3", environment=older)
+
+        await until(lambda: "has finished its upgrade" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
+
+
+async def test_a_cluster_that_never_finished_its_last_upgrade_rolls_and_finishes_both(tmp_path: Path, older: dict[str, str]) -> None:
+    async def roll(release: dict[str, str]) -> None:
+        for name in cluster.names:
+            await asyncio.to_thread(cluster.stop, name)
+            cluster.start(name, environment=release)
+            await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), f"{name} takes part", patience_s=90, blocking=True)
+            await load.progress(20)
+
+    with LocalCluster.create(tmp_path / "nodes") as cluster:
+        cluster.start(environment=install_older_release(tmp_path / "oldest", "512c06d"))
+        await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the oldest release serves", patience_s=90, blocking=True)
+        async with Workload(cluster.endpoints, writers=4, readers=1) as load:
+            await roll(older)
+            await roll({})
+            assert [2, 2, 2] == formats(cluster)
+            assert {"finished": True} == await asyncio.to_thread(Terminal(tmp_path / "nodes").json, "upgrade", "finish")
+            await until(lambda: [4, 4, 4] == formats(cluster), "all have finished")
+            await load.progress(20)
+        assert [] == await load.verify()
+
+
+def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path: Path, older: dict[str, str]) -> None:
+    def start(release: dict[str, str]) -> None:
+        cluster.start(environment=release)
+        cluster.wait_ready(timeout_s=PATIENCE_S)
+
+    with LocalCluster.create(tmp_path / "nodes", nodes=1) as cluster:
+        cluster.secure()
+        tour, tls = Tour(tmp_path), cluster.directory.certificates_path
+        tour.environment |= {"QUORATE_ENDPOINTS": cluster.endpoints, "QUORATE_AUTHORITY": f"{tls}/authority.pem"}
+        tour.environment["QUORATE_CERTIFICATE"] = f"{tls}/admin.pem"
+        old_restore = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cluster.cli.main restore"
+        config = cluster.directory.config_path("n1")
+        start(older)
+        tour.run("quorate role allow ops operate", codes=[0])
+        cluster.stop("n1")
+        start({})
+        tour.run("quorate user add ada --role ops && quorate put x 1 && quorate backup before", codes=[0])
+        cluster.stop("n1")
+        start(older)
+        assert "ada" in tour.run("quorate user list", codes=[0])
+        cluster.stop("n1")
+        start({})
+        tour.run("quorate upgrade finish && quorate backup after", codes=[0])
+        cluster.stop("n1")
+        cluster.wipe("n1")
+
+        assert "version 3" in tour.run(f"! {old_restore} after --config {config}", codes=[0])
+        tour.run(f"{old_restore} before --config {config}", codes=[0])
+        start(older)
+        assert "1" == tour.run("quorate get x", codes=[0])
+        assert "ada" in tour.run("quorate user list", codes=[0])

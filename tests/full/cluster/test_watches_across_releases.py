@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.older_release import LATEST_RELEASE, install_older_release
+from tests.support.older_release import install_older_release
 
 PROGRAM = """
 import asyncio, sys
@@ -28,7 +28,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("older_side", ["client", "node"])
 def test_an_older_client_is_advanced_and_an_older_node_still_serves(tmp_path: Path, older_side: str) -> None:
-    older = install_older_release(tmp_path / "older", LATEST_RELEASE)
+    older = install_older_release(tmp_path / "older")
     with LocalCluster.create(tmp_path / "nodes", nodes=1) as cluster:
         cluster.start(environment=older if older_side == "node" else {})
         cluster.wait_ready()
