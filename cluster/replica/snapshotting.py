@@ -15,13 +15,19 @@ DURABLE_POLL_S = 0.001
 """The interval at which a pending snapshot checks whether the log is durable up to the snapshot's index."""
 RETRY_MS = 5_000
 """The delay before the next automatic snapshot, after a snapshot has failed or has been ignored by the core."""
+AUTOMATIC_COUNT_MAX = 4
+"""The maximum number of automatic snapshots that a node takes at a time.
+
+Each snapshot does one step in every iteration of the event loop. Groups with similar loads become due together, and a thousand steps in one
+iteration would delay the heartbeats for long enough to cause elections.
+"""
 
 
 class ReplicaSnapshots:
     """Takes, installs and transfers a replica's snapshots.
 
     `start` runs a coroutine in the node's task group. A snapshot is taken automatically once the log has grown by `snapshot_bytes`, or by
-    the size of the last snapshot if that is larger.
+    the size of the last snapshot if that is larger. An automatic snapshot first acquires `permits`, which all groups of a node share.
     """
 
     def __init__(
@@ -30,6 +36,7 @@ class ReplicaSnapshots:
         transport: Transport,
         start: Callable[[Coroutine[object, object, None]], object],
         snapshot_bytes: int,
+        permits: asyncio.Semaphore | None = None,
     ) -> None:
         self._store = store
         self._transfers = SnapshotTransfers(store, transport, start, lambda: self.newest)
@@ -39,6 +46,7 @@ class ReplicaSnapshots:
         """
         self._start = start
         self._snapshot_bytes = snapshot_bytes
+        self._permits = permits or asyncio.Semaphore()
         self._replica: Replica
         self._log = logger()
         self._logged_bytes = 0
@@ -119,7 +127,8 @@ class ReplicaSnapshots:
 
     async def _take_automatically(self, logged_bytes: int) -> None:
         try:
-            await self.take()
+            async with self._permits:
+                await self.take()
         except (ChangeRefused, Unavailable, StorageError, OSError) as error:
             self._failed_ms = self._now_ms
             self._logged_bytes += logged_bytes

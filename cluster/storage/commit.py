@@ -28,6 +28,9 @@ MERGE_BYTES_MAX = 4 << 20
 # The maximum number of live entries for which an active group's records are rewritten. Fast Paxos keeps its last few hundred slots even
 # after a snapshot. A group that has so few entries spread over many segments writes rarely, so a rewrite is likely to succeed.
 FEW_ENTRIES = 1_000
+# The entries that are copied when a segment starts may fill this fraction of it. Larger groups take a snapshot instead, because a snapshot
+# is written once, whereas a copy has to be copied again whenever its segment becomes the oldest.
+COPIED_SHARE = 1 / 8
 
 SYNC_MS_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 10_000)
 SYNC_NS_BOUNDS = tuple(round(ms * 1_000_000) for ms in SYNC_MS_BOUNDS)
@@ -133,7 +136,7 @@ class GroupCommit:
         synced: Callable[[DurableSerials], None],
         failed: Callable[[LogFailed], None],
         background: Callable[[Callable[[], None]], None],
-        rewrite: Callable[[GroupRetention, dict[int, int]], None],
+        rewrite: Callable[[list[GroupRetention]], None],
         held_back: Callable[[dict[str, int]], None],
         before_first_write: Callable[[], None] | None,
     ) -> None:
@@ -245,31 +248,43 @@ class GroupCommit:
     def _note(self, written: list[QueuedRecord]) -> None:
         segment = self.wal.segment
         for write in written:
-            self.retention.of(write.group).note(segment, write.mark, write.mark_index, write.truncate, write.promise, write.last)
+            kept = self.retention.of(write.group)
+            kept.note(segment, write.mark, write.mark_index, write.truncate, write.promise, write.last, len(write.blob))
         self._counters.record_count += len(written)
         self._counters.merged_count += max(0, len(written) - 1)
 
     def _rolled(self) -> None:
-        """Copies the records of idle groups from the oldest segments to the end of the log. This is called after a new segment has been
-        started.
+        """Makes groups release the oldest segments. This is called after a new segment has been started.
 
-        Without copying, the old segments could never be freed. An active group is asked to take a snapshot instead, because a copy of its
-        records would usually be outdated before it could be written.
+        The records of small, idle groups are copied to the end of the log. A large group is asked to take a snapshot instead. So is an
+        active group, because a copy of its records would usually be outdated before it could be written.
+
+        A snapshot might not happen or not help, for example if the group is no longer hosted. An overdue group is therefore copied too,
+        once the copy is small compared with the segments that it frees.
         """
+        current, segment_bytes = self.wal.segment, self._segments.segment_bytes
+        keep_from = current - self._segments_max + 1
         held_back: dict[str, int] = {}
-        keep_from = self.wal.segment - self._segments_max + 1
-        for kept in self.retention.blockers(self.wal.segment, keep_from):
+        to_rewrite: list[GroupRetention] = []
+        rewritten_bytes = 0
+        for kept in sorted(self.retention.blockers(current, keep_from), key=lambda kept: kept.entry_bytes):
             entries = kept.oldest_entries
             if entries is None or entries >= keep_from:
                 # The copy goes at the head of the next batch, before any newer record of the group.
                 self._to_copy.append(kept)
-            elif max(kept.last_in) >= self.wal.segment - 1:
-                held_back[kept.name] = (self.wal.segment - entries) * self._segments.segment_bytes
-                is_overdue = entries < keep_from - 2 * self._segments_max
-                if is_overdue and max(kept.last_in.values()) - kept.mark_index <= FEW_ENTRIES:
-                    self._rewrite(kept, dict(kept.last_in))
-            else:
-                self._rewrite(kept, dict(kept.last_in))
+                continue
+            pinned_bytes = (current - entries) * segment_bytes
+            is_idle = max(kept.last_in) < current - 1
+            is_overdue = entries < keep_from - 2 * self._segments_max
+            is_seldom_written = is_overdue and max(kept.last_in.values()) - kept.mark_index <= FEW_ENTRIES
+            is_small = rewritten_bytes + kept.entry_bytes <= COPIED_SHARE * (pinned_bytes if is_overdue else segment_bytes)
+            if is_small and (is_idle or is_seldom_written):
+                to_rewrite.append(kept)
+                rewritten_bytes += kept.entry_bytes
+            if not (is_small and is_idle):
+                held_back[kept.name] = pinned_bytes
+        if to_rewrite:
+            self._rewrite(to_rewrite)
         if held_back:
             self._post(self._held_back, held_back)
 

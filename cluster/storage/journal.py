@@ -28,7 +28,7 @@ from quorate.cluster.wire.codec import encode, pack_value, unpack_value
 from quorate.protocols.core import Effects, Entry, Recovered, Snapshot
 from quorate.protocols.shared.log import pack
 
-# When there are more segments than this, the records of idle groups in the oldest segments are copied into the newest.
+# When there are more segments than this, the records of small, idle groups in the oldest segments are copied into the newest.
 SEGMENTS_MAX = 4
 
 
@@ -153,7 +153,7 @@ class Journal:
         together.
         """
         self.on_held_back: Callable[[dict[str, int]], None] = lambda sizes: None
-        """Called when active groups pin old segments. The argument maps each such group to the number of log bytes that it pins."""
+        """Called when active or large groups pin old segments. The argument maps each such group to the log bytes that it pins."""
         self._is_forked_child = False
         self._on_put = options.on_put
         self._segments = segments
@@ -311,30 +311,30 @@ class Journal:
         self.failed = problem
         self.on_failed(problem)
 
-    def _rewrite(self, kept: GroupRetention, segments: dict[int, int]) -> None:
-        """Reads an idle group's entries from the given segments, and queues them to be written again as one record. It runs on the log
-        thread.
-        """
-        held = replace(kept)  # If the group writes in the meantime, `kept.version` will no longer match the version in this copy.
+    def _rewrite(self, groups: list[GroupRetention]) -> None:
+        """Starts a background job that copies the entries of idle groups to the end of the log. It runs on the log thread."""
+        # If a group writes in the meantime, its version will no longer match the version in this copy.
+        copies = [replace(kept, last_in=dict(kept.last_in)) for kept in groups]
+        self._background.put(lambda: self._copy_entries(copies))
 
-        def rewrite() -> None:
-            found: dict[int, Entry] = {}
-            for number, last in segments.items():
-                if kept.version != held.version:
-                    return
-                fold = Fold()
-                for body in read_bodies(self._segments, number):
-                    for record in read_records(body):
-                        if record.oldest is None and record.group == held.name:
-                            fold.add(record)
-                # Entries of this segment above `last` were truncated by a later segment.
-                fold.clip(last)
-                found.update((entry.index, entry) for entry in fold.entries() if entry.index > held.mark_index)
-            entries = [found[index] for index in sorted(found)]
-            if entries:
-                self._commit.queue.put(rewritten(held, pack(entries), entries[0].index, entries[-1].index))
-
-        self._background.put(rewrite)
+    def _copy_entries(self, groups: list[GroupRetention]) -> None:
+        """Reads the groups' entries, and queues one record for each group. A segment is read only once, however many groups it contains."""
+        latest = self._commit.retention.groups
+        found: dict[str, dict[int, Entry]] = {kept.name: {} for kept in groups}
+        for number in sorted({number for kept in groups for number in kept.last_in}):
+            groups = [kept for kept in groups if kept.version == latest[kept.name].version]
+            folds = {kept.name: Fold() for kept in groups if number in kept.last_in}
+            for body in read_bodies(self._segments, number) if folds else ():
+                for record in read_records(body):
+                    if record.oldest is None and record.group in folds:
+                        folds[record.group].add(record)
+            for kept in groups:
+                if (fold := folds.get(kept.name)) is not None:
+                    fold.clip(kept.last_in[number])  # Higher entries of this segment were truncated by a later segment.
+                    found[kept.name].update((entry.index, entry) for entry in fold.entries() if entry.index > kept.mark_index)
+        for kept in groups:
+            if entries := [entry for _, entry in sorted(found.pop(kept.name).items())]:
+                self._commit.queue.put(rewritten(kept, pack(entries), entries[0].index, entries[-1].index))
 
 
 class _Reader:
@@ -363,4 +363,6 @@ class _Reader:
             fold.add(record)
             mark_index = 0 if record.mark is None else unpack_value(Snapshot, record.mark).index
             last = record.last if record.entries else None
-            self._retention.of(record.group).note(segment, record.mark, mark_index, record.truncate, record.promise, last)
+            self._retention.of(record.group).note(
+                segment, record.mark, mark_index, record.truncate, record.promise, last, len(record.entries)
+            )

@@ -4,7 +4,7 @@ A group needs the segments that contain its newest voting state (`promise`), its
 snapshot. Truncated entries are not needed. Segments are freed oldest first, so truncated entries cannot outlive the record that truncated
 them.
 
-This module is first used by recovery, before the log thread starts. From then on, it is used only by the log thread.
+This module is first used by recovery, before the log thread starts. From then on, it is changed only by the log thread.
 """
 
 from dataclasses import dataclass, field
@@ -25,11 +25,13 @@ class GroupRetention:
     promise_segment: int = 0
     last_in: dict[int, int] = field(default_factory=dict)
     """The group's highest valid entry index in each segment, keyed by segment number in ascending order."""
+    bytes_in: dict[int, int] = field(default_factory=dict)
+    """The size of the entries that the group wrote to each segment in `last_in`."""
 
     def note(
-        self, segment: int, mark: bytes | None, mark_index: int, truncate: int | None, promise: bytes | None, last: int | None
+        self, segment: int, mark: bytes | None, mark_index: int, truncate: int | None, promise: bytes | None, last: int | None, size: int
     ) -> None:
-        """Updates the group's retention state for a new record that is durable in the given segment."""
+        """Updates the group's retention state for a new record that is durable in the given segment. `size` is the size of its entries."""
         self.version += 1
         if mark is not None:
             self.mark, self.mark_index, self.mark_segment = mark, mark_index, segment
@@ -41,8 +43,15 @@ class GroupRetention:
             self._keep_above(self.mark_index)
         if promise is not None:
             self.promise, self.promise_segment = promise, segment
-        if last is not None and last > self.mark_index and last > self.last_in.get(segment, 0):
-            self.last_in[segment] = last
+        if last is not None and last > self.mark_index:
+            self.bytes_in[segment] = self.bytes_in.get(segment, 0) + size
+            if last > self.last_in.get(segment, 0):
+                self.last_in[segment] = last
+
+    @property
+    def entry_bytes(self) -> int:
+        """An upper bound on the size of the entries that the group still needs."""
+        return sum(self.bytes_in.values())
 
     @property
     def oldest_entries(self) -> int | None:
@@ -61,6 +70,7 @@ class GroupRetention:
     def _keep_above(self, index: int) -> None:
         if any(highest <= index for highest in self.last_in.values()):
             self.last_in = {number: highest for number, highest in self.last_in.items() if highest > index}
+            self.bytes_in = {number: self.bytes_in[number] for number in self.last_in}
 
 
 class Retention:
@@ -69,6 +79,8 @@ class Retention:
     def __init__(self, oldest: int) -> None:
         self.groups: dict[str, GroupRetention] = {}
         self.oldest = oldest
+        self._oldest_group: GroupRetention | None = None
+        """The group that needed the oldest segment when all groups were last examined."""
 
     def of(self, name: str) -> GroupRetention:
         kept = self.groups.get(name)
@@ -77,7 +89,14 @@ class Retention:
         return kept
 
     def oldest_needed(self, current: int) -> int:
-        return min((kept.oldest(current) for kept in self.groups.values()), default=current)
+        """Returns the number of the oldest segment that any group needs.
+
+        This runs for every disk write, so all groups are examined only after the group that pinned the oldest segment has released it.
+        """
+        kept = self._oldest_group
+        if kept is None or kept.oldest(current) > self.oldest:
+            kept = self._oldest_group = min(self.groups.values(), key=lambda kept: kept.oldest(current), default=None)
+        return current if kept is None else kept.oldest(current)
 
     def blockers(self, current: int, below: int) -> list[GroupRetention]:
         """Returns the groups that still need a segment whose number is less than the given limit (`below`)."""

@@ -148,9 +148,12 @@ class SnapshotStore:
         return self._sending[1].read(offset, max(0, min(size, snapshot.size - offset)))
 
     def close(self) -> None:
-        """Closes the file that was being sent."""
+        """Closes the file that was being sent.
+
+        This happens outside the event loop. If a newer snapshot has replaced the file, closing it frees its blocks, which is slow.
+        """
         if self._sending is not None:
-            self._sending[1].close()
+            self.in_background(self._sending[1].close)
             self._sending = None
 
     def install(self, file: File, snapshot: Snapshot) -> None:

@@ -7,8 +7,10 @@ import pytest
 
 from quorate.cluster.client import Client
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.snapshotting import AUTOMATIC_COUNT_MAX
 from quorate.cluster.replicated_log import Consistency
-from quorate.protocols.core import NodeId
+from quorate.cluster.storage.snapshots import SnapshotStore, SnapshotWriter
+from quorate.protocols.core import Configuration, NodeId
 from quorate.protocols.raft.engine import Raft
 from quorate.protocols.shared.voting.state import Leader
 from quorate.testkit.engine_simulator.world.schedule import SECOND
@@ -99,6 +101,29 @@ def test_the_loss_of_a_node_that_leads_many_groups_finds_all_of_them_successors_
             took[groups] = cluster.loop.now_ns - began
 
     assert took[40] < took[1] + 300_000_000, took  # an election timeout: as if all but a few had won at their first attempt
+
+
+def test_groups_whose_snapshots_are_due_together_take_only_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    create, begun, running = SnapshotStore.create, [], []
+    with quiet_cluster(4, RunSettings(groups=3 * AUTOMATIC_COUNT_MAX)) as cluster:
+        assert cluster.run_until(lambda: all_led(cluster), 5 * SECOND)
+        cluster.run_for(SECOND)
+        replicas = [replica for group in cluster.groups for replica in cluster.replicas(group) if replica.node == "n1"]
+
+        def recorded(store: SnapshotStore, index: int, term: int, configuration: Configuration) -> SnapshotWriter:
+            begun.append(store)
+            running.append(len(begun) - sum(replica.snapshots.index > 0 for replica in replicas))
+            return create(store, index, term, configuration)
+
+        async def make_due() -> None:
+            for replica in replicas:
+                replica.snapshots.take_soon()
+
+        monkeypatch.setattr(SnapshotStore, "create", recorded)
+        next(process for process in cluster.loop.processes if process.name == "n1").spawn(make_due())
+        assert cluster.run_until(lambda: all(replica.snapshots.index for replica in replicas), 5 * SECOND)
+
+    assert AUTOMATIC_COUNT_MAX == max(running)
 
 
 async def lead_all(client: Client, cluster: SimulatedCluster, node: NodeId) -> None:

@@ -7,10 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from quorate.cluster.storage import journal
 from quorate.cluster.storage.commit import MERGE_BYTES_MAX
 from quorate.cluster.storage.errors import LogFailed
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.journal import Journal, JournalOptions
+from quorate.cluster.storage.recovery import read_bodies
+from quorate.cluster.storage.retention import GroupRetention
+from quorate.cluster.storage.segments import Segments
 from quorate.protocols.core import Effects
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from tests.contracts.storage import Promised, batch, entry, indexes, nobody, snapshot
@@ -145,6 +149,78 @@ def test_an_idle_group_does_not_hold_old_segments(tmp_path: Path) -> None:
     assert rewritten > 4
     assert (Promised(3, "n2"), snapshot(4), [(5, 1), (6, 1), (7, 5)]) == (idle.promise, idle.snapshot, indexes(idle))
     assert Promised(9, None) == voted.promise
+
+
+LARGE_COUNT = 14
+"""The number of entries of 500 bytes that fill two segments."""
+
+
+def bytes_added_by_a_large_idle_group(directory: Path, *, takes_snapshots: bool) -> tuple[int, JournalWorld]:
+    """Returns how many more bytes a busy group's writes cost while a large group is idle, and the world that has the large group."""
+    alone, world = JournalWorld(str(directory / "alone")), JournalWorld(str(directory / "shared"))
+
+    def take_snapshot(sizes: dict[str, int]) -> None:
+        if takes_snapshots and "large" in sizes:
+            world.storage("large").write(batch(LARGE_COUNT + 1, snapshot=snapshot(LARGE_COUNT)), nobody)
+
+    world.journal.on_held_back = take_snapshot
+    for index in range(1, LARGE_COUNT + 1):
+        world.storage("large").write(batch(index, entry(index, 1, b"x" * 500)), nobody)
+        world.settle()
+    before = world.journal.counters.byte_count
+    fill(alone, 1, 300)
+    fill(world, 1, 300)
+    return world.journal.counters.byte_count - before - alone.journal.counters.byte_count, world
+
+
+def test_a_large_idle_group_is_asked_for_a_snapshot_instead_of_being_copied(tmp_path: Path) -> None:
+    added, world = bytes_added_by_a_large_idle_group(tmp_path, takes_snapshots=True)
+
+    assert added < LARGE_COUNT * 500
+    assert world.journal.segment_count <= world.options.segments_max + 1
+
+
+def test_a_large_idle_group_that_takes_no_snapshot_is_copied_at_a_small_share_of_the_writes(tmp_path: Path) -> None:
+    added, world = bytes_added_by_a_large_idle_group(tmp_path, takes_snapshots=False)
+    world.crash()
+
+    assert LARGE_COUNT * 500 < added < 300 * 500 / 6
+    assert world.journal.recovery.oldest > 20
+    assert [(index, 1) for index in range(1, LARGE_COUNT + 1)] == indexes(world.storage("large").load())
+
+
+def test_a_segment_is_read_once_for_all_idle_groups_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    world, read = JournalWorld(str(tmp_path)), []
+
+    def recorded(segments: Segments, number: int) -> list[memoryview]:
+        read.append(number)
+        return read_bodies(segments, number)
+
+    monkeypatch.setattr(journal, "read_bodies", recorded)
+    for number in range(8):
+        world.storage(f"idle{number}").write(batch(1, entry(1, number + 1)), nobody)
+    fill(world, 1, 45)
+    world.crash()
+
+    assert 1 == read.count(1)
+    assert world.journal.recovery.oldest > 1
+    assert [[(1, number + 1)] for number in range(8)] == [indexes(world.storage(f"idle{number}").load()) for number in range(8)]
+
+
+def test_a_write_does_not_examine_the_other_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    world, examined, oldest = JournalWorld(str(tmp_path)), set(), GroupRetention.oldest
+    for number in range(8):
+        world.storage(f"idle{number}").write(batch(1, entry(1)), nobody)
+    fill(world, 1, 3)
+
+    def recorded(kept: GroupRetention, current: int) -> int:
+        examined.add(kept.name)
+        return oldest(kept, current)
+
+    monkeypatch.setattr(GroupRetention, "oldest", recorded)
+    fill(world, 3, 4)
+
+    assert 1 == len(examined)
 
 
 def test_a_group_that_still_writes_is_reported_and_not_copied(tmp_path: Path) -> None:

@@ -108,6 +108,16 @@ def test_one_that_is_being_sent_stays_readable_when_newer_ones_replace_it(snapsh
     assert WHOLE == begun + snapshots.read_chunk(old, 10, old.size)
 
 
+def test_a_file_that_was_sent_is_closed_outside_the_event_loop(tmp_path: Path) -> None:
+    jobs: list[Callable[[], None]] = []
+    snapshots = SnapshotStore(tmp_path, in_background=jobs.append)
+    snapshots.read_chunk(take(snapshots, 7), 0, 10)
+    snapshots.close()
+
+    assert 1 == len(jobs)
+    jobs[0]()
+
+
 def test_without_a_log_to_ask_the_newest_few_are_kept(snapshots: SnapshotStore) -> None:
     taken = [take(snapshots, index) for index in range(1, 10)]
 
