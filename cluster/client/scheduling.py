@@ -4,10 +4,12 @@ The client reads the time and schedules delays only through a `Timing` object, s
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from random import Random
 from typing import Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from quorate.backoff import Backoff
 from quorate.errors import Overloaded, QuorateError
@@ -28,7 +30,15 @@ WAITERS_MAX = 100_000
 Overloaded.
 """
 
+WAKE_UPS_MAX = 128
+"""The maximum number of tasks that `wake` resumes in one iteration of the event loop. Every pending wake-up allocates objects, and 700 new
+objects start a garbage collection. Waking 10,000 tasks at once would start 20 collections, which cost half as much again as the tasks.
+"""
+
 T = TypeVar("T")
+
+_wake_ups: "WeakValueDictionary[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]]" = WeakValueDictionary()
+"""The futures that `wake` has yet to resolve, for each event loop. Only the scheduled callback keeps a queue alive."""
 
 
 def backoff_ms(attempt: int, rng: Random) -> int:
@@ -40,6 +50,29 @@ def backoff_ms(attempt: int, rng: Random) -> int:
     else:
         pause = OUTAGE_BACKOFF_MS.delay(attempt - FAILOVER_ATTEMPT_COUNT)
     return rng.randint(pause // 2, pause)
+
+
+def wake(waiters: "list[asyncio.Future[None]]") -> None:
+    """Resolves futures of one event loop. A single future is resolved at once. Several are resolved in order, WAKE_UPS_MAX in each
+    iteration of the loop, together with those of the loop's other clients.
+    """
+    if len(waiters) == 1:
+        _resolve(waiters[0], None)
+        return
+    loop = waiters[0].get_loop()
+    queue = _wake_ups.get(loop)
+    if not queue:
+        queue = _wake_ups[loop] = deque()
+        loop.call_soon(_wake_some, queue, loop)
+    queue.extend(waiters)
+
+
+def _wake_some(queue: "deque[asyncio.Future[None]]", loop: asyncio.AbstractEventLoop) -> None:
+    for _ in range(min(len(queue), WAKE_UPS_MAX)):
+        if not (waiter := queue.popleft()).done():
+            waiter.set_result(None)
+    if queue:
+        loop.call_soon(_wake_some, queue, loop)
 
 
 class BackgroundTasks:

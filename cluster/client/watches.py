@@ -11,6 +11,7 @@ If a node reports "not ready" twice in a row, the client moves its watches to an
 import asyncio
 from collections import deque
 from collections.abc import Iterable
+from itertools import repeat
 from types import TracebackType
 from weakref import WeakValueDictionary
 
@@ -18,11 +19,11 @@ from quorate.clock import sleep
 from quorate.cluster.client.connection import Connection, ConnectionLost, DeadlinePassed
 from quorate.cluster.client.network import Endpoint
 from quorate.cluster.client.requests import ATTEMPT_MS_MAX, RETRYABLE, Requests
-from quorate.cluster.client.scheduling import backoff_ms
+from quorate.cluster.client.scheduling import backoff_ms, wake
 from quorate.cluster.client.status import decode_status
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_batch
-from quorate.cluster.kv_api.results import FutureRevision, WatchEvent
+from quorate.cluster.kv_api.results import FutureRevision, WatchBatch, WatchEvent
 from quorate.errors import BadRequest, Compacted, ProtocolError, QuorateError, Unavailable, Uncertain, from_wire
 
 BUFFER_EVENTS_MAX = 10_000
@@ -34,6 +35,10 @@ BUFFER_BYTES_MAX = 16 << 20
 STATUS_POLL_MS = 1_500
 """The interval for polling the status of the nodes that serve watches. The client moves its watches off a partitioned node after about two
 intervals.
+"""
+WATCHES_PER_TURN = 100
+"""The number of watches that a client starts on one node before it turns to the next node. Watches on the same connection share their
+notifications and the status polling, whereas the many watches of a large client should not all burden one node.
 """
 UNREADY_COUNT_MAX = 2
 """The number of consecutive "not ready" reports after which the client moves its watches to another node. A single report is not enough,
@@ -70,14 +75,14 @@ class Watch:
         self._timeout_ms = timeout_ms
         self._has_started = False
         self._partial = 0
-        """The revision of the last received event. More events of that revision may still arrive."""
+        """The last revision that may have been received only in part."""
         self._seen = 0
         """The number of events received for revision `_partial`."""
         self._skip = 0
         """The number of duplicate events to skip after the watch resumes. The node resends revision `_partial` from its first event."""
         self._events: deque[WatchEvent] = deque()
-        self._batches: deque[list[int]] = deque()
-        """One entry for each batch in the buffer, holding the batch's number of unread events and its size in bytes."""
+        self._sizes: deque[int] = deque()
+        """The number of bytes that reading each buffered event frees. The last event of a batch accounts for the whole batch."""
         self._bytes = 0
         """The total size of the batches in the buffer."""
         self._lost: Connection | None = None
@@ -113,33 +118,56 @@ class Watch:
                 raise self._failure
             if self.connection is None:
                 await self._subscribe()
-            else:
-                await self._wait()
-        batch = self._batches[0]
-        batch[0] -= 1
-        if not batch[0]:
-            self._batches.popleft()
-            self._bytes -= batch[1]
+                continue
+            if self._waiter is not None:
+                raise BadRequest("only one task can iterate over a watch at a time; create a separate watch for each task")
+            self._waiter = asyncio.get_running_loop().create_future()
+            self._watches.awaited.add(self)
+            try:
+                await self._waiter
+            finally:
+                self._watches.awaited.discard(self)
+                self._waiter = None
+        self._bytes -= self._sizes.popleft()
         return events.popleft()
 
     def close(self) -> None:
         """Closes the watch and discards its unread events. An iteration that is waiting for the next event ends."""
         self._closed = True
         self._events.clear()
-        self._batches.clear()
+        self._sizes.clear()
         self._watches.unsubscribe(self)
         self._wake()
 
     # Notifications from the node
 
-    def _on_events(self, payload: bytes) -> None:
-        """Buffers one batch of events. An empty batch only advances the watch's revision, and does not wake the task that is waiting for an
-        event.
+    def _on_events(self, batch: WatchBatch, size_bytes: int) -> "asyncio.Future[None] | None":
+        """Buffers one batch of events. An empty batch only advances the watch's revision.
+
+        If a task is waiting and the buffer was empty, returns the future that the caller must resolve to wake the task.
         """
-        batch = decode_batch(payload)
-        events = self._events
-        held = len(events)
-        for event in batch.events:
+        revision, events = batch
+        # A batch that consists of whole, new revisions needs no bookkeeping for single events.
+        if events and not (self.revision < events[0].revision > self._partial and events[-1].revision <= revision):
+            events = self._unseen(events)
+        if revision > self.revision:
+            self.revision = revision
+        if not events:
+            return None
+        waiter = None if self._events else self._waiter
+        self._events.extend(events)
+        if len(events) > 1:
+            self._sizes.extend(repeat(0, len(events) - 1))
+        self._sizes.append(size_bytes)
+        self._bytes += size_bytes
+        if len(self._events) > BUFFER_EVENTS_MAX or self._bytes > BUFFER_BYTES_MAX:
+            self._watches.unsubscribe(self)
+        return waiter
+
+    def _unseen(self, events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
+        """Returns the events that the watch has not received before, and counts those of the last revision."""
+        unseen = []
+        for event in events:
             if event.revision <= self.revision:
                 continue
             if event.revision != self._partial:
@@ -148,14 +176,8 @@ class Watch:
                 self._skip -= 1
                 continue
             self._seen += 1
-            events.append(event)
-        self.revision = max(self.revision, batch.revision)
-        if len(events) > held:
-            self._batches.append([len(events) - held, len(payload)])
-            self._bytes += len(payload)
-            if len(events) > BUFFER_EVENTS_MAX or self._bytes > BUFFER_BYTES_MAX:
-                self._watches.unsubscribe(self)
-            self._wake()
+            unseen.append(event)
+        return tuple(unseen)
 
     def _on_end(self, error: QuorateError | None) -> None:
         """Handles a watch that the node has ended. The watch resumes if the error is retryable, and otherwise the caller gets the error."""
@@ -172,17 +194,6 @@ class Watch:
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
-
-    async def _wait(self) -> None:
-        if self._waiter is not None:
-            raise BadRequest("only one task can iterate over a watch at a time; create a separate watch for each task")
-        self._waiter = asyncio.get_running_loop().create_future()
-        self._watches.awaited.add(self)
-        try:
-            await self._waiter
-        finally:
-            self._watches.awaited.discard(self)
-            self._waiter = None
 
     async def _subscribe(self) -> None:
         """Starts or resumes the watch on a node. Starting has a timeout, whereas resuming is retried indefinitely."""
@@ -217,11 +228,17 @@ class Watches:
         self._requests = requests
         self._network = requests.network
         # The references are weak, so that a watch ends when its caller drops it without closing it.
-        self._active: WeakValueDictionary[tuple[Connection, int], Watch] = WeakValueDictionary()
+        self._active: WeakValueDictionary[int, Watch] = WeakValueDictionary()
         self.awaited: set[Watch] = set()
         """Strong references to each watch that a task is currently awaiting. Without these references, the garbage collector could destroy
         the waiting task.
         """
+        self._turn: Connection | None = None
+        """The connection on which new watches are started."""
+        self._turn_count = 0
+        """The number of watches that have been started on `_turn`."""
+        self._sharing: set[Connection] = set()
+        """The connections whose node has been asked to send a batch only once for all watches."""
         self._is_polling = False
         self._unready: dict[Connection, int] = {}
         self._network.on_notification.append(self._on_notification)
@@ -240,6 +257,7 @@ class Watches:
                 connection = await (self._requests.leader.wait(attempt_ms) if watch.from_leader else self._pick(avoid, attempt_ms))
                 return await self._begin(watch, connection, request, attempt_ms)
             except RETRYABLE as error:
+                self._turn = None
                 if deadline_ms is not None and self.timing.now_ms() >= deadline_ms:
                     raise self._requests.timeout_error() if isinstance(error, Uncertain) else error from None
             await sleep(self.timing, backoff_ms(attempt, self._network.rng))
@@ -248,7 +266,7 @@ class Watches:
     def unsubscribe(self, watch: Watch) -> None:
         connection, watch.connection = watch.connection, None
         if connection is not None:
-            self._active.pop((connection, watch.id), None)
+            self._active.pop(watch.id, None)
             connection.notify("unwatch", (self._requests.group, watch.id))
 
     def abandon(self, connection: Connection, id: int) -> None:
@@ -261,9 +279,13 @@ class Watches:
             watch.connection = None
 
     async def _pick(self, avoid: Connection | None, deadline_ms: int) -> Connection:
+        if self._active and self._turn is not None and self._turn is not avoid and self._turn_count < WATCHES_PER_TURN:
+            self._turn_count += 1
+            return self._turn
         for _ in self._network.endpoints:
             connection = self._network.any_connection()
             if connection is not None and connection is not avoid:
+                self._turn, self._turn_count = connection, 1
                 return connection
         return await self._requests.leader.wait(deadline_ms)
 
@@ -271,7 +293,7 @@ class Watches:
         id = watch.id = next(self._network.watch_ids)
         watch.connection = connection
         # Register the watch first, because events can arrive in the same packet as the response.
-        self._active[connection, id] = watch
+        self._active[id] = watch
         try:
             first = await self._requests.send(connection, "watch", (self._requests.group, id, request), deadline_ms)
         except BaseException:
@@ -280,6 +302,10 @@ class Watches:
         if type(first) is not int:
             self.unsubscribe(watch)
             raise ProtocolError(f'the response to a "watch" request must be a revision number, got {first!r:.100}')
+        if len(self._active) > 1 and connection.is_open and connection not in self._sharing:
+            self._sharing.add(connection)
+            # An older node refuses this request, and keeps sending a notification for each watch.
+            connection.notify("watch_share", (self._requests.group,))
         if not self._is_polling:
             self._is_polling = True
             self._network.tasks.start(self._check_nodes())
@@ -288,24 +314,40 @@ class Watches:
     def _on_notification(self, connection: Connection, method: str, params: list[object]) -> None:
         match method, params:
             case "watch_events", [int(id), bytes(payload), *_]:
-                watch = self._active.get((connection, id))
-                if watch is not None:  # An unknown watch has been closed or belongs to another group.
-                    watch._on_events(payload)
+                self._on_events(connection, [id], payload)
+            case "watch_events_shared", [list(ids), bytes(payload), *_]:
+                self._on_events(connection, ids, payload)
             case "watch_end", [int(id), error, *_]:
-                watch = self._active.get((connection, id))
-                if watch is not None:
+                watch = self._active.get(id)
+                if watch is not None and watch.connection is connection:
                     watch._on_end(None if error is None else from_wire(error))
-            case "watch_events" | "watch_end", _:
+            case "watch_events" | "watch_events_shared" | "watch_end", _:
                 raise ProtocolError(f"the server sent a {method!r:.100} notification with invalid parameters: {params!r:.100}")
             # Ignore other notifications, which newer nodes may send.
 
+    def _on_events(self, connection: Connection, ids: list[int], payload: bytes) -> None:
+        """Decodes a batch once, and passes it to each of the watches. Events are immutable, so the watches can share them."""
+        batch, size_bytes = None, len(payload)
+        waiters = []
+        for watch in map(self._active.get, ids):
+            # An unknown watch has been closed or belongs to another group.
+            if watch is not None and watch.connection is connection:
+                batch = batch or decode_batch(payload)
+                if (waiter := watch._on_events(batch, size_bytes)) is not None:
+                    waiters.append(waiter)
+        if waiters:
+            wake(waiters)
+
     def _on_lost(self, endpoint: Endpoint, connection: Connection) -> None:
+        self._sharing.discard(connection)
         self._unready.pop(connection, None)
         self._resume_elsewhere(connection)
 
     def _resume_elsewhere(self, connection: Connection) -> None:
         """Moves the watches on this connection to other nodes."""
-        for watch in [watch for (at, _), watch in list(self._active.items()) if at is connection]:
+        if self._turn is connection:
+            self._turn = None
+        for watch in [watch for watch in list(self._active.values()) if watch.connection is connection]:
             self.unsubscribe(watch)
             watch._on_lost(connection)
 
@@ -321,7 +363,7 @@ class Watches:
         self._unready.clear()
 
     def _serving(self) -> Iterable[Connection]:
-        return dict.fromkeys(connection for connection, _ in list(self._active.keys()))
+        return dict.fromkeys(watch.connection for watch in list(self._active.values()) if watch.connection is not None)
 
     async def _check_node(self, connection: Connection) -> None:
         try:

@@ -11,14 +11,18 @@ long as it returns True. Events are delivered in batches. A batch is the packed 
 revision in the same order, so a client can resume in the middle of a revision by skipping the events that it has seen.
 `decoding.decode_batch` decodes a batch.
 
+Synced watchers of the same range form an audience. A new change is matched against audiences instead of watchers, and the watchers that
+get the same changes are passed the same batch object, which is encoded once.
+
 A client resumes from the revision of its last batch. If the watched keys do not change, that revision could be evicted from the history. To
 prevent this, `report_progress` sends an empty batch to every watcher that has not been sent the current revision.
 """
 
 from collections import deque
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import islice
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from quorate.cluster.kv.encoding import NIL, pack_pairs
 from quorate.cluster.kv.history import Event, event_size
@@ -91,6 +95,14 @@ class Watcher:
     def cancel(self) -> None:
         """Stops all deliveries without calling the sink's `end`."""
         self._hub._cancel(self)
+
+
+class _Batch(NamedTuple):
+    """An encoded batch, with the values that a watcher's `cursor` and `skip` attributes have once the batch is delivered."""
+
+    data: bytes
+    cursor: int
+    skip: int
 
 
 class WatchHub:
@@ -186,17 +198,35 @@ class WatchHub:
                 watcher.cursor = max(watcher.cursor, seen)
                 self._fall_behind(watcher)
             return
-        batches: dict[Watcher, list[Event]] = {}
+        matched: dict[_Audience, list[Event]] = {}
         for event in history.since(seen):
             self._unreported_count += 1
             self._unreported_bytes += event_size(event)
-            for watcher in self._index.matching(event[1]):
-                if event[0] > watcher.cursor:
-                    batches.setdefault(watcher, []).append(event)
-        for watcher, events in batches.items():
-            if not self._deliver(watcher, events, revision):
-                self._index.remove(watcher)
-                self._fall_behind(watcher)
+            for audience in self._index.matching(event[1]):
+                matched.setdefault(audience, []).append(event)
+        # Different ranges can match the same events, such as a key and a prefix of that key.
+        recipients: dict[tuple[int, ...], tuple[list[Event], list[Watcher]]] = {}
+        for audience, events in matched.items():
+            recipients.setdefault(tuple(map(id, events)), (events, []))[1].extend(audience.watchers)
+        for events, watchers in recipients.values():
+            self._broadcast(watchers, events, seen, revision)
+
+    def _broadcast(self, watchers: list[Watcher], events: list[Event], seen: int, revision: int) -> None:
+        """Delivers the same events, which happened after `seen` and up to `revision`, to synced watchers."""
+        first = events[0][0]
+        by_format: tuple[list[Watcher], list[Watcher]] = [], []
+        for watcher in watchers:
+            if watcher.cursor < first:
+                by_format[watcher.with_previous].append(watcher)
+            # A watcher that starts at a future revision gets only some of the events.
+            elif not self._deliver(watcher, [event for event in events if event[0] > watcher.cursor], revision):
+                self._unsync(watcher)
+        for with_previous, ready in zip((False, True), by_format, strict=True):
+            for batch in _batches(events, revision, seen, 0, with_previous) if ready else ():
+                if full := self._send(batch, ready):
+                    for watcher in full:
+                        self._unsync(watcher)
+                    ready = [watcher for watcher in ready if watcher.synced]
 
     def _end_after_rollback(self, revision: int) -> None:
         """Ends the watches that have delivered changes that no longer exist. With the log shipping engine, a failover can roll back changes
@@ -253,17 +283,24 @@ class WatchHub:
 
     def _deliver(self, watcher: Watcher, events: list[Event], upto: int) -> bool:
         """Delivers events in batches. Returns False as soon as the sink is full."""
-        position = 0
-        while position < len(events):
-            stop = _batch_end(events, position)
-            revision, skip = _cursor(watcher, events, position, stop, upto)
-            watcher.blocked = not watcher.sink.deliver(_encoded(events[position:stop], revision, watcher.with_previous))
-            watcher.cursor, watcher.skip, watcher.reported = revision, skip, revision
-            position = stop
-            if watcher.blocked:
+        upto = max(upto, watcher.cursor)
+        for batch in _batches(events, upto, watcher.cursor, watcher.skip, watcher.with_previous):
+            if self._send(batch, (watcher,)):
                 return False
-        watcher.cursor, watcher.skip = max(upto, watcher.cursor), 0
+        watcher.cursor, watcher.skip = upto, 0
         return True
+
+    def _send(self, batch: _Batch, watchers: Iterable[Watcher]) -> list[Watcher]:
+        """Delivers one batch to the watchers, and returns those whose sink is now full."""
+        data, cursor, skip = batch
+        full = []
+        for watcher in watchers:
+            watcher.cursor = watcher.reported = cursor
+            watcher.skip = skip
+            if not watcher.sink.deliver(data):
+                watcher.blocked = True
+                full.append(watcher)
+        return full
 
     def _send_requested_progress(self) -> None:
         """Sends a progress report to each watcher that has requested one and has caught up."""
@@ -282,8 +319,11 @@ class WatchHub:
         watcher.reported = watcher.cursor = max(watcher.cursor, self._seen)
         if not watcher.sink.deliver(_empty_batch(watcher.cursor)):
             watcher.blocked = True
-            self._index.remove(watcher)
-            self._fall_behind(watcher)
+            self._unsync(watcher)
+
+    def _unsync(self, watcher: Watcher) -> None:
+        self._index.remove(watcher)
+        self._fall_behind(watcher)
 
     def _fall_behind(self, watcher: Watcher) -> None:
         watcher.synced = False
@@ -308,57 +348,84 @@ class WatchHub:
             watcher.synced = False
 
 
-class _WatcherIndex:
-    """An index of the watchers that have caught up. Watchers of a single key or a prefix are found by lookup, and watchers of other ranges
-    are scanned linearly.
-    """
+class _Audience:
+    """The synced watchers of one range."""
+
+    __slots__ = ("watchers",)
 
     def __init__(self) -> None:
-        self._prefixes: dict[int, dict[bytes, dict[Watcher, None]]] = {}
-        """The prefix watchers, keyed by prefix length and then by prefix."""
-        self._keys: dict[bytes, dict[Watcher, None]] = {}
-        self._ranges: dict[Watcher, None] = {}
+        self.watchers: dict[Watcher, None] = {}
 
-    def matching(self, key: bytes) -> list[Watcher]:
-        found = list(self._keys.get(key, ()))
+
+class _WatcherIndex:
+    """An index of the audiences. The audience of a single key or a prefix is found by lookup, and other ranges are scanned linearly."""
+
+    def __init__(self) -> None:
+        self._prefixes: dict[int, dict[bytes, _Audience]] = {}
+        """The audiences of prefixes, keyed by prefix length and then by prefix."""
+        self._keys: dict[bytes, _Audience] = {}
+        self._ranges: dict[bytes, dict[bytes, _Audience]] = {}
+        """The audiences of other ranges, keyed by the end of the range and then by its start."""
+
+    def matching(self, key: bytes) -> list[_Audience]:
+        found = [self._keys[key]] if key in self._keys else []
         for length, prefixes in self._prefixes.items():
-            found += prefixes.get(key[:length], ())
-        for watcher in self._ranges:
-            if watcher.start <= key and (not watcher.end or key < watcher.end):
-                found.append(watcher)
+            if (audience := prefixes.get(key[:length])) is not None:
+                found.append(audience)
+        for end, starts in self._ranges.items():
+            if not end or key < end:
+                for start, audience in starts.items():
+                    if start <= key:
+                        found.append(audience)
         return found
 
     def add(self, watcher: Watcher) -> None:
-        self._bucket(watcher)[watcher] = None
+        self._table(watcher).setdefault(watcher.start, _Audience()).watchers[watcher] = None
 
     def remove(self, watcher: Watcher) -> None:
-        bucket = self._bucket(watcher)
-        del bucket[watcher]
-        start = watcher.start
-        if bucket or bucket is self._ranges:
+        table, start = self._table(watcher), watcher.start
+        del table[start].watchers[watcher]
+        if table[start].watchers:
             return
-        if bucket is self._keys.get(start):
-            del self._keys[start]
+        del table[start]
+        if table or table is self._keys:
+            return
+        if table is self._prefixes.get(len(start)):
+            del self._prefixes[len(start)]
         else:
-            del self._prefixes[len(start)][start]
-            if not self._prefixes[len(start)]:
-                del self._prefixes[len(start)]
+            del self._ranges[watcher.end]
 
     def clear(self) -> list[Watcher]:
         """Removes and returns all watchers."""
-        exact = [watcher for bucket in self._keys.values() for watcher in bucket]
-        prefixed = [watcher for prefixes in self._prefixes.values() for bucket in prefixes.values() for watcher in bucket]
-        found = [*exact, *prefixed, *self._ranges]
+        tables = [self._keys, *self._prefixes.values(), *self._ranges.values()]
         self._keys, self._prefixes, self._ranges = {}, {}, {}
-        return found
+        return [watcher for table in tables for audience in table.values() for watcher in audience.watchers]
 
-    def _bucket(self, watcher: Watcher) -> dict[Watcher, None]:
+    def _table(self, watcher: Watcher) -> dict[bytes, _Audience]:
+        """Returns the table in which the start of the watcher's range identifies its audience."""
         start, end = watcher.start, watcher.end
         if (start, end) == single(start):
-            return self._keys.setdefault(start, {})
+            return self._keys
         if (start, end) == prefix(start):
-            return self._prefixes.setdefault(len(start), {}).setdefault(start, {})
-        return self._ranges
+            return self._prefixes.setdefault(len(start), {})
+        return self._ranges.setdefault(end, {})
+
+
+def _batches(events: list[Event], upto: int, cursor: int, skip: int, with_previous: bool) -> Iterator[_Batch]:
+    """Splits the events that follow the position (`cursor`, `skip`) into batches. The events are complete up to the revision `upto`."""
+    position = 0
+    while position < len(events):
+        stop = _batch_end(events, position)
+        part, revision = events[position:stop], events[stop - 1][0]
+        if stop == len(events):
+            cursor, skip = upto, 0
+        elif events[stop][0] != revision:
+            cursor, skip = revision, 0
+        else:
+            # The previous batch may have ended within the same revision.
+            cursor, skip = revision - 1, sum(event[0] == revision for event in part) + (skip if cursor == revision - 1 else 0)
+        yield _Batch(_encoded(part, cursor, with_previous), cursor, skip)
+        position = stop
 
 
 def _batch_end(events: list[Event], position: int) -> int:
@@ -370,18 +437,6 @@ def _batch_end(events: list[Event], position: int) -> int:
         if size > WATCH_BYTES_MAX and at > position:
             return at
     return last
-
-
-def _cursor(watcher: Watcher, events: list[Event], position: int, stop: int, upto: int) -> tuple[int, int]:
-    """Returns the values of the watcher's `cursor` and `skip` attributes after `events[position:stop]` have been delivered."""
-    if stop == len(events):
-        return max(upto, watcher.cursor), 0
-    revision = events[stop - 1][0]
-    if events[stop][0] != revision:
-        return revision, 0
-    skip = sum(event[0] == revision for event in events[position:stop])
-    # The previous batch may have ended within the same revision.
-    return revision - 1, skip + (watcher.skip if watcher.cursor == revision - 1 else 0)
 
 
 @lru_cache(maxsize=1)

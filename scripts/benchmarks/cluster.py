@@ -154,7 +154,7 @@ def fill(system: System) -> None:
 
 def cell(system: System, op: str, in_flight: int, durations: Durations) -> Row:
     """Measures one operation at one concurrency level, using a closed loop after a warm-up. `in_flight` is the number of concurrent
-    requests.
+    requests or, for the operation "watch", the number of watches.
     """
     cluster = system.cluster
     roles = cluster.roles()

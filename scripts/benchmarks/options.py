@@ -11,19 +11,20 @@ from quorate.protocols.engines import ENGINES
 
 PEERS = ("etcd", "zookeeper", "redis")
 KINDS = ("native", "python")
-OPS = ("write", "separate-write", "read", "failover")
+OPS = ("write", "separate-write", "read", "watch", "failover")
 """The operations that are measured by default."""
 QUORATE_OPS = ("held-handover", "task-handover")
 """Operations that are measured on Quorate only."""
 LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
 LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
 """The clients of other systems that are included in the lock benchmarks."""
-PEER_CLIENTS = {"separate-write": ("etcd", "zookeeper")} | dict.fromkeys(QUORATE_OPS, ())
+PEER_CLIENTS = {"separate-write": ("etcd", "zookeeper"), "watch": ("etcd",)} | dict.fromkeys(QUORATE_OPS, ())
 """The clients of other systems that support an operation, for each operation that not all of them support."""
 WORKLOADS = ("quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at", "saga", "empty-saga")
 """The default workloads of --transactions. benchmarks/transactions.py describes them."""
 DBOS_WORKLOADS = ("dbos", "empty-dbos")
 IN_FLIGHT_MAX = 4096
+WATCHES_MAX = 50_000
 KILL_AT_S = 4.0
 FAILOVER_S = 16.0
 
@@ -40,14 +41,16 @@ and Python clients from PyPI ("etcd-python", ...). At the end, every write that 
 "quorate" uses Raft, and --engines adds clusters with other engines.
 
 In "write" and "read", the loops share one Quorate client, or up to eight clients of another system. In "separate-write", every
-loop has a client of its own, with its own connection and session, so no client can combine requests."""
+loop has a client of its own, with its own connection and session, so no client can combine requests. "watch" writes one key
+that N watches follow, 20 for each client, and measures the time from the start of the write until the last watch has the event."""
 EXAMPLES = """\
 examples:
-  scripts/bench --quick                                  measure only Quorate; takes two minutes
+  scripts/bench --quick                                  measure only Quorate; takes three minutes
   scripts/bench --install-peers                          install Debian's etcd, ZooKeeper, Redis, Go and Java (as root)
   scripts/bench --against etcd,zookeeper                 run the full comparison; takes an hour
   scripts/bench --against etcd --clients native --ops write --in-flight 64,256 --rounds 3
   scripts/bench --against etcd --clients native --ops separate-write --in-flight 64,256     use 64 and 256 separate clients
+  scripts/bench --against etcd --clients native --ops watch     deliver one event to 1,000 and to 10,000 watches
   scripts/bench --engines zab,kraft,multipaxos --ops write --in-flight 64,256     compare other engines with Raft
   scripts/bench --quick --baseline ../baseline           compare this checkout with another one
   scripts/bench --transactions --in-flight 1,16,64       compare two-phase commit on PostgreSQL with its upper bound
@@ -69,6 +72,7 @@ class Options:
     clients: list[str]
     ops: list[str]
     in_flight: list[int]
+    watches: list[int]
     rounds: int
     trials: int
     durations: Durations
@@ -84,6 +88,11 @@ class Options:
     data: Path | None
     install_peers: bool
 
+    @property
+    def cells(self) -> list[tuple[str, int]]:
+        """The closed-loop measurements of one round. Each is an operation with its number of requests in flight or of watches."""
+        return [(op, count) for op in self.ops if op != "failover" for count in (self.watches if op == "watch" else self.in_flight)]
+
 
 def _names(known: tuple[str, ...]) -> Callable[[str], list[str]]:
     def parse(text: str) -> list[str]:
@@ -96,10 +105,10 @@ def _names(known: tuple[str, ...]) -> Callable[[str], list[str]]:
     return parse
 
 
-def _counts(text: str) -> list[int]:
+def _counts(text: str, count_max: int = IN_FLIGHT_MAX) -> list[int]:
     counts = [int(word) for word in text.split(",") if word]
-    if not counts or not all(1 <= count <= IN_FLIGHT_MAX for count in counts):
-        raise argparse.ArgumentTypeError(f"must be comma-separated numbers from 1 to {IN_FLIGHT_MAX}, got {text!r}")
+    if not counts or not all(1 <= count <= count_max for count in counts):
+        raise argparse.ArgumentTypeError(f"must be comma-separated numbers from 1 to {count_max}, got {text!r}")
     return counts
 
 
@@ -146,6 +155,13 @@ def parse(words: list[str]) -> Options:
         help=f"operations to measure: {', '.join((*OPS, *LOCK_OPS))} (default: {','.join(OPS)}, or none with --state or --soak)",
     )
     add("--in-flight", type=_counts, default=[1, 16, 64, 256], metavar="LIST", help="requests in flight (default: 1,16,64,256)")
+    add(
+        "--watches",
+        type=lambda text: _counts(text, WATCHES_MAX),
+        default=[1_000, 10_000],
+        metavar="LIST",
+        help="numbers of watches for the operation watch (default: 1000,10000)",
+    )
     add(
         "--secs",
         type=_positive,
@@ -213,6 +229,7 @@ def parse(words: list[str]) -> Options:
         clients=given.clients,
         ops=ops,
         in_flight=given.in_flight,
+        watches=given.watches,
         rounds=rounds,
         trials=given.trials or rounds,
         durations=durations,

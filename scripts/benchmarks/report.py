@@ -37,6 +37,11 @@ def format_roles(values: list[dict[str, float]], roles: Iterable[str], digits: i
     return " / ".join(f"{median(value.get(role, 0.0) for value in values):,.{digits}f}" for role in roles)
 
 
+def _level(op: str) -> str:
+    """Returns the heading of the column that shows the size of the load."""
+    return "watches" if op == "watch" else "in flight"
+
+
 MEMBERS = ("leader", "follower1", "follower2")
 
 
@@ -67,6 +72,7 @@ class Report:
             "write": "Writes",
             "separate-write": "Writes from separate clients",
             "read": "Linearizable reads",
+            "watch": "Watch fan-out, from the start of a write until the last watch has the event",
             "lock": "Uncontended locks, acquired and released",
             "handover": "Contended lock handover, from release to the next acquisition",
             "held-handover": "Lock handover after a 5 ms hold, with the next contender already waiting",
@@ -93,7 +99,7 @@ class Report:
         return table
 
     def _cells(self, results: Results, op: str, title: str) -> None:
-        table = self._table(title, "system", "in flight", "per second", "p50 ms", "p99 ms", "max ms", "errors")
+        table = self._table(title, "system", _level(op), "per second", "p50 ms", "p99 ms", "max ms", "errors")
         for in_flight in results.in_flight(op):
             for system in results.systems(op):
                 rows = results.rows(op=op, system=system, in_flight=in_flight)
@@ -113,7 +119,7 @@ class Report:
 
     def _costs(self, results: Results, op: str, title: str) -> None:
         """Prints CPU usage and sync rates as medians over all rounds."""
-        columns = ["system", "in flight", "cores: L / F / F", "client", "fdatasyncs/s: L / F / F"]
+        columns = ["system", _level(op), "cores: L / F / F", "client", "fdatasyncs/s: L / F / F"]
         if op in WRITE_OPS:
             columns.append("CPU us per write: client / L / F / F")
         table = self._table(f"{title}: resource usage (L leader, F follower)", *columns)
@@ -161,7 +167,7 @@ class Report:
         if BASELINE not in results.systems(op):
             return
         fields = {"rate": "ops_per_s", "p50 time": "p50_ms", "p99 time": "p99_ms", "CPU of nodes and client": "cpu_us_per_op"}
-        table = self._table(f"{title}: this checkout / baseline, in the same round", "in flight", *fields)
+        table = self._table(f"{title}: this checkout / baseline, in the same round", _level(op), *fields)
         for count in results.in_flight(op):
             table.add_row(str(count), *(spread(results.ratios(field, op, BASELINE, count), 2) for field in fields.values()))
         self._console.print(table)

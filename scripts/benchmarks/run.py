@@ -24,6 +24,7 @@ from benchmarks.options import LOCK_CLIENTS, LOCK_OPS, PEER_CLIENTS, Options
 from benchmarks.processes import BenchError, Children, LoadGenerator
 from benchmarks.quorate_cluster import BASELINE, CLIENT, Quorate, system_name
 from benchmarks.report import Report
+from quorate.cluster.node.capacity.open_files import raise_limit
 from quorate.testkit.comparison.engines import REFERENCE, fails_over_automatically
 
 WARM_UP_IN_FLIGHT = 64
@@ -96,7 +97,7 @@ class Run:
         Each measurement is taken on every system before the next measurement starts. A different system goes first in each repetition.
         """
         options = self._options
-        cells = [(op, n) for op in options.ops if op != "failover" for n in options.in_flight]
+        cells = options.cells
         trials = options.trials if "failover" in options.ops else 0
         for round_ in range(max(options.rounds if cells else 0, trials)):
             turn = round_ % len(self._systems)
@@ -105,7 +106,7 @@ class Run:
                 for system in systems:
                     if not supports(system, op):
                         continue
-                    progress(f"round {round_ + 1}: {op} at {in_flight} in flight, {system.name}")
+                    progress(f"round {round_ + 1}: {op} at {in_flight}, {system.name}")
                     self._take(system, self._facts(system, op, round_), partial(cell, system, op, in_flight, options.durations))
             for system in systems if round_ < trials else []:
                 if system.fails_over:
@@ -150,8 +151,7 @@ class Run:
     def estimate_s(self) -> float:
         """Returns the estimated duration of all measurements, in seconds."""
         options, durations = self._options, self._options.durations
-        cells = sum(op != "failover" and supports(system, op) for op in options.ops for system in self._systems)
-        cells *= len(options.in_flight) * options.rounds
+        cells = options.rounds * sum(supports(system, op) for op, _ in options.cells for system in self._systems)
         failovers = options.trials * sum(system.fails_over for system in self._systems) * ("failover" in options.ops)
         each = durations.warm + durations.measured + BETWEEN_CELLS_S
         return cells * each + failovers * (durations.failover + AROUND_FAILOVER_S)
@@ -198,6 +198,7 @@ def main(options: Options) -> int:
     if options.install_peers:
         peers.install()
         return 0
+    raise_limit()  # The load generators inherit the limit, and open thousands of connections.
     children = Children()
     folder = Path(tempfile.mkdtemp(prefix="quorate-bench.", dir=options.data))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)

@@ -27,6 +27,7 @@ def judge(results: Results) -> Iterator[Target]:
     yield from _writes(results)
     yield from _engines(results)
     yield from _reads(results)
+    yield from _watches(results)
     yield from _locks(results)
     yield from _failover(results)
     yield from _endurance(results)
@@ -91,6 +92,12 @@ def _reads(results: Results) -> Iterator[Target]:
         known = [ratio for ratio in ratios if ratio is not None]
         # The faster peer is the one with the smaller ratio.
         yield _compare(text, min(known) if len(known) == len(ratios) else None, ge, 2)
+
+
+def _watches(results: Results) -> Iterator[Target]:
+    few, many = (results.median("p50_ms", op="watch", system="quorate", in_flight=count) for count in (1_000, 10_000))
+    yield _compare("an event for 10,000 watches: at most 10 x the time for 1,000", many / few if few and many else None, le, 10)
+    yield _compare("an event for 10,000 watches: less time than etcd", results.ratio("p50_ms", "watch", "etcd", 10_000), lt, 1)
 
 
 def _failover(results: Results) -> Iterator[Target]:

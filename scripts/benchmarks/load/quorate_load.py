@@ -5,6 +5,7 @@ With "spread", linearizable reads go to all nodes in turn instead of to the lead
 The generator reads one request per line from standard input. It accepts those of generator.py and the following:
 
     separate-write IN_FLIGHT WARM_S SECONDS        like write, but each loop has its own client, connections and session
+    watch WATCHES WARM_S SECONDS                   one loop writes a key and waits until every watch has the event
     failover WRITERS KILL_AT_S SECONDS TIMELINE    print @kill and a JSON row; save the times (us) of successful writes in TIMELINE
     task-handover IN_FLIGHT WARM_S SECONDS         like handover, but the contenders share one client instead of having one each
     held-handover IN_FLIGHT WARM_S SECONDS         like handover, but each contender holds the lock for 5 ms
@@ -22,6 +23,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from math import ceil
 from pathlib import Path
 from random import randrange
 from time import perf_counter
@@ -31,12 +33,14 @@ from closed_loop import Loop, Spans, measure
 from generator import KEY_COUNT, VALUE, Cell, key, lock_loops, respond, walk
 from ledger import REFUSED, UNCERTAIN, Ledger, Write
 
-from quorate import Client, Lock, QuorateError, connect
+from quorate import Client, Lock, QuorateError, Watch, connect
 
 KEYS = [key(number).encode() for number in range(KEY_COUNT)]
 NUMBER_BYTES = 8
 FILLERS = 64
 GROWERS = 256
+WATCHES_PER_CLIENT = 20
+WATCHED_KEY = b"watched"
 SMALL_VALUE = b"x" * 16
 PROBE_EVERY_S = 0.01
 LOST_SHOWN = 5
@@ -82,6 +86,31 @@ def read_loop(cell: Cell, client: Client) -> Loop:
     return cell.repeat(map(client.get, itertools.cycle([KEYS[number] for number in walk()])))
 
 
+class FanOut:
+    """Watches of one key, each of which is read by its own task."""
+
+    def __init__(self, watches: list[Watch]) -> None:
+        self._watches = watches
+        self._waiting_count = 0
+        self._delivered = asyncio.Event()
+
+    def readers(self) -> Iterator[Loop]:
+        return map(self._read, self._watches)
+
+    async def _read(self, watch: Watch) -> None:
+        async for _ in watch:
+            self._waiting_count -= 1
+            if not self._waiting_count:
+                self._delivered.set()
+
+    async def deliver(self, writer: Client) -> None:
+        """Writes the key, and waits until every watch has received the event."""
+        self._waiting_count = len(self._watches)
+        self._delivered.clear()
+        await writer.put(WATCHED_KEY, VALUE)
+        await self._delivered.wait()
+
+
 class Load:
     """Handles the requests of the benchmark harness, and tracks the values written so far."""
 
@@ -122,6 +151,20 @@ class Load:
         cell = Cell(QuorateError)
         async with connect(self._endpoints, spread_reads=self._spread_reads) as client:
             await cell.measure((read_loop(cell, client) for _ in range(in_flight)), measured_s, warm_s=warm_s)
+        cell.report()
+
+    async def watch(self, count: int, warm_s: float, measured_s: float) -> None:
+        cell = Cell()
+        async with self._clients(1 + ceil(count / WATCHES_PER_CLIENT)) as (writer, *clients), asyncio.TaskGroup() as readers:
+            watches = [clients[number // WATCHES_PER_CLIENT].watch(WATCHED_KEY) for number in range(count)]
+            for first in range(0, count, GROWERS):
+                await asyncio.gather(*(watch.__aenter__() for watch in watches[first : first + GROWERS]))
+            fan_out = FanOut(watches)
+            for reader in fan_out.readers():
+                readers.create_task(reader)
+            await cell.measure([cell.repeat(map(fan_out.deliver, itertools.repeat(writer)))], measured_s, warm_s=warm_s)
+            for watch in watches:
+                watch.close()
         cell.report()
 
     async def lock(self, op: str, in_flight: int, warm_s: float, measured_s: float) -> None:
@@ -225,6 +268,8 @@ def main() -> None:
                 uvloop.run(load.write(int(in_flight), int(in_flight), float(warm_s), float(measured_s)))
             case ["read", in_flight, warm_s, measured_s]:
                 uvloop.run(load.read(int(in_flight), float(warm_s), float(measured_s)))
+            case ["watch", count, warm_s, measured_s]:
+                uvloop.run(load.watch(int(count), float(warm_s), float(measured_s)))
             case [("lock" | "handover" | "held-handover" | "task-handover") as op, in_flight, warm_s, measured_s]:
                 uvloop.run(load.lock(op, int(in_flight), float(warm_s), float(measured_s)))
             case ["failover", writers, kill_at_s, seconds, timeline]:

@@ -15,12 +15,12 @@ import asyncio, sys
 from quorate import connect
 
 async def main():
-    async with connect(sys.argv[1], timeout=30) as client, client.watch("quiet") as watch:
+    async with connect(sys.argv[1], timeout=30) as client, client.watch("quiet") as watch, client.watch("quiet") as other:
         revision = (await client.put("busy", "1")).revision
         while sys.argv[2] == "advances" and watch.revision < revision:
             await asyncio.sleep(0.05)
         await client.put("quiet", "at last")
-        print((await anext(watch)).current.text)
+        print((await anext(watch)).current.text, (await anext(other)).current.text)
 
 asyncio.run(main())
 """
@@ -36,4 +36,4 @@ def test_an_older_client_is_advanced_and_an_older_node_still_serves(tmp_path: Pa
         environment = os.environ | (older if older_side == "client" else {})
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60)
 
-    assert "at last\n" == done.stdout, done.stderr
+    assert "at last at last\n" == done.stdout, done.stderr

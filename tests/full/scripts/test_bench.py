@@ -10,8 +10,24 @@ from tests.support.bench import bench
 def test_a_short_run_writes_a_row_for_each_cell_and_finds_every_write_again(tmp_path: Path) -> None:
     file, data = tmp_path / "rows.json", tmp_path / "data"
     data.mkdir()
-    ops = ["write", "separate-write", "read"]
-    done = bench("--quick", "--ops", ",".join(ops), "--in-flight", "16", "--secs", "1", "--rounds", "1", "--json", file, "--data", data)
+    ops = ["write", "separate-write", "read", "watch"]
+    done = bench(
+        "--quick",
+        "--ops",
+        ",".join(ops),
+        "--in-flight",
+        "16",
+        "--watches",
+        "16",
+        "--secs",
+        "1",
+        "--rounds",
+        "1",
+        "--json",
+        file,
+        "--data",
+        data,
+    )
     assert done.returncode == 0, done.stderr
     rows = [json.loads(line) for line in file.read_text().splitlines()]
     cells = {row["op"]: row for row in rows if row["op"] in ops}

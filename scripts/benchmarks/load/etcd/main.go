@@ -4,6 +4,7 @@
 //	  fill                                           write every key once
 //	  write|read IN_FLIGHT WARM_S SECONDS            prints @start, @end and one JSON row
 //	  separate-write IN_FLIGHT WARM_S SECONDS        like write, but each loop has its own client and connection
+//	  watch WATCHES WARM_S SECONDS                   one loop writes a key and waits until every watch has the event
 //	  lock|handover IN_FLIGHT WARM_S SECONDS         like write, but with mutexes
 //	  failover WRITERS KILL_AT_S SECONDS TIMELINE    prints @kill and a JSON row; the times (us) of successful writes go to TIMELINE
 //
@@ -32,13 +33,14 @@ import (
 )
 
 const (
-	keys            = 10000
-	connectionsMax  = 8
-	fillers         = 64
-	failoverTimeout = 5 * time.Second
-	probeEvery      = 10 * time.Millisecond
-	locksOfALoop    = 100
-	pauseOnError    = 10 * time.Millisecond
+	keys             = 10000
+	connectionsMax   = 8
+	fillers          = 64
+	failoverTimeout  = 5 * time.Second
+	probeEvery       = 10 * time.Millisecond
+	watchesPerClient = 20
+	locksOfALoop     = 100
+	pauseOnError     = 10 * time.Millisecond
 )
 
 var value = strings.Repeat("v", 100)
@@ -184,6 +186,46 @@ func measure(endpoints []string, op string, inFlight int, warm, seconds float64)
 	})
 }
 
+// measureWatches measures the time from the start of a write until all watches have received it. Each watch has its own goroutine.
+// The watches of a client share one stream, and the write goes directly to the leader.
+func measureWatches(endpoints []string, count int, warm, seconds float64) {
+	clients := dial(endpoints, (count+watchesPerClient-1)/watchesPerClient, false)
+	defer hangUp(clients)
+	writer := dial([]string{leader(clients[0], endpoints)}, 1, false)
+	defer hangUp(writer)
+	var started, received sync.WaitGroup
+	started.Add(count)
+	for w := 0; w < count; w++ {
+		go func(responses clientv3.WatchChan) {
+			for response := range responses {
+				if response.Created {
+					started.Done()
+				}
+				received.Add(-len(response.Events))
+			}
+		}(clients[w/watchesPerClient].Watch(context.Background(), "watched", clientv3.WithCreatedNotify()))
+	}
+	started.Wait()
+	loops(1, warm, seconds, func(int, *rand.Rand) (time.Duration, error) {
+		begun := time.Now()
+		received.Add(count)
+		if _, err := writer[0].Put(context.Background(), "watched", value); err != nil {
+			fail(err)
+		}
+		received.Wait()
+		return time.Since(begun), nil
+	})
+}
+
+func leader(client *clientv3.Client, endpoints []string) string {
+	for _, endpoint := range endpoints {
+		if status, err := client.Status(context.Background(), endpoint); err == nil && status.Leader == status.Header.MemberId {
+			return endpoint
+		}
+	}
+	return endpoints[0]
+}
+
 // measureLocks measures the mutexes of clientv3/concurrency. Either each loop acquires its own mutexes, or all loops contend for one,
 // which is timed from its release to the next acquisition.
 // Contenders for one mutex need separate sessions, so each loop has its own. All sessions are opened in advance.
@@ -291,6 +333,8 @@ func main() {
 			measure(endpoints, words[0], int(number(words[1])), number(words[2]), number(words[3]))
 		case len(words) == 4 && (words[0] == "lock" || words[0] == "handover"):
 			measureLocks(endpoints, words[0], int(number(words[1])), number(words[2]), number(words[3]))
+		case len(words) == 4 && words[0] == "watch":
+			measureWatches(endpoints, int(number(words[1])), number(words[2]), number(words[3]))
 		case len(words) == 5 && words[0] == "failover":
 			failover(endpoints, int(number(words[1])), number(words[2]), number(words[3]), words[4])
 		default:

@@ -67,6 +67,8 @@ class Client:
                     self.errors[id] = from_wire(error)
                 case [2, "watch_events", [int(id), bytes(batch)]]:
                     self.batches.append((id, decode_batch(batch)))
+                case [2, "watch_events_shared", [list(ids), bytes(batch)]]:
+                    self.batches += [(id, decode_batch(batch)) for id in ids]
                 case [2, "watch_end", [int(id), error]]:
                     self.ends.append((id, from_wire(error)))
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from quorate.cluster.kv import watches
 from quorate.cluster.kv.watches import PROGRESS_BATCHES_MAX
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import HISTORY_EVENTS_MAX, WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX, WATCHERS_MAX
@@ -338,3 +339,42 @@ def test_progress_goes_to_idle_watchers_in_bounded_steps_and_not_to_those_that_h
     assert world.hub.advance() and PROGRESS_BATCHES_MAX == sum(len(client.batches) for client in idle)
     world.settle()
     assert {(3,)} == {tuple(batch.revision for batch in client.batches) for client in (*idle, busy)}
+
+
+def test_an_event_is_encoded_once_for_each_format_however_many_watchers_and_ranges_match(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ranges = [commands.single(b"k"), commands.prefix(b"k"), (b"a", b"x"), (b"b", b"x"), (b"", b"")]
+    clients = {(bounds, previous, copy): Client() for bounds in ranges for previous in (False, True) for copy in range(3)}
+    world.puts(1)
+    for (bounds, previous, _), client in clients.items():
+        world.hub.watch(*bounds, 0, client, previous=previous)
+    world.settle()
+    encodings, encode = [], watches._encoded
+    monkeypatch.setattr(watches, "_encoded", lambda *arguments: encodings.append(arguments) or encode(*arguments))
+    world.puts(1)
+    world.settle()
+
+    assert 2 == len(encodings)
+    for (_, previous, _), client in clients.items():
+        assert [(2, previous)] == [(event.revision, event.previous is not None) for event in client.events]
+
+
+def test_watchers_of_one_range_keep_their_own_positions_when_some_are_full_or_start_later(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watches, "WATCH_EVENTS_MAX", 2)
+    (slow, paused), (quick, _), (late, _) = world.watch(room=2), world.watch(), world.watch(from_revision=2)
+    world.settle()
+    keys = [b"k%d" % number for number in range(5)]
+    world.do(commands.transaction([], [commands.put(key, b"v") for key in keys]), commands.put(b"last", b"v"))
+    world.settle()
+    expected = [*((1, key) for key in keys), (2, b"last")]
+
+    assert (expected[:4], expected, expected[5:]) == (slow.seen, quick.seen, late.seen)
+
+    slow.room = 10
+    paused.resume()
+    world.settle()
+
+    assert expected == slow.seen

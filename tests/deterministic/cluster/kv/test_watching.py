@@ -8,7 +8,7 @@ from weakref import ref
 import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.keyvalue_rpc import GroupWatches
+from quorate.cluster.kv.watch_rpc import GroupWatches
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
@@ -246,3 +246,38 @@ async def test_an_id_out_of_range_is_refused(watching: GroupWatches) -> None:
     for id in (-1, 1 << 63):
         with pytest.raises(BadRequest, match="watch ID must be from 0"):
             watching.watch(Client().connection, 1, id, every())
+
+
+async def three_watches(served: Served, watching: GroupWatches, *, shares: bool) -> Client:
+    client = Client()
+    if shares:
+        watching.share(client.connection, 1)
+    for id in (7, 8, 9):
+        watching.watch(client.connection, id, id, every(1))
+    await served.world.turn()
+    return client
+
+
+async def test_only_a_client_that_asks_gets_one_notification_for_all_its_watches(served: Served, watching: GroupWatches) -> None:
+    new, old = [await three_watches(served, watching, shares=shares) for shares in (True, False)]
+    await served.do(*puts(1))
+
+    for client in (new, old):
+        assert [1, 1, 1] == client.revisions
+        assert [7, 8, 9] == [id for id, _ in client.batches]
+    assert [1, 3] == [b"".join(client.wire.written).count(b"watch_events") for client in (new, old)]
+
+
+async def test_a_shared_notification_that_fills_the_connection_pauses_all_its_watches(served: Served, watching: GroupWatches) -> None:
+    client = await three_watches(served, watching, shares=True)
+    client.wire.unsent = WRITE_HIGH_WATER
+    await served.do(*puts(1))
+    await served.do(*puts(1))
+
+    assert [1, 1, 1] == client.revisions
+
+    client.wire.unsent = 0
+    watching._unblock()
+    await served.world.turn()
+
+    assert [1, 1, 1, 2, 2, 2] == client.revisions

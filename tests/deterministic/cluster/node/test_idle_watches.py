@@ -76,10 +76,10 @@ def test_it_survives_a_restart_right_after_a_compaction() -> None:
 
 def test_its_revision_follows_a_single_change_and_an_idle_store_sends_nothing() -> None:
     with watching(1) as (cluster, client, watch):
-        batches: list[bytes] = []
+        batches: list[object] = []
         revision = do(cluster, write(client, 1))
         assert cluster.run_until(lambda: watch.revision == revision, 2 * SECOND)
-        watch._on_events = batches.append
+        watch._on_events = lambda *batch: batches.append(batch)
         cluster.run_for(3 * SECOND)
 
         assert [] == batches

@@ -55,6 +55,7 @@ TABLE = [
     (USERS, ("locks_subscribe", 1, "default", 1)),
     (USERS, ("locks_unsubscribe", 1)),
     (USERS, ("unwatch", "default", 1)),
+    (USERS, ("watch_share", "default")),
     (USERS, ("watch_progress", "default", 1)),
     (USERS, ("topics_leave", 1)),
     *((OPERATOR, (method,)) for method in ("status", "security", "access_refused", "backup_piece", "fault_status", "finish_upgrade")),
