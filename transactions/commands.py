@@ -20,6 +20,14 @@ class Command(IntEnum):
     RESOLVE = 7
     COMMIT = 8
     LOCK = 9
+    BATCH = 10
+    """The array [BATCH, commands]. Its commands are applied in order, and its result is [OK, results]. See batches.py."""
+
+
+BATCH_PREFIX = bytes((0x92, Command.BATCH))
+"""The first bytes of an encoded batch: the header of a msgpack array with two items, and the tag."""
+BATCH_COUNT_MAX = 128
+"""The maximum number of commands in a batch. A batch is applied without interruption, and one of this size takes about 2 ms."""
 
 
 class Query(IntEnum):

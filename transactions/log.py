@@ -5,6 +5,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from secrets import token_hex
+from typing import Any
 
 from msgpack import unpackb
 
@@ -14,6 +15,7 @@ from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.client.subscription import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.protocols.shared.sessions import Status
+from quorate.transactions.batches import Batches
 from quorate.transactions.commands import (
     AlreadyDecided,
     Begin,
@@ -83,7 +85,7 @@ class GroupCommit:
         self._over: asyncio.Event | None = None
 
     async def wait(self) -> None:
-        """Waits for the batch to be flushed. All waiters resume in the same loop iteration, so their commands are sent in one packet."""
+        """Waits for the batch to be flushed. All waiters resume in the same loop iteration, so their commands share a log entry."""
         if self._over is None:
             if self.open_count < OPEN_MIN:
                 return
@@ -121,6 +123,7 @@ class CoordinatorLog(TaskOwner):
         self.loop: asyncio.AbstractEventLoop
         """The event loop on which this log and its transactions run, which is set by `open`."""
         self.group_commit = GroupCommit()
+        self._batches = Batches(self._send, self)
         self._ahead_ms = 0
         """The offset of the coordinator's clock from the clock of this process's event loop."""
         self._reports: list[PlainReport] = []
@@ -268,10 +271,19 @@ class CoordinatorLog(TaskOwner):
         """Replicates a command and returns its result. Raises BadRequest if the coordinator rejects it."""
         if timeout > TIMEOUT_S_MAX:  # A transaction may last longer than a request.
             timeout = TIMEOUT_S_MAX
-        reply = await self._client.call("transactions_write", pack(command.row), timeout=timeout, repeatable=True)
+        packed, loop = pack(command.row), asyncio.get_running_loop()
+        until = loop.time() + timeout
+        row = await self._batches.add(packed, timeout)
+        if row is None:
+            row = await self._send(packed, max(0.001, until - loop.time()))
+        return command.result(row)
+
+    async def _send(self, command: bytes, timeout: float) -> list[Any]:
+        reply = await self._client.call("transactions_write", command, timeout=timeout, repeatable=True)
         if type(reply) is not bytes or reply[:1] != _DONE:
             raise BadRequest(f"invalid response from the coordinator: {reply!r:.100}")
-        return command.result(unpackb(reply[1:]))
+        row: list[Any] = unpackb(reply[1:])
+        return row
 
     async def _ask(self, query: Request[R], timeout: float) -> R:
         return query.result(unpackb(await self._client.query(pack(query.row), timeout=timeout)))

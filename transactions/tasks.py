@@ -1,9 +1,10 @@
 """Starts, awaits and cancels tasks, so that none is left running without an owner."""
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Coroutine, Sequence
 from contextlib import suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
@@ -53,6 +54,41 @@ async def gather_all(works: Sequence[Awaitable[object]]) -> None:
     for result in await asyncio.gather(*works, return_exceptions=True):
         if isinstance(result, BaseException):
             raise result
+
+
+async def gather_requests(requests: Sequence[Coroutine[Any, None, object]]) -> None:
+    """Works like `gather_all` for requests to the cluster, but runs them all in the caller's task, which is several times cheaper.
+
+    All requests are started before the first response is awaited. After that, they take turns. A request must enforce its own timeout
+    without `asyncio.timeout`, which would cancel the shared task, and it must not await anything when it is cancelled.
+    """
+    waiting: deque[tuple[int, asyncio.Future[object] | None]] = deque([(index, None) for index in range(len(requests))])
+    errors: dict[int, Exception] = {}
+    try:
+        while waiting:
+            index, future = waiting[0]
+            if future is not None and not future.done():
+                with suppress(Exception):  # The request raises or handles the error when it resumes.
+                    await future
+            try:
+                future = requests[index].send(None)
+            except StopIteration:
+                pass
+            except Exception as error:
+                errors[index] = error
+            else:
+                assert future is not None, "a request must wait for futures only"
+                future._asyncio_future_blocking = False  # Whoever drives a coroutine must reset this flag, as a task does.
+                waiting.append((index, future))
+            waiting.popleft()
+    finally:
+        for index, future in waiting:
+            if future is not None and not future.cancel() and not future.cancelled():
+                future.exception()  # Otherwise asyncio would log that the error was never retrieved.
+            with suppress(asyncio.CancelledError, Exception):
+                requests[index].throw(asyncio.CancelledError())
+    if errors:
+        raise errors[min(errors)]
 
 
 def has_loop() -> bool:

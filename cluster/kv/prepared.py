@@ -25,6 +25,7 @@ from quorate.cluster.kv_api.results import BranchOutcome, FinishResult
 from quorate.cluster.wire.stored_messages import StoredMessage
 
 _DONE: bytes = pack((OK,))
+_COMMITTED = int(BranchOutcome.COMMITTED)
 
 
 def prepare(store: Store, id: object, began: object, reads: object, ranges: object, writes: object) -> bytes:
@@ -66,7 +67,7 @@ def finish(store: Store, id: object, began: object, commit: object) -> bytes:
         revision = _write(store, branch) if commit else Outcomes.ROLLED_BACK
         if commit or locks.rules.remembers_rollbacks():
             locks.outcomes.add(id, began, revision)
-        return _packed(_result(revision))
+        return _packed(_result(revision)) if revision == Outcomes.ROLLED_BACK else pack((OK, _COMMITTED, revision))
     if not commit and locks.outcomes.revision(id) is None and locks.rules.remembers_rollbacks():
         locks.outcomes.add_rollback(id, began)
     return _packed(outcome(store, id, began, commit=commit))

@@ -23,7 +23,7 @@ from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBa
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, State, describe_row, pack
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
-from quorate.transactions.tasks import cancel_all, gather_all
+from quorate.transactions.tasks import cancel_all, gather_all, gather_requests
 from quorate.transactions.topics.client.branch import MessagesWork
 
 
@@ -126,7 +126,8 @@ class OpenBranch:
         Returns True if the branch was acquired, in which case the caller must call `release`. Returns False if the task already holds the
         branch, for example in a nested block.
         """
-        await self.wait_until_free(task)
+        if self.used_by is not None:
+            await self.wait_until_free(task)
         was_free, self.used_by = self.used_by is None, task
         return was_free
 
@@ -234,6 +235,13 @@ class TransactionContext(RenamedMembers, ABC):
     def left(self) -> float:
         """The number of seconds until the deadline."""
         return max(0.001, self.until - asyncio.get_running_loop().time())
+
+    @property
+    def _only_sends_requests(self) -> bool:
+        """True if the transaction has no actions or AT branches, and all of its resources have `ResourceManager.only_sends_requests`."""
+        if self._counts or self._deferred or self._interruptible:
+            return False
+        return False not in [resource.only_sends_requests for resource in self._requested.values()]
 
     def inner_response(self) -> PendingResponse | None:
         """Returns the `PendingResponse` with which the calling task must register its sessions, so that they end together with this
@@ -493,7 +501,8 @@ class TransactionContext(RenamedMembers, ABC):
                 self._branch_in(open_branch.resource) for open_branch in self.open_branches.values() if open_branch.id not in self.branches
             ]:
                 await self._register(missing)
-            await gather_all([open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()])
+            gather = gather_requests if self._only_sends_requests else gather_all
+            await gather([open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()])
 
     def leftovers(self) -> list[str]:
         """Returns one line of text for each local branch whose changes were not completely undone by the rollback."""

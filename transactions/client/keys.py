@@ -17,7 +17,8 @@ from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
 from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult
-from quorate.cluster.wire.request_limits import check_size
+from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
+from quorate.cluster.wire.request_limits import too_large
 from quorate.errors import BadRequest, QuorateError, TooLarge
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.records import began_ms
@@ -44,6 +45,7 @@ class GroupKeys(ResourceManager):
     """The resource manager for one key-value group of the cluster."""
 
     asks_for_decisions = True  # See coordinator/groups.py.
+    only_sends_requests = True
     has_details = True
 
     def __init__(self, group: str, client: Callable[[], Client]) -> None:
@@ -71,10 +73,11 @@ class GroupKeys(ResourceManager):
     async def prepare(self, branch: BranchId, work: "KeysWork") -> None:
         """Prepares the branch. Raises KeyLocked, KeyChanged or another error if that is not possible."""
         began = began_ms(branch.gid)
-        reads = [(key, 0 if item is None else item.mod_revision) for key, item in work.reads.items()]
-        ranges = [(seen.start, seen.end, seen.revision, len(seen.items)) for seen in work.ranges]
+        reads = [(key, 0 if item is None else item.mod_revision) for key, item in work.reads.items()] if work.reads else []
+        ranges = [(seen.start, seen.end, seen.revision, len(seen.items)) for seen in work.ranges] if work.ranges else []
         writes = [(key, value, lease) for key, (value, lease) in work.writes.items()]
-        check_size((reads, ranges, writes), "a transaction")
+        if sum([len(key) + len(value or b"") for key, value, _ in writes]) > COMMAND_BYTES_MAX:  # Encoding would copy all values.
+            raise too_large("a transaction", COMMAND_BYTES_MAX)
         command = commands.encode(commands.prepare(str(branch), began, reads, ranges, writes))
         loop = asyncio.get_running_loop()
         first, attempt = loop.time(), 0

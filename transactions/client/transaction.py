@@ -35,7 +35,7 @@ from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, Rol
 from quorate.transactions.log import CoordinatorLog, run_to_completion
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, DecidingResource
-from quorate.transactions.tasks import gather_all, has_loop
+from quorate.transactions.tasks import gather_all, gather_requests, has_loop
 from quorate.transactions.topics.client.branch import MessagesWork
 
 E = TypeVar("E", bound=BaseException)
@@ -45,6 +45,8 @@ DECIDE_TIMEOUT_S = 10.0
 
 Retries continue even past the transaction's deadline, because the caller needs to know the outcome.
 """
+CLOCK_RESOLUTION_S = 0.002
+"""How much earlier than the transaction's deadline a request can time out, because request deadlines are whole milliseconds."""
 REMOTE_UNDO_WAIT_S = 5.0
 """How long a rollback waits for joined services to undo their changes. After this time, the outcome is reported as `ROLLING_BACK`."""
 
@@ -96,7 +98,10 @@ class Transaction(TransactionContext):
         self._is_announced = False
         """True if the transaction has been propagated to other services, so that they might have joined it."""
         self._results: dict[str, Branch] = {}
-        """The branches that this process has tried to finish, with their resulting state and note."""
+        """The branches that this process has tried to finish, with their resulting state and note.
+
+        Branches that followed a decision to commit are omitted, because they cannot affect the outcome.
+        """
 
     def __repr__(self) -> str:
         return f"<Transaction {self.gid} {self.outcome.value}>"
@@ -300,25 +305,32 @@ class Transaction(TransactionContext):
     def _asks_for_decision(self, branch: Branch) -> bool:
         return branch.mode == Mode.XA and self.participants.resources[branch.resource].asks_for_decisions
 
-    async def _end_inner_sessions(self, reason: BaseException | None) -> None:
-        if self._inner_response is not None:
-            is_ending.set(True)  # The caller runs in its own task, so this setting lasts until the transaction has ended.
-            try:
-                await self._inner_response.end_blocks(reason)
-            except Exception as error:
-                self.fail(error)
+    async def _end_inner_sessions(self, response: PendingResponse, reason: BaseException | None) -> None:
+        is_ending.set(True)  # The caller runs in its own task, so this setting lasts until the transaction has ended.
+        try:
+            await response.end_blocks(reason)
+        except Exception as error:
+            self.fail(error)
 
     async def _commit(self) -> None:
-        await self._end_inner_sessions(self.failure)
+        if self._inner_response is not None:
+            await self._end_inner_sessions(self._inner_response, self.failure)
         if self.failure is not None:
             await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
             raise self._rolled_back(f"one of its operations failed: {error_text(self.failure)}") from self.failure
         deciding = self._deciding_branch()
+        needs_timer = not self._only_sends_requests
         try:
-            async with asyncio.timeout(self.left):
+            if needs_timer:
+                async with asyncio.timeout(self.left):
+                    await self.prepare()
+            else:
                 await self.prepare()
         except Exception as error:
-            reason = "timed out while preparing" if isinstance(error, TimeoutError) else error_text(error)
+            is_late = isinstance(error, TimeoutError) or (
+                not needs_timer and self.until - asyncio.get_running_loop().time() < CLOCK_RESOLUTION_S
+            )
+            reason = "timed out while preparing" if is_late else error_text(error)
             await self._roll_back(reason)
             raise self._rolled_back(reason) from error
         if not self._is_in_log and not self.branches:
@@ -368,7 +380,8 @@ class Transaction(TransactionContext):
 
     async def _roll_back(self, reason: str) -> None:
         self.outcome = Outcome.ROLLING_BACK
-        await self._end_inner_sessions(RolledBack(reason))
+        if self._inner_response is not None:
+            await self._end_inner_sessions(self._inner_response, RolledBack(reason))
         await self.abandon()
         if self._is_in_log:
             try:
@@ -393,11 +406,13 @@ class Transaction(TransactionContext):
                 others.append(self._finish_branch(branch, commit=commit))
             else:
                 ordered.setdefault(branch.undo_group, []).append(branch)
-        await gather_all([*others, *map(self._compensate, ordered.values())])
+        gather = gather_requests if self._only_sends_requests else gather_all
+        await gather([*others, *map(self._compensate, ordered.values())])
         leftovers = self.leftovers()
         # The branches' tasks refer to this transaction, so the sessions would otherwise be kept alive by a reference cycle.
         self.open_branches.clear()
-        self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
+        if self._results or not commit:
+            self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if leftovers:
             self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
         self._become(Status.ENDED)
@@ -435,7 +450,8 @@ class Transaction(TransactionContext):
             if self._is_in_log:
                 await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error}")
             return False
-        self._results[branch.id] = branch._replace(state=state, note=note)
+        if not commit or state is not BranchState.COMMITTED:
+            self._results[branch.id] = branch._replace(state=state, note=note)
         if branch.mode == Mode.AT and not commit:
             await self.log.undone(self.gid, branch.id, state, note)
         elif self._is_in_log:

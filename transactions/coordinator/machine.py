@@ -12,11 +12,22 @@ from msgpack import Packer, Unpacker, packb, unpackb
 
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
 from quorate.transactions import commands
-from quorate.transactions.commands import AnyCommand, AnyQuery, Command, Decision, ListLocksResult, ListResult, LockedRows, ShowResult
+from quorate.transactions.commands import (
+    BATCH_COUNT_MAX,
+    BATCH_PREFIX,
+    AnyCommand,
+    AnyQuery,
+    Command,
+    Decision,
+    ListLocksResult,
+    ListResult,
+    LockedRows,
+    ShowResult,
+)
 from quorate.transactions.coordinator.decisions import Decisions, memory_bytes
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.coordinator.row_locks import RowLocks
-from quorate.transactions.encoding import MALFORMED, STAMP, Done, Refusal, Rejected, Unknown, by_tag, read_query
+from quorate.transactions.encoding import MALFORMED, STAMP, Done, Refusal, Rejected, ResultTag, Unknown, by_tag, read_query
 from quorate.transactions.records import TransactionRecord, pack
 
 LIST_ITEMS_MAX = 1_000
@@ -33,6 +44,8 @@ SNAPSHOT_VERSION = 2
 
 Format 1 cannot store row locks. It is still written whenever no rows are locked, so that older releases can read the snapshot.
 """
+BATCH_VERSION = 1
+"""The version of the coordinator's commands that introduced batches. All other commands have version 0."""
 KEYS_SHOWN = 3
 """The number of row keys of each branch that are shown to operators."""
 ROW_LOCK_BYTES = 200
@@ -59,6 +72,15 @@ class SnapshotHeader(NamedTuple):
     """The number of branches that hold row locks. Format 1 does not have this field."""
 
 
+def is_batch(command: bytes) -> bool:
+    """Returns whether a command, which is prefixed with the leader's time, is a batch of commands."""
+    return command.startswith(BATCH_PREFIX, STAMP.size)
+
+
+def _invalid(problem: Exception) -> tuple[object, ...]:
+    return Rejected(f"not a command of the coordinator: {problem!r:.200}").row
+
+
 def extends_transaction(command: bytes) -> bool:
     """Returns whether the command adds branches or row locks to a transaction that has begun."""
     with suppress(*MALFORMED):
@@ -71,18 +93,35 @@ def extends_transaction(command: bytes) -> bool:
 class CoordinatorMachine(Decisions, StateMachine):
     """One replica of the coordinator."""
 
+    newest_version, older_version = BATCH_VERSION, 0
+    version: int | None = None
+
     # Commands
+
+    def version_of(self, command: bytes) -> int:
+        return BATCH_VERSION if is_batch(command) else 0
 
     def apply(self, entry: Entry) -> bytes:
         try:
             (now_ms,) = STAMP.unpack_from(entry.data)
-            tag, *arguments = unpackb(entry.data[STAMP.size :])
-            result = self._carry_out(now_ms, _COMMANDS[tag].checked(arguments))
+            row = unpackb(entry.data[STAMP.size :])
+        except MALFORMED as problem:
+            return pack(_invalid(problem))
+        # A leader of an older release logs a batch like any other unknown command, so every replica must reject it until the upgrade.
+        if self.version != 0 and is_batch(entry.data):
+            if type(row[1]) is not list or len(row[1]) > BATCH_COUNT_MAX:
+                return pack(Rejected(f"a batch must be a list of at most {BATCH_COUNT_MAX} commands").row)
+            return pack((ResultTag.OK, [self._execute(now_ms, each) for each in row[1]]))
+        return pack(self._execute(now_ms, row))
+
+    def _execute(self, now_ms: int, row: Any) -> tuple[object, ...]:
+        try:
+            tag, *arguments = row
+            return self._carry_out(now_ms, _COMMANDS[tag].checked(arguments))
         except Refusal as refusal:
-            result = Rejected(str(refusal)).row
+            return Rejected(str(refusal)).row
         except (*MALFORMED, LookupError) as problem:
-            result = Rejected(f"not a command of the coordinator: {problem!r:.200}").row
-        return pack(result)
+            return _invalid(problem)
 
     def _carry_out(self, now_ms: int, command: AnyCommand) -> tuple[object, ...]:
         match command:
@@ -110,6 +149,8 @@ class CoordinatorMachine(Decisions, StateMachine):
 
         Other commands are always accepted, because running transactions hold locks in databases and must be able to end.
         """
+        if is_batch(command):
+            return True  # The client then sends the commands separately, and each is checked on its own.
         if extends_transaction(command):
             return len(command) > SMALL_COMMAND_BYTES
         try:

@@ -17,11 +17,11 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.errors import Unavailable
+from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.protocols.shared import sessions
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
-from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction
+from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import build_report, local_machine, samples, status_line
 from quorate.transactions.encoding import stamped
@@ -127,7 +127,14 @@ class TransactionsService(Service):
         The response consists of a status byte followed by the state machine's result. Every command that is sent without a client session
         gets a response in this format.
         """
-        self.node.replica(GROUP).propose_for(connection, id, sessions.plain(stamped(self.node.unix_ms(), command)))
+        entry = stamped(self.node.unix_ms(), command)
+        try:
+            self.node.replica(GROUP).propose_for(connection, id, sessions.plain(entry))
+        except Overloaded as error:
+            if not is_batch(entry):
+                raise
+            # The client would retry the batch, which would delay the commands in it that must be accepted even if storage is full.
+            raise BadRequest(f"the commands of this batch must be sent separately: {error.message}") from None
 
     def _work(self, connection: ServerConnection, id: int, number: int, worker_id: str, capabilities: list[str]) -> None:
         """Registers a process as a worker. The process then receives commit and rollback orders as notifications."""

@@ -13,6 +13,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import RunSettings
 from quorate.transactions.api.coordinator_client import Coordinator
+from quorate.transactions.client.context import current
 from quorate.transactions.errors import NoTransaction, Outcome, RolledBack
 from quorate.transactions.records import GROUP
 
@@ -190,5 +191,56 @@ def test_keys_outside_of_a_transaction_are_refused(program: Program) -> None:
     async def work(program: Program) -> None:
         with pytest.raises(NoTransaction):
             await program.orders.put("x", "1")
+
+    program.run(work)
+
+
+def test_a_transaction_over_two_groups_needs_one_task_and_one_timeout(program: Program, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def write() -> None:
+        async with program.tx.begin():
+            await program.orders.put("cheap", "1")
+            await program.stock.put("cheap", "1")
+
+    def counting(name: str, function: Callable[..., T]) -> Callable[..., T]:
+        def counted(*arguments: object, **options: object) -> T:
+            if current.get() is not None or name == "timeout":
+                created.append(name)
+            return function(*arguments, **options)
+
+        return counted
+
+    async def work(program: Program) -> None:
+        await write()  # The first transaction also opens sessions and starts the task that sends reports.
+        loop = asyncio.get_running_loop()
+        with monkeypatch.context() as patched:
+            patched.setattr(loop, "create_task", counting("task", loop.create_task))
+            patched.setattr(asyncio, "timeout", counting("timeout", asyncio.timeout))
+            await write()
+
+    created: list[str] = []
+    program.run(work)
+
+    assert ["timeout", "task"] == created
+
+
+def test_a_group_that_does_not_respond_makes_the_transaction_time_out_while_preparing(program: Program) -> None:
+    async def work(program: Program) -> None:
+        with pytest.raises(RolledBack, match="timed out while preparing"):
+            async with program.tx.begin(timeout=0.5):
+                await program.orders.put("late", "1")
+                await program.stock.put("late", "1")
+                program.cluster.cut(program.cluster.links())
+                asyncio.get_running_loop().call_later(1, program.cluster.heal)
+        assert [None, None] == [await program.client.group(group).get("late") for group in ("g1", "g2")]
+
+    program.run(work)
+
+
+def test_writes_that_exceed_the_size_of_a_command_roll_the_transaction_back(program: Program) -> None:
+    async def work(program: Program) -> None:
+        with pytest.raises(RolledBack, match="a transaction is larger than the limit"):
+            async with program.tx.begin():
+                for number in range(3):
+                    await program.orders.put(f"large/{number}", bytes(1_000_000))
 
     program.run(work)

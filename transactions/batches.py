@@ -1,0 +1,96 @@
+"""Combines the coordinator commands that one process issues in one event loop iteration into one request and one log entry.
+
+Invariant: a batch is only a first attempt. If the batch fails or is refused, each caller sends its command separately, with its own
+deadline, and gets its own error. This is safe because every command of the coordinator is idempotent.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from msgpack import Packer
+
+from quorate.errors import BadRequest, QuorateError
+from quorate.transactions.commands import BATCH_COUNT_MAX, BATCH_PREFIX
+from quorate.transactions.encoding import ResultTag
+from quorate.transactions.tasks import TaskOwner
+
+COMMAND_BYTES_MAX = 4_096
+"""The maximum size of a command in a batch. The cost of a larger command depends mostly on its size, so batching would not reduce it."""
+TIMEOUT_S_MAX = 5.0
+"""The maximum time for which a batch is retried. It bounds how long the command of a cancelled caller can still be sent."""
+PAUSE_S = 5.0
+"""How long commands are sent separately after a batch has been refused.
+
+A leader refuses batches if it runs an older release, if an upgrade is unfinished, or if it is short of storage.
+"""
+
+_array_header = Packer().pack_array_header
+
+
+Answer = list[Any] | None
+"""The decoded result of a command, or None if the caller must send the command separately."""
+
+
+class Batches:
+    """Collects encoded commands and sends them together.
+
+    `send(command, timeout)` replicates an encoded command and returns its decoded result. `owner` owns the tasks that send the batches.
+    """
+
+    def __init__(self, send: Callable[[bytes, float], Awaitable[list[Any]]], owner: TaskOwner) -> None:
+        self._send = send
+        self._owner = owner
+        self._commands: list[bytes] = []
+        self._answers: list[asyncio.Future[Answer]] = []
+        self._timeout = TIMEOUT_S_MAX
+        self._paused_until = 0.0
+
+    def add(self, command: bytes, timeout: float) -> "asyncio.Future[Answer]":
+        """Adds a command to the batch of this loop iteration. The returned future is resolved within `timeout` seconds."""
+        loop = asyncio.get_running_loop()
+        answer: asyncio.Future[Answer] = loop.create_future()
+        if len(command) > COMMAND_BYTES_MAX:
+            answer.set_result(None)
+            return answer
+        if not self._commands:
+            loop.call_soon(self._flush)
+        self._commands.append(command)
+        self._answers.append(answer)
+        if timeout < self._timeout:
+            self._timeout = timeout
+        return answer
+
+    def _flush(self) -> None:
+        commands, answers, timeout = self._commands, self._answers, self._timeout
+        self._commands, self._answers, self._timeout = [], [], TIMEOUT_S_MAX
+        if len(commands) == 1 or asyncio.get_running_loop().time() < self._paused_until:
+            _resolve(answers, [None] * len(answers))
+            return
+        for start in range(0, len(commands), BATCH_COUNT_MAX):
+            part = slice(start, start + BATCH_COUNT_MAX)
+            self._owner.spawn(self._replicate(commands[part], answers[part], timeout))
+
+    async def _replicate(self, commands: list[bytes], answers: "list[asyncio.Future[Answer]]", timeout: float) -> None:
+        results: list[Answer] = [None] * len(commands)
+        try:
+            match await self._send(b"".join((BATCH_PREFIX, _array_header(len(commands)), *commands)), timeout):
+                case [ResultTag.OK, list(rows)] if len(rows) == len(commands):
+                    results = rows
+                case _:
+                    self._pause()
+        except BadRequest:
+            self._pause()
+        except QuorateError:
+            pass  # Each caller retries its command, and gets its own error if the cause persists.
+        finally:
+            _resolve(answers, results)
+
+    def _pause(self) -> None:
+        self._paused_until = asyncio.get_running_loop().time() + PAUSE_S
+
+
+def _resolve(answers: "list[asyncio.Future[Answer]]", results: list[Answer]) -> None:
+    for answer, result in zip(answers, results):
+        if not answer.done():
+            answer.set_result(result)
