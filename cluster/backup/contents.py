@@ -7,6 +7,7 @@ This check works for backups written by any release.
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.accounts import Accounts
@@ -29,10 +30,14 @@ class BackupContents:
     created_groups: set[str] = field(default_factory=set)
     user_count: int = 0
     role_count: int = 0
+    revisions: dict[str, int] = field(default_factory=dict)
+    """The revision of each key-value group."""
 
     def add(self, group: str, machine: GroupMachine) -> None:
         self.groups.add(group)
         self.created_groups.update(machine.created_groups)
+        if isinstance(machine.inner, KeyValueMachine):
+            self.revisions[group] = machine.inner.revision
         if isinstance(machine.inner, Accounts):
             self.user_count, self.role_count = len(machine.inner.users), len(machine.inner.roles)
 

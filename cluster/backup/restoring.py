@@ -71,7 +71,8 @@ def _copy_groups(backup: BackupReader, config: NodeConfig, restored: BackupWrite
         # still empty.
         state = renumbered_state(backup, group, group.index, contents.add)
         if with_users or group.group != ACCESS_GROUP:
-            restored.write_group(replace(group, term=0), state)
+            # The new log must also start above the revision, which exceeds the index if writes were batched.
+            restored.write_group(replace(group, term=0, index=max(group.index, contents.revisions.get(group.group, 0))), state)
     # A group that was added after the backup was taken may have issued revisions in the old cluster, so it must not start at index 0.
     added = [GroupHeader(name, config.for_group(name).machine, 0, 0) for name in sorted(missing)]
     for group in added:

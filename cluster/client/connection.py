@@ -11,7 +11,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TypeVar
 
+from quorate.cluster.client.batches import OpenBatch, WritingSession
 from quorate.cluster.security.tls.names import is_encrypted
+from quorate.cluster.wire.batches import WRITE_COUNT_MAX, decode_results
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
@@ -63,6 +65,11 @@ class Connection(Stream):
         self._closed_callback = on_closed
         self._pending: dict[int, tuple[asyncio.Future[object], int]] = {}
         self._queue: deque[tuple[asyncio.Future[None], int]] = deque()
+        self._open_batches: dict[WritingSession, OpenBatch] = {}
+        self._sent_batches: dict[int, int] = {}
+        """The number of writes in each batch that has no response yet, keyed by the batch's request ID."""
+        self.accepts_batches = False
+        """True once the node has reported a protocol version that includes write batches."""
         self._last_id = IGNORED_ID
         self._is_write_paused = False
         self._has_received = False
@@ -95,13 +102,58 @@ class Connection(Stream):
         future: asyncio.Future[object] = loop.create_future()
         pending = self._pending
         pending[request_id] = (future, deadline_ms)
+        if self._open_batches and method != "query":  # Only a read may overtake the writes that were issued before it.
+            self._seal_batches()
         self.send(frame)
         if len(pending) >= IN_FLIGHT_MAX:
             self.is_full = True
         return future
 
+    def write(self, group: str, session: WritingSession, sequence: int, command: bytes, deadline_ms: int) -> "asyncio.Future[object]":
+        """Sends a write in one batch with the session's other writes of this event loop iteration. The returned future behaves like that
+        of a `propose` request.
+        """
+        loop = self._loop
+        if loop is None or self._transport is None:
+            raise NotSent
+        batch = self._open_batches.get(session)
+        if batch is None or sequence - batch.first_sequence != (count := len(batch.commands)) or count == WRITE_COUNT_MAX:
+            if batch is not None:
+                self._seal(batch)
+            elif not self._outgoing and not self._open_batches:
+                self._outbox.add(self, loop)
+            batch = self._open_batches[session] = OpenBatch(self._last_id + 1, group, session, sequence)
+            self._last_id += 1 + WRITE_COUNT_MAX
+            count = 0
+        batch.commands.append(command)
+        future: asyncio.Future[object] = loop.create_future()
+        pending = self._pending
+        pending[batch.id + 1 + count] = (future, deadline_ms)
+        if len(pending) >= IN_FLIGHT_MAX:
+            self.is_full = True
+        return future
+
+    def flush(self) -> None:
+        if self._open_batches:
+            self._seal_batches()
+        super().flush()
+
+    def _seal_batches(self) -> None:
+        for batch in self._open_batches.values():
+            self._seal(batch)
+        self._open_batches.clear()
+
+    def _seal(self, batch: OpenBatch) -> None:
+        """Queues a batch's frame. A flush was scheduled when the batch was opened."""
+        if len(batch.commands) > 1:
+            self._sent_batches[batch.id] = len(batch.commands)
+        frame = batch.frame()
+        self._outgoing.append(frame)
+        self._outgoing_size += len(frame)
+
     def notify(self, method: str, params: tuple[object, ...]) -> None:
         """Sends a request and ignores the response."""
+        self._seal_batches()
         self.send(_request_frame(IGNORED_ID, method, params))
 
     def notify_threadsafe(self, method: str, params: tuple[object, ...]) -> None:
@@ -137,7 +189,9 @@ class Connection(Stream):
             if entry is None or entry[0].done():
                 if request_id == CLOSING_ID:
                     self.closing_error = from_wire(error)
-                return  # This is a ping response, or the caller is no longer waiting.
+                elif request_id in self._sent_batches:
+                    self._on_batch_response(request_id, error, result)
+                return  # Otherwise this is a ping response, or the caller is no longer waiting.
             if error is None:
                 entry[0].set_result(result)
             else:
@@ -148,6 +202,18 @@ class Connection(Stream):
                 self._on_notification(self, method, params)
             case _:
                 raise ValueError(f"expected a response or a notification from the server, got {frame!r:.100}")
+
+    def _on_batch_response(self, batch_id: int, error: object, results: object) -> None:
+        count, pop = self._sent_batches.pop(batch_id), self._pending.pop
+        write_ids = range(batch_id + 1, batch_id + 1 + count)
+        if error is not None:
+            for write_id in write_ids:
+                self._on_frame([RESPONSE, write_id, error, None])
+        elif type(results) is bytes:
+            for write_id, result in zip(write_ids, decode_results(results), strict=True):
+                entry = pop(write_id, None)
+                if entry is not None and not entry[0].done():
+                    entry[0].set_result(result)
 
     def pause_writing(self) -> None:
         # Unlike the server, the client keeps reading. Responses free capacity, and if both sides stopped reading they would deadlock.
@@ -205,6 +271,8 @@ class Connection(Stream):
         reason = self.closed_because or str(self.closing_error or error or "the node closed the connection")
         pending, self._pending = self._pending, {}
         queue, self._queue = self._queue, deque()
+        self._open_batches.clear()
+        self._sent_batches.clear()
         self._closed_callback(self, reason)
         for future, _ in pending.values():
             if not future.done():

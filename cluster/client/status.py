@@ -152,6 +152,8 @@ class NodeStatus:
     """True while the storage quota is exceeded. Writes that add data are rejected during that time."""
     disk_size_bytes: int = 0
     """The size of the file system that holds the data directory."""
+    protocol: int = 0
+    """The newest protocol version that the node supports."""
 
 
 @dataclass(frozen=True, slots=True)

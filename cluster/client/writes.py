@@ -1,7 +1,7 @@
 """Writes, with a fast path for the first attempt and retries that apply each write only once.
 
 Every attempt of a write carries the same session ID and sequence number, so the write can be retried after an unknown outcome. The final
-error is definite only if no earlier attempt had an unknown outcome.
+error is definite only if no earlier attempt had an unknown outcome. First attempts are sent in batches, and each retry is sent on its own.
 """
 
 from quorate.backoff import Backoff
@@ -11,6 +11,7 @@ from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.sessions import NoSession, Session, SessionKeeper
 from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
+from quorate.cluster.wire.batches import BATCHED_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
 from quorate.errors import BadRequest, Overloaded, QuorateError, SessionExpired, Unavailable, Uncertain
@@ -51,7 +52,10 @@ class Writes:
             self._network.begin_sweeping()
         sequence = session.begin()
         try:
-            reply = await connection.call("propose", (self._group, session.envelope(sequence, command)), deadline_ms)
+            if connection.accepts_batches and type(session) is Session and type(command) is bytes and len(command) <= BATCHED_BYTES_MAX:
+                reply = await connection.write(self._group, session, sequence, command, deadline_ms)
+            else:
+                reply = await connection.call("propose", (self._group, session.envelope(sequence, command)), deadline_ms)
         except QuorateError as error:
             write = _Write(self, self._requests, command, deadline_ms)
             write.session, write.sequence = session, sequence

@@ -20,7 +20,7 @@ from quorate.cluster.kv.leases import Deadlines, Lease, Leases
 from quorate.cluster.kv.locks import Rules
 from quorate.cluster.kv.prepared import finish, prepare
 from quorate.cluster.kv.records import SHARD_MASK
-from quorate.cluster.kv.snapshot import encoder, renumbered, restored
+from quorate.cluster.kv.snapshot import encoder, renumbered, restored, revision_in
 from quorate.cluster.kv.store import Store, pack
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.codes import COMPACTED, FUTURE_REVISION, LEASE_EXISTS, LEASE_NOT_FOUND, LIMIT_REACHED, OK
@@ -46,6 +46,12 @@ from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.protocols.core import Entry, MemoryUse
 
 _PUT, _DELETE, _GET = codes.PUT, codes.DELETE, codes.GET
+
+_BATCHED_CODES = codes.PUT, codes.DELETE, codes.DELETE_RANGE, codes.SWAP, codes.TXN, codes.LEASE_REVOKE, codes.PREPARE, codes.FINISH
+_BATCHED_HEADS = frozenset(bytes((header, code)) for header in range(0x91, 0xA0) for code in _BATCHED_CODES)
+"""The first two bytes of the commands that can share a log entry: an array header and an operation code. A lease grant is not among them,
+because the index of its entry identifies the lease.
+"""
 
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """Memory overheads in bytes: per key (in addition to the key and its record), per lease, and per key that is attached to a lease."""
@@ -96,7 +102,7 @@ class KeyValueMachine:
                 if type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(value) is bytes and len(value) <= VALUE_BYTES_MAX:
                     if self._prepared:
                         self.store.locks.check_write(key)
-                    result: bytes = pack((OK, self._put(key, value)))
+                    result: bytes = pack((OK, self.store.put(key, value)))
                     return result
             if type(command) is list and len(command) == 2 and command[0] == _DELETE:
                 return self._delete(checked_key(command[1]))
@@ -114,6 +120,25 @@ class KeyValueMachine:
             return self._read(operation)
         except Refusal as refusal:
             return refusal.result
+
+    def can_batch(self, commands: list[bytes]) -> bool:
+        return _BATCHED_HEADS.issuperset([command[:2] for command in commands])
+
+    def apply_at_once(self, commands: list[bytes]) -> list[bytes] | None:
+        """Applies the commands if all of them are plain puts that cannot fail. A batched value is always within the size limit."""
+        if self._prepared:
+            return None
+        try:
+            puts = list(map(unpackb, commands))
+            for code, key, value in puts:
+                if code != _PUT or type(key) is not bytes or type(value) is not bytes or not 0 < len(key) <= KEY_BYTES_MAX:
+                    return None
+        except MALFORMED:
+            return None
+        store = self.store
+        first = store.revision + 1
+        store.put_each(puts)
+        return [pack((OK, revision)) for revision in range(first, store.revision + 1)]
 
     def adds_data(self, command: bytes) -> bool:
         try:
@@ -146,11 +171,11 @@ class KeyValueMachine:
         return replaced.free()
 
     def begin_anew(self, index: int) -> None:
-        """Sets the current revision to `index` and discards the history. It is called after a backup is restored, so that a watch from the
-        original cluster cannot resume on the restored cluster.
+        """Raises the current revision to `index` and discards the history. It is called after a backup is restored, so that a watch from
+        the original cluster cannot resume on the restored cluster.
         """
-        assert index >= self.store.revision, (index, self.store.revision)
-        self.store.revision, self.store.history = index, History(index)
+        revision = max(index, self.store.revision)  # Batched writes share a log entry, so a revision can exceed the log index.
+        self.store.revision, self.store.history = revision, History(revision)
 
     def renumbering(self, index: int) -> "KeyValueMachine":
         """Returns a special state machine that only rewrites a snapshot, setting its revision to `index` and dropping its history. The
@@ -162,7 +187,6 @@ class KeyValueMachine:
         self.store = store
         self.deadlines = Deadlines(store.leases)
         self._queues = queues.Queues(store)
-        self._put = store.put
         self._prepared = store.locks.branches
 
     def _delete(self, key: bytes) -> bytes:
@@ -348,6 +372,7 @@ class _EncodedKeys(KeyValueMachine):
 
     def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
         self._parts = list(renumbered(chunks, self._index))
+        self.store.revision = revision_in(self._parts)
         yield
         return iter(())
 

@@ -153,9 +153,9 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
 
 
 def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
-    """Rewrites a snapshot to have a later revision and no history, without building the store."""
+    """Rewrites a snapshot to have no history and at least the given revision, without building the store."""
     slices = _slices(chunks)
-    _revisions(next(slices, None))
+    revision = max(revision, _revisions(next(slices, None))[0])
     yield pack((VERSION, revision, revision))
     for array in slices:
         match array:
@@ -163,6 +163,11 @@ def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
                 pass
             case _:
                 yield pack(array)
+
+
+def revision_in(chunks: Iterable[bytes]) -> int:
+    """Returns the revision of a snapshot."""
+    return _revisions(next(_slices(chunks), None))[0]
 
 
 def _revisions(head: object) -> tuple[int, int]:

@@ -8,7 +8,8 @@ The first byte therefore shows whether there is a lease. This format uses one co
 that object, a get copies it into the response unchanged, and a snapshot can share it.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 from msgpack import Packer, unpackb
 
@@ -17,6 +18,7 @@ from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.leases import Leases
 from quorate.cluster.kv.locks import Locks, Rules
 from quorate.cluster.kv.records import SHARD_MASK, Records
+from quorate.cluster.kv_api.codes import PUT
 
 HAS_LEASE = 0x95
 """The first byte of a record that has a lease. This byte is the msgpack header of a five-element array."""
@@ -89,31 +91,44 @@ class Store:
         """The original records that the store has saved for each open `FrozenView`."""
 
     def put(self, key: bytes, value: bytes) -> int:
-        """Writes one key without a lease and returns the new revision. This method is a faster, specialized version of `write`."""
-        revision = self.revision = self.revision + 1
-        shard = self.records.shards[hash(key) & SHARD_MASK]
-        old = shard.get(key)
-        history = self.history
-        if old is None:
-            record: bytes = pack((value, revision, revision, 1))
-            self.index.add(key)
-            self.byte_count += len(key) + len(record)
-            history.tail_bytes += EVENT_OVERHEAD + len(key) + len(record)
-        else:
-            unpacked = unpackb(old)
-            record = pack((value, unpacked[1], revision, unpacked[3] + 1))
-            if old[0] == HAS_LEASE:
-                self.leases.detach(key, unpacked[4])
-            for view in self.views:
-                view.keep(key, old)
-            self.byte_count += len(record) - len(old)
-            history.tail_bytes += EVENT_OVERHEAD + len(key) + len(record) + len(old)
-        shard[key] = record
-        tail = history.tail
-        tail.append((revision, key, record, old))
-        if len(tail) >= SEGMENT_EVENTS or history.tail_bytes >= SEGMENT_BYTES:
-            history.seal()
-        return revision
+        """Writes one key without a lease and returns the new revision."""
+        self.put_each(((PUT, key, value),))
+        return self.revision
+
+    def put_each(self, puts: Iterable[Sequence[Any]]) -> None:
+        """Applies plain put commands, [PUT, key, value], and gives each its own revision.
+
+        This method is a faster, specialized version of `write`. Nearly all writes pass through its loop, so it works on local variables.
+        """
+        shards, views, history = self.records.shards, self.views, self.history
+        revision, grown_bytes, tail, tail_bytes = self.revision, 0, history.tail, history.tail_bytes
+        for _, key, value in puts:
+            revision += 1
+            shard = shards[hash(key) & SHARD_MASK]
+            old = shard.get(key)
+            if old is None:
+                record = shard[key] = pack((value, revision, revision, 1))
+                self.index.add(key)
+                size = len(key) + len(record)
+                grown_bytes += size
+            else:
+                unpacked = unpackb(old)
+                record = shard[key] = pack((value, unpacked[1], revision, unpacked[3] + 1))
+                if old[0] == HAS_LEASE:
+                    self.leases.detach(key, unpacked[4])
+                if views:
+                    for view in views:
+                        view.keep(key, old)
+                grown_bytes += len(record) - len(old)
+                size = len(key) + len(record) + len(old)
+            tail.append((revision, key, record, old))
+            tail_bytes += EVENT_OVERHEAD + size
+            if len(tail) >= SEGMENT_EVENTS or tail_bytes >= SEGMENT_BYTES:
+                history.tail_bytes = tail_bytes
+                history.seal()
+                tail, tail_bytes = history.tail, 0
+        self.revision, history.tail_bytes = revision, tail_bytes
+        self.byte_count += grown_bytes
 
     def delete(self, key: bytes) -> int:
         """Deletes one key and returns the number of deleted keys (0 or 1). This method is a faster, specialized version of `write`. Its

@@ -26,9 +26,9 @@ from quorate.logs import logger
 from quorate.protocols.core import Configuration, Snapshot, StateMachine
 
 ENTRIES_PER_MS_MAX = 1_000
-"""An upper bound on the rate at which a log grows.
+"""An upper bound on the rate at which a log index or a revision grows.
 
-No group sustains a million entries per second, so a log index never overtakes the Unix time in microseconds.
+No group sustains a million writes per second, so neither number overtakes the Unix time in microseconds.
 """
 
 STEP = 1 << 40

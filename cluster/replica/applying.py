@@ -16,14 +16,20 @@ from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
 
 SLICE_S = 0.002
-# The number of entries to apply between checks of the clock.
-STRIDE = 32
 ENTRY_BYTES = 230
 """The memory overhead of a log entry, in addition to its data."""
 
 
-class Responder(Protocol):
+class WriteResponder(Protocol):
     """The recipient of a response, which is either a client connection or a local caller. A closed connection discards late responses."""
+
+    def reply(self, request_id: int, result: object) -> None: ...
+
+    def fail(self, request_id: int, error: QuorateError) -> None: ...
+
+
+class Responder(WriteResponder, Protocol):
+    """A recipient that can also delay reads, whose responses can be much larger than their requests."""
 
     @property
     def takes_more(self) -> bool: ...
@@ -31,13 +37,9 @@ class Responder(Protocol):
     def defer(self, work: Callable[[], None]) -> None:
         """Calls `work` once the responder can accept more responses."""
 
-    def reply(self, request_id: int, result: object) -> None: ...
 
-    def fail(self, request_id: int, error: QuorateError) -> None: ...
-
-
-Waiter = tuple[Responder, int, int]
-"""A pending proposal, as a tuple of its `Responder`, its request id and its memory size in bytes.
+Waiter = tuple[WriteResponder, int, int]
+"""A pending proposal, as a tuple of its `WriteResponder`, its request id and its memory size in bytes.
 
 This is a plain tuple because a named tuple would be much slower to create.
 """
@@ -143,22 +145,21 @@ class Applier:
             self._wake()
 
     def _apply_slice(self) -> None:
-        queue, waiting, apply = self._queue, self.waiting, self.machine.apply
-        until = self._work_s() + SLICE_S
+        queue, waiting, apply, work_s = self._queue, self.waiting, self.machine.apply, self._work_s
+        until = work_s() + SLICE_S
         while queue:
-            for _ in range(min(STRIDE, len(queue))):
-                entry = queue.popleft()
-                self.unreported_bytes += len(entry.data) + ENTRY_BYTES
-                if entry.kind == 0:  # Kind.COMMAND, inlined because this line runs for every write.
-                    result = apply(entry)
-                    if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
-                        responder, request_id, _ = waiter
-                        responder.reply(request_id, result)
-                else:
-                    self._apply_internal(entry)
-                self.index = entry.index
-                self.term = entry.term
-            if self._work_s() > until:
+            entry = queue.popleft()
+            self.unreported_bytes += len(entry.data) + ENTRY_BYTES
+            if entry.kind == 0:  # Kind.COMMAND, inlined because this line runs for every write.
+                result = apply(entry)
+                if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
+                    responder, request_id, _ = waiter
+                    responder.reply(request_id, result)
+            else:
+                self._apply_internal(entry)
+            self.index = entry.index
+            self.term = entry.term
+            if work_s() > until:
                 return
 
     def _apply_internal(self, entry: Entry) -> None:

@@ -8,6 +8,8 @@ A replica stops if it does not support the log's version, or if it finds an unkn
 diverge. Entries before the first marker were written by a release without versioning. That release rejected an unknown command by returning
 an error result, and this behaviour must be preserved for those entries.
 
+A `BATCH` entry contains several commands of one client session (wire/batches.py).
+
 A `CREATE_GROUP` entry in the default group's log names a new group and its initial members. Only the first such entry for each name takes
 effect.
 
@@ -18,10 +20,12 @@ versioning, a snapshot started with the session count instead.
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import chain
 from struct import Struct
+from typing import Protocol, runtime_checkable
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, version_of_group
+from quorate.cluster.wire.batches import BATCH, BATCH_COMMANDS_VERSION, decode_batch, encode_results
 from quorate.errors import BadRequest, QuorateError, Unavailable
-from quorate.protocols.core import Configuration, RenumberedMachine, StateMachine, VersionedMachine
+from quorate.protocols.core import Configuration, Entry, RenumberedMachine, StateMachine, VersionedMachine
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, ChunkReader, Sessions, Status
 
 VERSION = 6
@@ -55,6 +59,17 @@ class UnknownCommands(QuorateError):
     """The log contains commands that this node does not support. The node must run the same release as the other nodes."""
 
 
+@runtime_checkable
+class BatchingMachine(Protocol):
+    """A state machine whose commands can share a log entry, and therefore a log index."""
+
+    def can_batch(self, commands: list[bytes]) -> bool:
+        """Returns False if a command relies on a unique log index, or if `version_of` could refuse it. The commands may be malformed."""
+
+    def apply_at_once(self, commands: list[bytes]) -> list[bytes] | None:
+        """Applies all commands faster than `apply` would and returns their results, or applies none of them and returns None."""
+
+
 class GroupMachine(Sessions):
     """Adds client sessions and command versioning to a group's state machine.
 
@@ -83,6 +98,7 @@ class GroupMachine(Sessions):
         self.on_version: Callable[[int], None] = lambda version: None
         """Called with the log's command version whenever a version marker or a snapshot has been applied."""
         self._versioned = inner if isinstance(inner, VersionedMachine) else None
+        self._batching = inner if isinstance(inner, BatchingMachine) else None
         self._begin_version(0, 0)
         self._service_groups = service_groups
         self._members = members
@@ -105,6 +121,10 @@ class GroupMachine(Sessions):
         required_version = versioned.version_of(envelope[begins : begins + HEAD_BYTES])
         if required_version is None or required_version > self._machine_version:
             self._refuse(versioned, required_version)
+
+    def can_batch(self, commands: list[bytes]) -> bool:
+        """Returns True if every replica can apply these commands from one log entry."""
+        return self.version >= BATCH_COMMANDS_VERSION and self._batching is not None and self._batching.can_batch(commands)
 
     def _refuse(self, versioned: VersionedMachine, required_version: int | None) -> None:
         if required_version is None or required_version > versioned.newest_version:
@@ -167,14 +187,17 @@ class GroupMachine(Sessions):
             if group not in self.created_groups and version_of_group(group) <= self.version:
                 yield create_group_envelope(group, self._members())
 
-    def _apply_control(self, kind: int, index: int, data: bytes) -> bytes:
+    def _apply_control(self, kind: int, entry: Entry) -> bytes:
+        data = entry.data
+        if kind == BATCH and self.version >= BATCH_COMMANDS_VERSION and self._batching is not None:
+            return encode_results(self.apply_batch(entry, *decode_batch(data), self._batching.apply_at_once))
         if kind == VERSION and len(data) == _VERSION.size:
             _, version, machine_version = _VERSION.unpack(data)
             self._check_version(version, machine_version)
             self._begin_version(max(version, self.version), max(machine_version, self._machine_version))
             return _DONE
         if not self.version or kind <= EXPIRE:
-            return super()._apply_control(kind, index, data)
+            return super()._apply_control(kind, entry)
         if kind != CREATE_GROUP:
             raise UnknownCommands(f"the log contains a command of kind {kind}, which this release does not support; {UPGRADE_ADVICE}")
         size = _CREATE_GROUP.unpack_from(data)[1]

@@ -11,7 +11,7 @@ from itertools import count
 from typing import Protocol
 
 from quorate.clock import Clock, perf_counter
-from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder
+from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder, WriteResponder
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
@@ -222,7 +222,7 @@ class RequestHandler:
 
     # Requests.
 
-    def propose_for(self, responder: Responder, request_id: int, command: bytes) -> None:
+    def propose_for(self, responder: WriteResponder, request_id: int, command: bytes) -> None:
         """Replicates `command` and responds with the state machine's result. This is the hot path of a write.
 
         `command` must already include the session header that sessions.py defines.
@@ -238,9 +238,27 @@ class RequestHandler:
         has_room = admission.in_flight_bytes + size <= admission.in_flight_bytes_max
         if not has_room and (adding := self.command_that_adds_data(command)) is not None:
             admission.admit(self.group, adding, size)
-        admission.in_flight_bytes += size
+        self.submit(responder, request_id, command)
+
+    def accepts_batch(self, commands: list[bytes], batch_bytes: int) -> bool:
+        """Returns True if the commands can share one log entry, and `propose_for` would accept each of them without a closer look."""
+        admission = self.admission
+        return (
+            len(self._waiting) < WAITING_MAX
+            and self.applier.backlog <= BACKLOG_MAX
+            and not self.failure
+            and not self.is_restricted
+            and admission.in_flight_bytes + batch_bytes + ENTRY_BYTES <= admission.in_flight_bytes_max
+            and self._group_machine is not None
+            and self._group_machine.can_batch(commands)
+        )
+
+    def submit(self, responder: WriteResponder, request_id: int, command: bytes) -> None:
+        """Proposes a command or a batch that has passed all checks."""
+        size = len(command) + ENTRY_BYTES
+        self.admission.in_flight_bytes += size
         token = self._new_origin()
-        waiting[token] = responder, request_id, size
+        self._waiting[token] = responder, request_id, size
         try:
             self.core.propose(command, token)
         except Exception as error:

@@ -21,6 +21,8 @@ WRITE_METHODS = ("propose", "transactions_write", "topics_write")
 READ_METHODS = ("query",)
 MONITORING_METHODS = ("ping", "identity", "status", "status_of", "login", "dashboard_activity")
 """The methods that are not counted, so that an idle cluster still appears idle while it is being monitored."""
+UNCOUNTED_METHODS = (*MONITORING_METHODS, "propose_batch")
+"""A batch is not counted either, because each of its writes is."""
 
 
 class Meter:
@@ -84,4 +86,4 @@ class RequestMeters:
     def measure(self, methods: Iterable[str]) -> None:
         """Assigns a meter to each of these methods."""
         timed = dict.fromkeys(WRITE_METHODS, self.writes) | dict.fromkeys(READ_METHODS, self.reads)
-        self.by_method.update({name: timed.get(name, self.others) for name in methods if name not in MONITORING_METHODS})
+        self.by_method.update({name: timed.get(name, self.others) for name in methods if name not in UNCOUNTED_METHODS})

@@ -8,7 +8,7 @@ import asyncio
 import os
 import socket
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol, cast
@@ -361,6 +361,11 @@ class Caller(Protocol):
     def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
         """Authorizes a request and returns the parameters for the handler. Raises a QuorateError if the request is denied."""
 
+    def may_write_unchecked(self, group: str, keys: Iterable[bytes | None]) -> bool:
+        """Returns True if `admit` would allow a write to each of the keys without auditing or rate-limiting it. None stands for a write
+        that is not a simple write of one key.
+        """
+
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
         """Returns True if the client is allowed to read the key `start` or, if `end` is given, all keys in [start, end)."""
 
@@ -430,6 +435,13 @@ class ServerConnection(Stream):
         request_id, name, params = frame[1], frame[2], frame[3]
         if type(request_id) is not int or type(params) is not list:
             raise ProtocolError(f"a request must be [0, id, method, params], got {frame!r:.100}")
+        self.dispatch(request_id, name, params)
+
+    def dispatch(self, request_id: int, name: str, params: list[object]) -> None:
+        """Counts, validates and authorizes a request, and then calls its handler.
+
+        :meta private:
+        """
         self.in_flight += 1
         if self.in_flight > IN_FLIGHT_MAX:
             self.fail(request_id, Overloaded(f"more than {IN_FLIGHT_MAX} requests are in flight on this connection"))
@@ -452,6 +464,16 @@ class ServerConnection(Stream):
             method.handler(self, request_id, *params)
         except QuorateError as error:
             self.fail(request_id, error)
+
+    def count_as(self, request_id: int, name: str, count: int) -> None:
+        """Records a request in the meters as `count` requests of the method `name`.
+
+        :meta private:
+        """
+        if (meter := self._meter_of(name)) is not None:
+            meter.count += count
+            if meter.count >= meter.next_timed_count:
+                self._timings[request_id] = meter.start()
 
     def data_received(self, data: bytes) -> None:
         """Implements `asyncio.Protocol.data_received`.

@@ -84,6 +84,11 @@ _ROW = Struct(f"<Q{NONCE_BYTES}sIQQI")
 _RESULT = Struct("<QI")
 _COUNT = Struct("<I")
 
+ApplyAtOnce = Callable[[list[bytes]], list[bytes] | None]
+"""A function that either applies all of the given commands and returns their results, which must be small, or applies none and returns
+None.
+"""
+
 
 class Status(IntEnum):
     """The first byte of a result."""
@@ -217,7 +222,32 @@ class Sessions:
             return result
         if kind == PLAIN:
             return _DONE + self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[1:]))
-        return self._apply_control(kind, entry.index, data)
+        return self._apply_control(kind, entry)
+
+    def apply_batch(
+        self, entry: Entry, id: int, first_sequence: int, low_water: int, commands: list[bytes], apply_at_once: ApplyAtOnce
+    ) -> list[bytes]:
+        """Applies commands with consecutive sequence numbers that share one log entry, and returns their results.
+
+        The effect is that of calling `apply` for each command. `apply_at_once` is only a shortcut for commands that are all new.
+        """
+        session = self._sessions.get(id)
+        if session is not None:
+            if low_water > session.low_water:
+                self._forget(session, low_water)
+            results, sequences = session.results, range(first_sequence, first_sequence + len(commands))
+            is_new = first_sequence > session.low_water and results.keys().isdisjoint(sequences)
+            has_room = len(results) + len(commands) <= RESULTS_MAX and self._bytes <= RESULT_BYTES_MAX // 2
+            if is_new and has_room and (applied := apply_at_once(commands)) is not None:
+                replies = [_DONE + result for result in applied]
+                results.update(zip(sequences, replies, strict=True))
+                self._bytes += sum(map(len, replies)) + RESULT_OVERHEAD * len(replies)
+                session.last_index = entry.index
+                return replies
+        return [
+            self.apply(Entry(entry.index, entry.term, entry.origin, entry.kind, in_session(id, sequence, low_water, command)))
+            for sequence, command in enumerate(commands, first_sequence)
+        ]
 
     def query(self, query: bytes) -> bytes:
         return self.inner.query(query)
@@ -265,8 +295,9 @@ class Sessions:
             if result is not None:
                 self._bytes -= len(result) + RESULT_OVERHEAD
 
-    def _apply_control(self, kind: int, index: int, data: bytes) -> bytes:
+    def _apply_control(self, kind: int, entry: Entry) -> bytes:
         """Applies a request that opens, refreshes, closes or expires a session."""
+        index, data = entry.index, entry.data
         if kind == OPEN and len(data) == _OPEN.size:
             _, nonce, ttl_ms = _OPEN.unpack(data)
             return self._open(index, nonce, max(TTL_MS_MIN, min(ttl_ms, TTL_MS_MAX)))

@@ -9,6 +9,7 @@ import xxhash
 from quorate.cluster.config.address_checks import destination_problems
 from quorate.cluster.config.settings import checked_name
 from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
+from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.replica import Replica
@@ -55,6 +56,7 @@ class ClientService:
             "status": Method(lambda connection, id: connection.reply(id, self._node.status()), (), OPERATOR),
             "status_of": Method(lambda connection, id, group: connection.reply(id, self._node.status_of(group)), (str,), ANY_USER),
             "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim, log.written_key),
+            **BatchService(self._node, log).methods(),
             "query": Method(self._query, (str, int, bytes), log.to_query),
             "reconfigure": Method(self._reconfigure, (str, list), lambda group, change: audited(f"members of group {group}: {change}")),
             "transfer": Method(

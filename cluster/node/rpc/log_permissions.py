@@ -3,15 +3,15 @@
 A command's client session must belong to the caller. All other permissions are determined by the group's service.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, lru_cache
 from struct import Struct
 
 from quorate.cluster.node.services import HostingNode, Service
-from quorate.cluster.replica.applying import Responder
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access.owners import MARK, TAG_BYTES, owned_nonce
+from quorate.cluster.wire.batches import Batch
 from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.cluster.wire.rpc import Caller, ServerConnection
 from quorate.errors import Overloaded, QuorateError
@@ -43,8 +43,8 @@ class LogPermissions:
         replica, _, service = self._hosted(group)
         return service.restricted(replica, query, caller)
 
-    def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> Responder:
-        return _RedactingResponder(connection, caller, group, self._hosted(group)[2])
+    def redacting(self, group: str, connection: ServerConnection, caller: Caller) -> "RedactingResponder":
+        return RedactingResponder(connection, caller, group, self._hosted(group)[2])
 
     def to_propose(self, group: str, envelope: bytes) -> Iterable[Permission]:
         replica, sessions, service = self._hosted(group)
@@ -93,13 +93,25 @@ class LogPermissions:
         key = service.written_key(envelope[COMMAND_OFFSET:])
         return None if key is None else (group, key)
 
+    def allow_batch(self, group: str, batch: Batch, caller: Caller) -> bool:
+        """Returns True if every write of the batch would pass the fast path of the access check (see `written_key`)."""
+        # The keys are produced lazily, so that a client that has not logged in learns nothing about the group.
+        return caller.may_write_unchecked(group, self._written_keys(group, batch, caller.owner))
+
+    def _written_keys(self, group: str, batch: Batch, owner: bytes) -> Iterator[bytes | None]:
+        _, sessions, service = self._hosted(group)
+        session = sessions.get(batch.session)
+        if session is None or session.nonce[:TAG_BYTES] != owner:
+            yield None
+        yield from map(service.written_key, batch.commands)
+
     def _look_up(self, group: str) -> tuple[Replica, Sessions, Service]:
         replica = self._node.replica(group)
         assert isinstance(replica.applier.machine, Sessions), replica.applier.machine
         return replica, replica.applier.machine, self._service_of(group)
 
 
-class _RedactingResponder:
+class RedactingResponder:
     """Filters the result of a command through `Service.redacted` before the result is sent.
 
     Cached results for retried commands are filtered too.
@@ -110,17 +122,11 @@ class _RedactingResponder:
     def __init__(self, connection: ServerConnection, caller: Caller, group: str, service: Service) -> None:
         self._connection, self._caller, self._group, self._service = connection, caller, group, service
 
-    @property
-    def takes_more(self) -> bool:
-        return self._connection.takes_more
-
-    def defer(self, work: Callable[[], None]) -> None:
-        self._connection.defer(work)
+    def redact(self, result: bytes) -> bytes:
+        return _DONE + self._service.redacted(self._group, result[1:], self._caller) if result.startswith(_DONE) else result
 
     def reply(self, request_id: int, result: object) -> None:
-        if isinstance(result, bytes) and result.startswith(_DONE):
-            result = _DONE + self._service.redacted(self._group, result[1:], self._caller)
-        self._connection.reply(request_id, result)
+        self._connection.reply(request_id, self.redact(result) if isinstance(result, bytes) else result)
 
     def fail(self, request_id: int, error: QuorateError) -> None:
         self._connection.fail(request_id, error)

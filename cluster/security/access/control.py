@@ -289,6 +289,13 @@ class ConnectedCaller:
                 break
         return params if principal is None or method.claim is None else method.claim(self.owner, *params)
 
+    def may_write_unchecked(self, group: str, keys: Iterable[bytes | None]) -> bool:
+        principal = self.principal
+        if principal is None or principal.user.rate_max or self._control.audits_writes:
+            return False
+        allow_writing = principal.permissions.allow_writing
+        return all(key is not None and allow_writing(group, key) for key in keys)
+
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
         need = Permission(Verb.READ, group, start, start + b"\0" if end is None else end)
         return not self._control.is_required or (self.principal is not None and self.principal.permissions.allow(need))

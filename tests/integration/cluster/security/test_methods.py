@@ -47,6 +47,7 @@ def watch(start, end):
 
 TABLE = [
     (ANYBODY, ("ping",)),
+    (ANYBODY, ("propose_batch", "default", b"")),  # Each write of a batch is checked; see test_batch_permissions.py.
     (USERS, ("login", "", "")),
     (USERS, ("identity",)),
     (USERS, ("status_of", "default")),

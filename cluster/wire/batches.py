@@ -1,0 +1,81 @@
+"""The encoding of a write batch: consecutive writes of one client session that share a frame, a log entry and a response.
+
+A batch is only a shorter form of its writes. Each write keeps its own sequence number and request ID, and applying a batch has the same
+effect as applying its writes one after another. A write can therefore be retried on its own after it was first sent in a batch.
+
+A client sends `propose_batch(group, batch)` with the request ID n, and reserves the IDs n + 1, n + 2, ... for the writes. The node responds
+to request n in one of three ways:
+
+- With the encoded results of all writes (see `encode_results`).
+- With an error, which applies to all writes.
+- With nil. Each write then gets a response of its own, as if the client had sent it with `propose`.
+"""
+
+from collections.abc import Callable, Iterator
+from struct import Struct, error
+from typing import NamedTuple
+
+from msgpack import Packer, UnpackException, unpackb
+
+from quorate.errors import BadRequest
+from quorate.protocols.shared.sessions import in_session
+
+BATCH = 8
+"""The type code of a batch in the log. It continues the numbering in sessions.py and replica/group_machine.py."""
+BATCH_COMMANDS_VERSION = 3
+"""The command version from which a log may contain batches."""
+BATCH_PROTOCOL_VERSION = 7
+"""The protocol version from which a node serves `propose_batch`."""
+
+WRITE_COUNT_MAX = 32
+"""The maximum number of writes in a batch. A batch is applied without interruption, so this limit bounds how long it can block a node.
+Larger batches would save little, because the cost of a batch is already small compared with that of 32 writes.
+"""
+BATCHED_BYTES_MAX = 16 << 10
+"""The maximum size of a command in a batch. The cost of a larger command depends mostly on its size, so batching would not reduce it."""
+
+_HEADER = Struct("<BQQQ")
+_SEQUENCE_MAX = (1 << 64) - 1 - WRITE_COUNT_MAX
+_pack: Callable[[object], bytes] = Packer(autoreset=True).pack
+
+
+class Batch(NamedTuple):
+    """A decoded batch. Its commands have the sequence numbers `first_sequence`, `first_sequence + 1` and so on."""
+
+    session: int
+    first_sequence: int
+    low_water: int
+    commands: list[bytes]
+
+    def envelopes(self) -> Iterator[bytes]:
+        """Yields each write in the form in which it would be proposed on its own."""
+        for sequence, command in enumerate(self.commands, self.first_sequence):
+            yield in_session(self.session, sequence, self.low_water, command)
+
+
+def encode_batch(session: int, first_sequence: int, low_water: int, commands: list[bytes]) -> bytes:
+    return _HEADER.pack(BATCH, session, first_sequence, low_water) + _pack(commands)
+
+
+def decode_batch(data: bytes) -> Batch:
+    """Decodes a batch. Raises `BadRequest` if the batch is malformed."""
+    try:
+        kind, session, first_sequence, low_water = _HEADER.unpack_from(data)
+        commands = unpackb(data[_HEADER.size :], max_array_len=WRITE_COUNT_MAX, max_map_len=0, max_bin_len=BATCHED_BYTES_MAX)
+    except (error, ValueError, UnpackException) as problem:
+        raise BadRequest(f"a batch must contain 1 to {WRITE_COUNT_MAX} commands of at most {BATCHED_BYTES_MAX} bytes: {problem}") from None
+    if kind != BATCH or type(commands) is not list or set(map(type, commands)) != {bytes}:
+        raise BadRequest(f"a batch must have the type code {BATCH} and contain a list of commands, got {data[:40]!r}")
+    if not low_water < first_sequence <= _SEQUENCE_MAX:
+        raise BadRequest(f"a batch's first sequence number must be from {low_water + 1} to {_SEQUENCE_MAX}, got {first_sequence}")
+    return Batch(session, first_sequence, low_water, commands)
+
+
+def encode_results(results: list[bytes]) -> bytes:
+    """Encodes the results of a batch's writes, in order. Each result begins with its session status."""
+    return _pack(results)
+
+
+def decode_results(data: bytes) -> list[bytes]:
+    results: list[bytes] = unpackb(data)
+    return results
