@@ -91,9 +91,22 @@ class RoleTransitions:
         state.role = me
         self.shipping.track_peers(me)
         if opens:
-            log.add(state.generation, NO_ORIGIN, Kind.NOOP, b"")
+            self._open_generation()
         state.out.done += heir.tokens
         state.note("became_primary", by_hand=heir.by_hand, first=first)
+
+    def _open_generation(self) -> None:
+        """Appends the first entry of this primary's generation, which repeats the configuration if the membership has ever changed.
+
+        A node refuses a peer whose disk it does not know, unless the peer's configuration is newer (cluster/peers/handshake.py). After a
+        split brain, a history that has to be discarded can contain the newest configuration. Its nodes would then refuse this primary
+        forever if the primary's disk was replaced only in the primary's own history.
+        """
+        state = self.state
+        if state.configuration.index:
+            state.adopt_configurations([state.log.add(state.generation, NO_ORIGIN, Kind.CONFIGURATION, state.configuration.encode())])
+        else:
+            state.log.add(state.generation, NO_ORIGIN, Kind.NOOP, b"")
 
     def follow(self, generation: int, primary: NodeId | None) -> None:
         """Becomes a replica. This happens when the node learns of a newer generation, or first hears from the primary of the

@@ -345,6 +345,11 @@ class LogshipChecker(InvariantChecker):
         if generation >= max((other.leads for other in self._nodes.values() if other.core is not None), default=0):
             self._rewrite((last.index, last.term), node)
 
+    def _changes(self, node: ObservedNode, entry: Entry, commit: int) -> None:
+        """Checks a membership change. An entry that only repeats the configuration, as a new primary's first entry does, is no change."""
+        if entry.data != node.written_configuration(below=entry.index).encode():
+            super()._changes(node, entry, commit)
+
     def _compare_matches(self, node: ObservedNode, core: Core, term: int) -> None:
         """Checks the primary's match index for each replica. Skips replicas that restarted with an empty log or that were removed and added
         again.

@@ -4,7 +4,7 @@ from random import Random
 
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, ForcePrimary, Kind, Member, Reason, Snapshot, origin
 from quorate.protocols.logship import Logship, LogshipOptions, logship
-from quorate.protocols.logship.messages import HeartbeatReply, Mismatch, Ship, Shipped
+from quorate.protocols.logship.messages import Heartbeat, HeartbeatReply, Mismatch, Ship, Shipped
 from quorate.protocols.shared.log import pack
 from tests.contracts.bench import Bench
 
@@ -91,3 +91,16 @@ def test_who_holds_nothing_any_more_is_not_promoted() -> None:
     assert effects is not None
     assert [(token, Reason.BAD_CHANGE)] == [(refused.token, refused.reason) for refused in effects.refused]
     assert "has an empty log" in effects.refused[0].detail
+
+
+def test_the_configuration_of_a_promoted_node_is_newer_than_that_of_every_history_that_it_replaces() -> None:
+    """Seed 1798277777334: the disk of n2 is replaced in generation 1001. Across a partition, generation 2003 makes another change and still
+    lists the old disk. Unless n2 presents a newer configuration after its promotion, the nodes of generation 2003 refuse its connections.
+    """
+    core = Logship("n2", MEMBERS, LogshipOptions(), Random(0), 1, None, None, [])
+    core.receive("n1", Ship(1001, 0, 0, 1, 1, pack([Entry(1, 1001, NO_ORIGIN, Kind.CONFIGURATION, MEMBERS.encode())])))
+    core.receive("n3", Heartbeat(2003, 0, 1))
+    core.reconfigure(ForcePrimary("n2"), origin(2, 1, 1))
+    core.synced(core.take().serial)
+
+    assert ("leader", MEMBERS.members, (3002, 2)) == (core.status.role, core.configuration.members, core.configuration.place)
