@@ -63,8 +63,8 @@ class KeyValueMachine:
     """
 
     newest_version = max(codes.VERSIONS.values())
-    follows_commands_version = True
-    """The versions in `codes.VERSIONS` are command versions of the log, so they show which commands an earlier release supports."""
+    older_version = codes.VERSIONS[codes.LEASE_GRANT_TO]
+    """The newest version that the previous release supports."""
 
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules

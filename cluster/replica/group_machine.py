@@ -172,8 +172,11 @@ class GroupMachine(Sessions):
         newest = self._newest_machine_version
         if version == COMMANDS_VERSION:
             return version_mark(version, newest)
-        if getattr(self.inner, "follows_commands_version", False):
-            return version_mark(version, min(version, newest))
+        older: int | None = getattr(self.inner, "older_version", None)
+        if older is not None:
+            # A built-in machine declares its version in the previous release. Its version in an even earlier release did not exceed the
+            # command version of that release.
+            return version_mark(version, min(older, version))
         # The version that another state machine had in the earlier release is known only from the log.
         return version_mark(version, self._machine_version if self.version else newest)
 

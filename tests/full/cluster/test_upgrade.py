@@ -14,6 +14,7 @@ import pytest
 from quorate import ChangeRefused, connect
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
+from quorate.transactions import Coordinator
 from tests.support.documentation.tours import Tour
 from tests.support.older_release import install_older_release
 from tests.support.paths import ROOT
@@ -131,6 +132,41 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
         cluster.start("n1", environment=older)
         await until(lambda: cluster.exit_code("n1") is not None, "the older release refuses the data", blocking=True)
         assert "format version 4, this program knows up to 3" in cluster.log_path("n1").read_text()
+
+
+async def test_one_client_gets_batches_only_after_the_finish_and_the_logs_stay_readable_until_then(
+    tmp_path: Path, older: dict[str, str]
+) -> None:
+    """The node takes no snapshot, so each release replays all entries that the other release has written."""
+
+    async def entry_count_with(release: dict[str, str] | None) -> int:
+        """Restarts the node with a release, unless it is None, and counts the log entries of a number of concurrent writes."""
+        if release is not None:
+            await asyncio.to_thread(cluster.stop, "n1")
+            cluster.start(environment=release)
+            await until(lambda: hosts(cluster, "orders", *FIRST_OWN_GROUPS), "the node serves", patience_s=90, blocking=True)
+        await client.put("connection", "opened")
+        before = (await client.status()).groups[DEFAULT_GROUP].last
+        await asyncio.gather(*(client.put(f"key-{number}", "value") for number in range(CONCURRENT_WRITES)))
+        count = (await client.status()).groups[DEFAULT_GROUP].last - before
+        await asyncio.gather(*map(transact, range(4)))
+        return count
+
+    async def transact(number: int) -> None:
+        async with coordinator.begin(timeout=PATIENCE_S):
+            await keys.put(f"one-{number}", "value")
+            await orders.put(f"other-{number}", "value")
+
+    with LocalCluster.create(tmp_path, nodes=1, settings={"groups": ["orders"]}) as cluster:
+        cluster.start(environment=older)
+        coordinator = Coordinator(cluster.endpoints)
+        keys, orders = coordinator.keys(), coordinator.keys("orders")
+        async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, coordinator:
+            for release in (None, {}, older, {}):
+                assert await entry_count_with(release) >= CONCURRENT_WRITES
+            await client.call("finish_upgrade")
+            assert await entry_count_with(None) < CONCURRENT_WRITES / 2
+            assert 5 == (await client.get("key-0")).version == (await client.group("orders").get("other-0")).version
 
 
 async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path: Path, older: dict[str, str]) -> None:

@@ -1,5 +1,6 @@
 """The end of an upgrade, and the cluster id, on whole nodes in virtual time. The older code itself runs in tests/full."""
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
@@ -7,8 +8,11 @@ import pytest
 
 from quorate.cluster.kv_api.commands import encode, lease_grant_to
 from quorate.cluster.kv_api.decoding import decode_lease_grant
+from quorate.cluster.replica.group_machine import VERSION, version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS, OLDER_COMMANDS_VERSION
+from quorate.cluster.wire.batches import BATCH
 from quorate.errors import ChangeRefused, Unavailable
+from quorate.protocols.core import Kind
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
@@ -28,6 +32,11 @@ def unfinished_cluster(settings: RunSettings, version: int = FIRST_COMMANDS_VERS
         older = {(group, version) for group in (DEFAULT_GROUP, *FIRST_OWN_GROUPS)}
         assert cluster.run_until(lambda: older <= versions(cluster), LIMIT)
         yield cluster
+
+
+def logged(cluster: SimulatedCluster, group: str) -> list[bytes]:
+    """Returns the commands in the logs of the group's replicas."""
+    return [entry.data for replica in cluster.replicas(group) for entry in replica.core.state.log.entries if entry.kind == Kind.COMMAND]
 
 
 def told(cluster: SimulatedCluster, field: str) -> set[object]:
@@ -72,6 +81,35 @@ def test_a_cluster_of_the_previous_release_keeps_its_version_and_its_features_un
         assert {False} == told(cluster, "upgrade_finished")
         do(cluster, client.call("finish_upgrade"))
         assert cluster.run_until(lambda: {COMMANDS_VERSION} == {version for _, version in versions(cluster)}, LIMIT)
+
+
+@pytest.mark.parametrize("version", [FIRST_COMMANDS_VERSION, OLDER_COMMANDS_VERSION])
+def test_every_version_marker_before_the_finish_is_one_that_the_earlier_release_writes(version: int) -> None:
+    """After a restart, a leader proposes a marker before it has applied the markers that are already in its log."""
+    with unfinished_cluster(RunSettings(nodes=1), version) as cluster:
+        restart(cluster)
+        assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
+
+        markers = {group: {data for data in logged(cluster, group) if data[0] == VERSION} for group in cluster.groups}
+        assert {group: {version_mark(version, version if group == DEFAULT_GROUP else 0)} for group in markers} == markers
+
+
+def test_the_writes_of_a_connected_client_are_batched_only_after_the_finish() -> None:
+    async def write() -> None:
+        await asyncio.gather(*(client.put(f"key-{number}", "value") for number in range(10)))
+
+    def batch_count() -> int:
+        return sum(data[0] == BATCH for data in logged(cluster, DEFAULT_GROUP))
+
+    with unfinished_cluster(RunSettings(nodes=1), OLDER_COMMANDS_VERSION) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.put("session", "opened"))
+        do(cluster, write())
+        assert 0 == batch_count()
+
+        do(cluster, client.call("finish_upgrade"))
+        do(cluster, write())
+        assert 1 == batch_count()
 
 
 def test_a_new_cluster_is_finished_and_who_joins_it_learns_that_and_its_id_for_good() -> None:
