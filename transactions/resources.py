@@ -42,6 +42,11 @@ class BranchId(NamedTuple):
     def __str__(self) -> str:
         return f"{PREFIX}-{self.coordinator}-{self.gid}-{self.branch}"
 
+    @property
+    def is_valid(self) -> bool:
+        found = _TEXT.fullmatch(str(self))
+        return found is not None and found.groups() == self
+
     @classmethod
     def parse(cls, text: str) -> "BranchId | None":
         """Parses a branch id, or returns None if the text is not the id of a Quorate branch."""

@@ -21,6 +21,8 @@ class Relay:
         self.port = 0
         self.byte_count = 0
         """The bytes that have been forwarded, in both directions."""
+        self.request_count = 0
+        """The number of times that clients have sent data. For small requests, this is the number of round trips."""
         self.ended = asyncio.Event()
         """Connections that are still open end too: a pool may keep some."""
         self.connections: set[asyncio.Task[None] | None] = set()
@@ -60,6 +62,7 @@ class Relay:
             nonlocal is_cut, sent
             while data := await reader.read(CHUNK_BYTES):
                 sent += data
+                self.request_count += 1
                 if self._lost is not None and self._lost[1] in data and self._sent_before in sent:
                     what, self._lost = self._lost[0], None
                     if what is Lost.REQUEST:

@@ -5,7 +5,7 @@ version of the table's definition. The cache is keyed by that version.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
@@ -199,10 +199,11 @@ class Catalog:
         self._versions: dict[Table, SchemaVersion] = {}
         self._references: dict[Table, list[ForeignKey]] = {}
 
-    def table(self, qualified_name: QualifiedName, *, is_written: bool = True) -> Table:
+    def table(self, qualified_name: QualifiedName, *, is_written: bool = True, lock: Callable[[], SchemaVersion] | None = None) -> Table:
         """Returns the current definition of a table. The schema part of `qualified_name` can be an empty string.
 
-        Raises BadRequest if AT mode cannot undo changes to the table.
+        If `lock` is given, it is called instead of `SchemaReader.lock_table`. Raises BadRequest if AT mode cannot undo changes to the
+        table.
         """
         if (table := self._tables.get((qualified_name, True)) or self._tables.get((qualified_name, is_written))) is not None:
             return table
@@ -212,7 +213,8 @@ class Catalog:
                 "it is one of Quorate's own tables. To send a message in AT mode, use a topic. An outbox would publish the "
                 "message before the transaction is decided",
             )
-        version, definitions = self._reader.lock_table(self._sql, qualified_name, is_written=is_written), self._reader.definitions
+        version = lock() if lock else self._reader.lock_table(self._sql, qualified_name, is_written=is_written)
+        definitions = self._reader.definitions
         if (table := definitions.get(version.definition)) is None:
             if len(definitions) >= DEFINITIONS_MAX:
                 definitions.clear()

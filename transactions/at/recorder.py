@@ -5,7 +5,8 @@ undo record is known to be usable.
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
@@ -124,6 +125,9 @@ class Recorder:
             self._check_audit()
         write_count = capture.write_count
         try:
+            if capture.images.counts_while_locking:
+                name = (statement.target if isinstance(statement, Insert) else statement.targets[0])[:2]
+                capture.catalog.table(name, lock=partial(capture.audit.lock_table, name))
             result, written = insert(capture, statement) if isinstance(statement, Insert) else modify(capture, statement)
             if checks_each:
                 self._check_audit()
@@ -142,7 +146,7 @@ class Recorder:
 
     def _check_audit(self) -> None:
         if hidden := self._capture.audit.check():
-            self.refusal = BadRequest(f"AT mode cannot undo this session, so it will not commit: {hidden}")
+            self.refusal = _unrecorded(hidden)
             raise self.refusal
 
     def _on_savepoint(self, statement: Savepoint) -> None:
@@ -163,10 +167,16 @@ class Recorder:
 
     # Finishing the local transaction
 
-    def locked_rows(self) -> Iterator[tuple[Table, Identity]]:
-        """Yields the rows that need a global row lock."""
-        for table, _, changes in self._written():
-            yield from ((table, identity(table, row)) for change in changes for row in change if row is not None)
+    def locked_rows(self) -> list[tuple[Table, Identity]]:
+        """Returns the rows that need a global row lock."""
+        rows = [
+            (table, identity(table, row))
+            for table, _, changes in self._written()
+            for change in changes
+            for row in change
+            if row is not None
+        ]
+        return list(dict.fromkeys(rows))
 
     def steps(self) -> list[Step]:
         """Returns the steps of the undo record.
@@ -180,6 +190,8 @@ class Recorder:
             tables = [each for each in map(_reduced, written) if each.changes]
             if not tables:
                 continue
+            if len(self.recorded) == 1:
+                return [Step(settings, tables)]
             table, _, changes = written[0]
             rows = {identity(table, row) for change in changes for row in change if row is not None}
             form = (settings, tables[0][:-1], forms_of(written[0])) if len(written) == 1 else None
@@ -191,11 +203,20 @@ class Recorder:
                 seen, last_form = rows, form
         return steps
 
-    @property
-    def needs_finishing(self) -> bool:
-        """True if `finish` has to query the database."""
+    def guard(self) -> str | None:
+        """Returns the SQL that does the work of `finish` if it is sent just before the COMMIT, or None if `finish` has to be called.
+
+        The SQL is empty if there is nothing to check.
+        """
         audit = self._capture.audit
-        return audit.has_unchecked or audit.is_continuous or self._has_deferred_work() or any(map(needs_dry_run, self._written()))
+        if audit.is_continuous or self._has_deferred_work() or any(map(needs_dry_run, self._written())):
+            return None
+        return (audit.guard() or None) if audit.has_unchecked else ""
+
+    def guard_refusal(self, error: Refused) -> BadRequest | None:
+        """Returns the error for the application if the `guard` made the commit fail, and None otherwise."""
+        hidden = self._capture.audit.guard_failure(error.message)
+        return _unrecorded(hidden) if hidden else None
 
     def finish(self, steps: Sequence[Step]) -> None:
         """Runs the final checks after the application's last statement. Raises BadRequest if the session's changes cannot be undone."""
@@ -208,13 +229,17 @@ class Recorder:
         self._check_audit()
         if is_unproven:
             capture.audit.is_continuous = False
-            dry_run_undo(capture, steps, list(self._written()))
+            dry_run_undo(capture, steps, self._written())
 
     def _has_deferred_work(self) -> bool:
         return self._capture.images.language == "postgres" and any(each.table.has_triggers for each in self._written())
 
-    def _written(self) -> Iterator[WrittenRows]:
-        return (each for recorded in self.recorded for each in recorded.written)
+    def _written(self) -> list[WrittenRows]:
+        return [each for recorded in self.recorded for each in recorded.written]
+
+
+def _unrecorded(hidden: str) -> BadRequest:
+    return BadRequest(f"AT mode cannot undo this session, so it will not commit: {hidden}")
 
 
 def _reduced(written: WrittenRows) -> TableChanges:

@@ -29,7 +29,7 @@ from quorate.transactions.records import row_key
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
-from quorate.transactions.sql.tables import Mark, row
+from quorate.transactions.sql.tables import check_branch
 
 T = TypeVar("T")
 
@@ -138,7 +138,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
 
     async def work(self, branch: BranchId, *, timeout: float, check_free: WaitForGlobalLocks) -> "ATLocalTransaction":
         """Begins a local transaction."""
-        row(branch, Mark.TRY)
+        check_branch(branch)
         transaction = await self.begin_for_application(None, timeout)
         assert transaction.connection.sync_connection is not None, "the transaction must be connected"
 
@@ -153,7 +153,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
     # Phase two
 
     async def undo(self, branch: BranchId) -> str:
-        row(branch, Mark.TRY)
+        check_branch(branch)
         rollback = BranchRollback(self.images, self.undo_table, branch)
         try:
             return await self._in_local_transaction(rollback.run)
@@ -177,7 +177,8 @@ class ATDatabase(SqlDatabase, UndoingResource):
                 branches = dict(islice(self._obsolete.items(), CLEANUP_BATCH_MAX))
                 self._obsolete = {branch: done for branch, done in self._obsolete.items() if branch not in branches}
                 try:
-                    await self._in_local_transaction(lambda connection, found=list(branches): self.undo_table.remove(connection, found))  # type: ignore[misc]
+                    transaction = await self.connections.begin(None, isolation=self._undo_isolation, timeout=ACTION_TIMEOUT_S)
+                    await self.commit(transaction, _presumed_lost, self.undo_table.delete_statement(branches))
                 except Exception as error:
                     for done in branches.values():
                         done.set_exception(self.connections.explained(error))
@@ -201,12 +202,13 @@ class ATDatabase(SqlDatabase, UndoingResource):
             if isinstance(error, Exception):
                 raise self.connections.explained(error) from error
             raise
-
-        async def has_committed() -> bool:
-            return False
-
-        await asyncio.shield(self.spawn(self.commit(transaction, has_committed)))
+        await asyncio.shield(self.spawn(self.commit(transaction, _presumed_lost)))
         return result
+
+
+async def _presumed_lost() -> bool:
+    """Reports an idempotent transaction as not committed when the response to its COMMIT was lost, so that it is retried."""
+    return False
 
 
 class ATLocalTransaction:
@@ -240,7 +242,7 @@ class ATLocalTransaction:
             if self._recorder.refusal is not None:
                 raise self._recorder.refusal
             steps = self._recorder.steps()
-            if self._recorder.needs_finishing:
+            if (guard := self._recorder.guard()) is None:
                 await transaction.connection.run_sync(self._finish, steps)
             if self.has_written:
                 position = await lock(database.lock_keys(self._recorder.locked_rows()))
@@ -249,7 +251,12 @@ class ATLocalTransaction:
         except BaseException:
             await self.abandon()
             raise
-        await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, last)))
+        try:
+            await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, "; ".join(filter(None, (guard, last))))))
+        except Refused as error:
+            if (refusal := self._recorder.guard_refusal(error)) is not None:
+                raise refusal from None
+            raise
 
     def _finish(self, connection: Connection, steps: Sequence[Step]) -> None:
         try:

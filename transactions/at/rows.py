@@ -28,11 +28,11 @@ Identity = tuple[tuple[str, Any], ...]
 
 
 def is_anonymous(key: Sequence[str], row: Row) -> bool:
-    return not key or any(row[name] is None for name in key)
+    return not key or None in map(row.__getitem__, key)
 
 
 def identity(table: Table, row: Row) -> Identity:
-    return tuple((name, row[name]) for name in (table.stored if is_anonymous(table.key, row) else table.key) if name in row)
+    return tuple([(name, row[name]) for name in (table.stored if is_anonymous(table.key, row) else table.key) if name in row])
 
 
 def batches(items: Sequence[T], values_each: int, rows_max: int = BATCH_ROWS_MAX) -> Iterator[Sequence[T]]:

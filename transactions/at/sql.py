@@ -7,7 +7,8 @@ to placeholders.
 
 import re
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
@@ -15,6 +16,8 @@ from sqlalchemy.engine import Connection
 _PREFIX = f"quorate{secrets.token_hex(6)}_"
 """The prefix of markers. It is random, so that it does not occur in an application's string literals."""
 MARKER = re.compile(rf"{_PREFIX}(\d+)")
+CACHED_COUNT_MAX, CACHED_LENGTH_MAX = 1_000, 4_000
+"""The limits of the cache of converted statements, which keep it below 10 MB."""
 
 
 def marker(index: int) -> str:
@@ -62,7 +65,7 @@ class SqlExecutor:
             description = cursor.description
             if not description:
                 return Result(None, [], cursor.rowcount, getattr(cursor, "lastrowid", None))
-            rows = [tuple(row) for row in cursor.fetchall()]
+            rows = list(map(tuple, cursor.fetchall()))
             return Result(description, rows, len(rows))
         finally:
             cursor.close()
@@ -72,16 +75,21 @@ class SqlExecutor:
         return self.execute(text.format(*map(self.bind, values)) if values else text).rows
 
     def _for_driver(self, text: str) -> tuple[str, object]:
-        indexes = [int(index) for index in MARKER.findall(text)]
-        if self._style == "numeric_dollar":
-            numbers = {index: number for number, index in enumerate(dict.fromkeys(indexes), 1)}
-            return MARKER.sub(lambda found: f"${numbers[int(found[1])]}", text), self._values_at(numbers)
-        if self._style == "qmark":
-            return MARKER.sub("?", text), self._values_at(indexes)
-        text = text.replace("%", "%%")
-        if self._style == "format":
-            return MARKER.sub("%s", text), self._values_at(indexes)
-        return MARKER.sub(r"%(p\1)s", text), {f"p{index}": self.values[index] for index in indexes}
+        text, indexes = (_cached_placeholders if len(text) <= CACHED_LENGTH_MAX else _placeholders)(text, self._style)
+        if self._style in ("numeric_dollar", "qmark", "format"):
+            return text, tuple(map(self.values.__getitem__, indexes))
+        return text, {f"p{index}": self.values[index] for index in indexes}
 
-    def _values_at(self, indexes: Iterable[int]) -> tuple[Any, ...]:
-        return tuple(self.values[index] for index in indexes)
+
+def _placeholders(text: str, style: str) -> tuple[str, tuple[int, ...]]:
+    """Returns the text with the driver's placeholders instead of markers, and the index of the value for each of its parameters."""
+    indexes = tuple(map(int, MARKER.findall(text)))
+    if style == "numeric_dollar":
+        numbers = {index: number for number, index in enumerate(dict.fromkeys(indexes), 1)}
+        return MARKER.sub(lambda found: f"${numbers[int(found[1])]}", text), tuple(numbers)
+    if style == "qmark":
+        return MARKER.sub("?", text), indexes
+    return MARKER.sub("%s" if style == "format" else r"%(p\1)s", text.replace("%", "%%")), indexes
+
+
+_cached_placeholders = lru_cache(CACHED_COUNT_MAX)(_placeholders)

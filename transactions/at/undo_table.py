@@ -4,7 +4,7 @@ A row without changes is a tombstone. It records that the branch was rolled back
 committing later.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from sqlalchemy import text
@@ -99,8 +99,15 @@ class UndoTable:
         await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch, "place": position, "changes": changes})
 
     async def remove(self, connection: AsyncConnection, branches: Sequence[BranchId]) -> None:
-        chosen = " OR ".join(f"(gid = '{each.gid}' AND branch = '{each.branch}')" for each in branches)
-        await connection.exec_driver_sql(f"DELETE FROM {self.name} WHERE {chosen}")
+        await connection.exec_driver_sql(self.delete_statement(branches))
+
+    def delete_statement(self, branches: Iterable[BranchId]) -> str:
+        """Returns the statement that deletes the records. Branches with the same name share an IN list, which is quick to plan."""
+        gids: dict[str, list[str]] = {}
+        for each in branches:
+            gids.setdefault(each.branch, []).append(f"'{each.gid}'")
+        chosen = " OR ".join(f"(gid IN ({', '.join(listed)}) AND branch = '{name}')" for name, listed in gids.items())
+        return f"DELETE FROM {self.name} WHERE {chosen}"
 
     async def remove_old(self, connection: AsyncConnection, now_ms: int) -> int:
         """Deletes old tombstones, and the records of branches that an operator has resolved."""

@@ -79,16 +79,17 @@ class SqlWork(_BranchWork):
 
     async def _prepare(self) -> None:
         transaction, database = self._transaction, self._database
+        is_flushed = False
         try:
             async with asyncio.timeout(transaction.timeout):
                 await transaction.flush(closes=True)
-        except BaseException:
-            await self._roll_back()
-            raise
-        try:
-            async with asyncio.timeout(transaction.timeout):
+                is_flushed = True
                 await database.prepare(transaction, self._branch)
-        except Exception as error:
+        except BaseException as error:
+            if not is_flushed:
+                await self._roll_back()
+            if not is_flushed or not isinstance(error, Exception):
+                raise
             if database.dialect.failure(error) is Failure.LOST:
                 database.works.pop(self._branch, None)
                 await transaction.lose()
@@ -135,7 +136,7 @@ class SqlWork(_BranchWork):
         Returns False if that is not possible, in which case the caller must finish the branch on another connection. The caller must
         already have removed the branch from `works`.
         """
-        if self._preparing is not None:
+        if self._preparing is not None and not self._preparing.done():
             try:
                 await asyncio.wait([self._preparing])
             except asyncio.CancelledError:
@@ -156,7 +157,10 @@ class SqlWork(_BranchWork):
                 raise
             return False
         transaction.stage = Stage.ENDED
-        self._database.spawn(transaction.release())  # Some drivers send a ROLLBACK first, which the caller need not wait for.
+        if dialect.is_release_local:
+            await transaction.release()
+        else:
+            self._database.spawn(transaction.release())  # The driver sends a ROLLBACK first, which the caller need not wait for.
         return True
 
     async def leave(self) -> None:

@@ -22,7 +22,7 @@ from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
-from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Row, Tables, row
+from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Row, Tables, check_branch, row
 from quorate.transactions.tasks import TaskOwner, wait_until_set
 
 Mode = Literal["xa", "local", "at"]
@@ -149,7 +149,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     # Branches
 
     async def begin(self, branch: BranchId, *, timeout: float) -> Work:
-        row(branch, Mark.PREPARE)
+        check_branch(branch)
         if self.mode == "local":
             return LocalWork(self, branch, await self.begin_for_application(None, timeout))
         transaction = await self.begin_for_application(branch, timeout)
@@ -171,7 +171,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         await self.dialect.prepare(transaction.send, branch, self.in_own_role(self.tables.marker(branch)))
 
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
-        row(branch, Mark.PREPARE)
+        check_branch(branch)
         try:
             async with asyncio.timeout(FINISH_TIMEOUT_S):
                 if self._abandoned.pop(branch, False) and not commit:

@@ -70,6 +70,8 @@ class Dialect(ABC):
     """True if the rollback of a prepared branch is on disk when the server responds. If False, the rollback is flushed by the server's next
     commit.
     """
+    is_release_local = False
+    """True if returning a connection to its pool needs no round trip."""
     has_one_writer = False
     """True if an open transaction blocks all other writers."""
     table_options = ""

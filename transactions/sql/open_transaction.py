@@ -201,7 +201,7 @@ class OpenTransaction:
         Raises Refused if the transaction can no longer commit.
         """
         self.check()
-        if self.session.in_transaction():
+        if self.session.in_transaction() and (closes or _may_have_work(self.session)):
             await self.session.run_sync(_flush, closes)
             self.check()
         self._is_flushed = True
@@ -266,6 +266,14 @@ class OpenTransaction:
                 f"the database rolled back the whole transaction after this error: {first_line(error)}. "
                 "Retry the whole transaction, not the statement"
             )
+
+
+def _may_have_work(session: AsyncSession) -> bool:
+    """Returns False if the session has no objects, savepoints, listeners or overridden methods that `_flush` would involve."""
+    own = session.sync_session
+    if type(session) is not AsyncSession or type(own) is not Session:
+        return True
+    return bool(own.identity_map or own.new or own.in_nested_transaction() or own.dispatch.before_commit)
 
 
 def _flush(session: Session, closes: bool) -> None:

@@ -88,6 +88,7 @@ class PostgreSQL(Dialect):
     drivers = {"asyncpg": "asyncpg", "psycopg": "psycopg[binary]", "psycopg_async": "psycopg[binary]"}
     transaction_options = {"isolation_level": "AUTOCOMMIT"}
     control_options = {"isolation_level": "AUTOCOMMIT", CONTROL: "yes"}
+    is_release_local = True
 
     def sender(self, driver: str, connection: object) -> Send:
         if driver == "asyncpg":

@@ -63,9 +63,14 @@ class Row(NamedTuple):
 
 def row(branch: BranchId, operation: Mark) -> Row:
     """Returns the row for an operation on a branch. Raises BadRequest if the branch id is invalid."""
-    if BranchId.parse(str(branch)) != branch:
-        raise BadRequest(f"invalid branch id: {str(branch)!r:.200}")
+    check_branch(branch)
     return Row(branch.gid, branch.branch, operation.phase, operation)
+
+
+def check_branch(branch: BranchId) -> None:
+    """Raises BadRequest unless the parts of the branch id are safe to embed in SQL."""
+    if not branch.is_valid:
+        raise BadRequest(f"invalid branch id: {str(branch)!r:.200}")
 
 
 def is_tombstone(error: Exception, branch: BranchId) -> bool:

@@ -7,7 +7,7 @@ see their definitions.
 from collections import Counter
 from collections.abc import Hashable, Iterable
 
-from quorate.transactions.at.catalog import Table
+from quorate.transactions.at.catalog import QualifiedName, SchemaVersion, Table
 from quorate.transactions.at.dialects.base import DeletionCounter, ImageDialect
 from quorate.transactions.at.sql import SqlExecutor
 
@@ -33,6 +33,13 @@ class WriteAudit:
             self.has_unchecked = True
             if self._expected is None:
                 self._expected = self._images.count_writes(self._sql)
+
+    def lock_table(self, qualified_name: QualifiedName) -> SchemaVersion:
+        """Locks a table that is about to be written. If the counters can be read in the same round trip, `start` need not read them."""
+        if self._expected is not None or not self._images.counts_while_locking:
+            return self._images.lock_table(self._sql, qualified_name, is_written=True)
+        version, self._expected = self._images.lock_and_count(self._sql, qualified_name)
+        return version
 
     def stop(self) -> None:
         """Discards the write counts. It is called when the counts include work that failed or was rolled back."""
@@ -62,6 +69,16 @@ class WriteAudit:
         """
         self._reinserting.add(table.counter)
 
+    def guard(self) -> str:
+        """Returns a statement that fails where `check` would find unexplained writes, or an empty string if `check` has to be called."""
+        if self._expected is None or not self.has_unchecked or self.is_continuous or self._has_gap or self._reinserting:
+            return ""
+        return self._images.write_guard(self._expected)
+
+    def guard_failure(self, message: str) -> str:
+        """Describes the unexplained writes if `message` is the error of the `guard`, and returns an empty string otherwise."""
+        return self._described(self._images.excess_writes(message))
+
     def check(self) -> str:
         """Returns a description of the unexplained writes, or an empty string if there are none."""
         if self._has_gap:
@@ -78,7 +95,10 @@ class WriteAudit:
             if not isinstance(table, DeletionCounter) and not (table in self._reinserting and count == 2 * excess[DeletionCounter(table)])
         ]
         self._reinserting.clear()
-        if not parts:
+        return self._described(" and ".join(parts))
+
+    def _described(self, writes: str) -> str:
+        if not writes:
             return ""
         cause = "the raw driver connection or a trigger" if self.is_continuous else "a trigger, a function or a foreign key"
-        return f"{cause} {'ran' if self._images.counts_statements else 'wrote'} {' and '.join(parts)}, which AT mode did not record"
+        return f"{cause} {'ran' if self._images.counts_statements else 'wrote'} {writes}, which AT mode did not record"

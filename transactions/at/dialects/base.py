@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from quorate.transactions.at.catalog import Column, SchemaReader, Settings, Table
+from quorate.transactions.at.catalog import Column, QualifiedName, SchemaReader, SchemaVersion, Settings, Table
 from quorate.transactions.at.sql import SqlExecutor
 
 
@@ -42,6 +42,8 @@ class ImageDialect(SchemaReader):
     """True if foreign keys are checked after each row rather than at the end of the statement."""
     counts_statements = False
     """True if `count_writes` counts statements rather than rows."""
+    counts_while_locking = False
+    """True if the dialect implements `lock_and_count`."""
     insert_override = ""
     """The clause before VALUES that allows writing identity columns."""
 
@@ -102,6 +104,21 @@ class ImageDialect(SchemaReader):
     @abstractmethod
     def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
         """Reads the database's write counters for this connection. Only the difference between two readings is meaningful."""
+
+    def lock_and_count(self, sql: SqlExecutor, qualified_name: QualifiedName) -> tuple[SchemaVersion, Counter[Hashable]]:
+        """Does the work of `lock_table` and `count_writes` in one round trip."""
+        raise NotImplementedError(self.language)
+
+    def write_guard(self, limits: Counter[Hashable]) -> str:
+        """Returns a statement that fails if a write counter exceeds its limit, or an empty string if the dialect has none for these limits.
+
+        The statement needs no result, so it can share a round trip with the COMMIT, which its failure prevents.
+        """
+        return ""
+
+    def excess_writes(self, message: str) -> str:
+        """Describes the writes that made a `write_guard` fail with this error message. Returns an empty string for any other message."""
+        return ""
 
     def defer_constraints(self, sql: SqlExecutor, *, deferred: bool) -> None:
         """Defers all deferrable constraints and triggers if `deferred` is true. Otherwise, runs the pending checks and triggers."""

@@ -3,8 +3,9 @@
 An image is the text form of a value. The server can cast that text back to the original value for every data type.
 """
 
+import re
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -103,23 +104,57 @@ SELECT DISTINCT (regexp_matches(source, $$current_setting\s*\(\s*'(\w+(?:\.\w+)+
 ) AS code (source) ORDER BY 1
 """
 # The system catalogs are included, so that TRUNCATE, DDL and large-object writes in a function are also detected.
-COUNTS = """
-SELECT coalesce(pg_partition_root(oid), oid)::bigint, coalesce(pg_partition_root(oid), oid::regclass)::text, n,
+WRITTEN = "pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)"
+COUNTS = f"""
+SELECT coalesce(pg_partition_root(oid), oid)::bigint, coalesce(pg_partition_root(oid), oid::regclass)::text, relispartition, n,
     pg_stat_get_xact_tuples_deleted(oid)
-FROM (
-    SELECT oid, pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid) + pg_stat_get_xact_tuples_deleted(oid)
-    FROM pg_class WHERE relkind IN ('r', 'm') OFFSET 0
-) AS counts (oid, n) WHERE n > 0 UNION ALL SELECT NULL, NULL, NULL, NULL WHERE NOT current_setting('track_counts')::boolean
+FROM (SELECT oid, relispartition, {WRITTEN} AS n FROM pg_class WHERE relkind IN ('r', 'm') OFFSET 0) AS counts WHERE n > 0
 """
+COUNTS_WIDTH = 6
+"""The number of columns of `COUNTS`, plus one for the setting track_counts."""
+TRACKS = "current_setting('track_counts')::boolean"
+# SQL cannot raise an error, and PL/pgSQL may be missing, so the message is cast to a number. The statement is planned every time. The
+# planner does not estimate the selectivity of a CASE, which makes the statement a third cheaper.
+GUARD = f"""
+SELECT concat('unrecorded writes to ', oid::regclass, '; track_counts is ', current_setting('track_counts'))::int FROM pg_class
+WHERE CASE WHEN relkind = 'r' OR relkind = 'm' THEN {WRITTEN} > {{0}} OR NOT {TRACKS} END
+"""
+_GUARD_ERROR = re.compile("unrecorded writes to (.*); track_counts is on")
 
 
 class TableId(int):
     """The OID of a table. Converting it to a string gives the table's name."""
 
-    name = ""
+    name: str
+    is_partitioned: bool
+
+    def __new__(cls, oid: int, name: str, *, is_partitioned: bool) -> "TableId":
+        self = super().__new__(cls, oid)
+        self.name, self.is_partitioned = name, is_partitioned
+        return self
 
     def __str__(self) -> str:
         return self.name
+
+
+def _with_counts(query: str) -> str:
+    """Appends the columns of `COUNTS` to a query that returns one row and ends with the column `TRACKS`."""
+    return f"SELECT * FROM ({query}) AS first LEFT JOIN ({COUNTS}) AS counts ON true"
+
+
+def _counts(rows: Sequence[tuple[Any, ...]]) -> Counter[Hashable]:
+    counts: Counter[Hashable] = Counter()
+    for is_tracked, oid, name, is_partitioned, count, deleted_count in rows:
+        if not is_tracked:
+            raise BadRequest(
+                "track_counts is off, but AT mode needs the server's statistics to detect writes by triggers and functions; "
+                "set track_counts = on"
+            )
+        if oid is not None:
+            table = TableId(oid, name, is_partitioned=is_partitioned)
+            deletions = DeletionCounter(table)
+            counts[table], counts[deletions] = counts.get(table, 0) + count, counts.get(deletions, 0) + deleted_count
+    return counts
 
 
 class PostgreSQLImageDialect(ImageDialect):
@@ -127,6 +162,7 @@ class PostgreSQLImageDialect(ImageDialect):
     blob = "BYTEA"
     update_locks = " FOR NO KEY UPDATE"
     continues_after_errors = False
+    counts_while_locking = True
     insert_override = "OVERRIDING SYSTEM VALUE "
 
     def blob_literal(self, data: bytes) -> str:
@@ -136,10 +172,20 @@ class PostgreSQLImageDialect(ImageDialect):
         return "READ COMMITTED"
 
     def lock_table(self, sql: SqlExecutor, qualified_name: QualifiedName, *, is_written: bool) -> SchemaVersion:
+        return self._version(sql, qualified_name, sql.rows(self._version_query(sql, qualified_name)))
+
+    def lock_and_count(self, sql: SqlExecutor, qualified_name: QualifiedName) -> tuple[SchemaVersion, Counter[Hashable]]:
+        found = sql.rows(_with_counts(f"SELECT *, {TRACKS} FROM ({self._version_query(sql, qualified_name)} OFFSET 0) AS version"))
+        version = self._version(sql, qualified_name, [row[:-COUNTS_WIDTH] for row in found])
+        return version, _counts([row[-COUNTS_WIDTH:] for row in found])
+
+    def _version_query(self, sql: SqlExecutor, qualified_name: QualifiedName) -> str:
         name = self.quoted(*qualified_name)
         # Naming the table takes a lock before the query takes its snapshot. A trigger that is created after this query is caught by the
         # audit.
-        found = sql.rows(f"{VERSION} WHERE c.oid = to_regclass({sql.bind(name)}) AND NOT EXISTS (SELECT FROM ONLY {name} WHERE false)")
+        return f"{VERSION} WHERE c.oid = to_regclass({sql.bind(name)}) AND NOT EXISTS (SELECT FROM ONLY {name} WHERE false)"
+
+    def _version(self, sql: SqlExecutor, qualified_name: QualifiedName, found: Sequence[tuple[Any, ...]]) -> SchemaVersion:
         if not found or not found[0][1]:
             raise Refused(f"the definition of {qualified_name[1]} changed after this transaction took its snapshot; retry the transaction")
         definition, _, *values = found[0]
@@ -177,7 +223,7 @@ class PostgreSQLImageDialect(ImageDialect):
             triggered=frozenset(kind for kind, bit in TRIGGER_EVENTS.items() if trigger_bits & bit),
             has_row_security=has_row_security,
             settings=tuple(name for (name,) in sql.rows(CUSTOM_SETTINGS)) if trigger_bits or has_row_security else (),
-            counter=root_oid,
+            counter=TableId(root_oid, root_name, is_partitioned=is_partitioned or root_oid != oid),
         )
 
     def references(self, sql: SqlExecutor, table: Table) -> list[ForeignKey]:
@@ -234,17 +280,18 @@ class PostgreSQLImageDialect(ImageDialect):
         return dict(zip(SETTINGS, recorded.split(";")))
 
     def count_writes(self, sql: SqlExecutor) -> Counter[Hashable]:
-        counts: Counter[Hashable] = Counter()
-        for oid, name, count, deleted_count in sql.rows(COUNTS):
-            if oid is None:
-                raise BadRequest(
-                    "track_counts is off, but AT mode needs the server's statistics to detect writes by triggers and functions; "
-                    "set track_counts = on"
-                )
-            table = TableId(oid)
-            table.name = name
-            counts.update({table: count, DeletionCounter(table): deleted_count})
-        return counts
+        return _counts(sql.rows(_with_counts(f"SELECT {TRACKS}")))
+
+    def write_guard(self, limits: Counter[Hashable]) -> str:
+        tables = [table for table in limits if isinstance(table, TableId)]
+        if any(table.is_partitioned for table in tables):  # The limit applies to the sum of the partitions.
+            return ""
+        cases = " ".join([f"WHEN '{int(table)}' THEN {limits[table]}" for table in tables])
+        return GUARD.format(f"CASE oid {cases} ELSE 0 END" if cases else "0")
+
+    def excess_writes(self, message: str) -> str:
+        found = _GUARD_ERROR.search(message)
+        return f"rows of {found[1]}" if found else ""
 
     def defer_constraints(self, sql: SqlExecutor, *, deferred: bool) -> None:
         sql.execute(f"SET CONSTRAINTS ALL {'DEFERRED' if deferred else 'IMMEDIATE'}")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from quorate.errors import BadRequest, Refused
+from quorate.errors import BadRequest, QuorateError, Refused
 from quorate.transactions import Outcome
 from tests.support.databases import Server, as_administrator, new_user
 from tests.support.transactions.at.shop import WAITING, Shop, Stop, change, run
@@ -330,3 +330,26 @@ async def test_an_upsert_that_loses_a_race_is_not_taken_for_a_hidden_write(shop:
         await upsert
 
     assert [(6,)] == await shop.rows("SELECT n FROM counter")
+
+
+async def test_the_check_that_is_sent_with_the_commit_allows_exactly_the_recorded_writes(shop: Shop) -> None:
+    await shop.execute(
+        "CREATE TABLE stock (id int PRIMARY KEY, n int)",
+        "INSERT INTO stock VALUES (1, 0), (2, 0)",
+        "CREATE FUNCTION restock() RETURNS int LANGUAGE sql AS 'UPDATE stock SET n = 9 WHERE id = 2 RETURNING n'",
+        "CREATE TABLE event (id int PRIMARY KEY) PARTITION BY RANGE (id)",
+        "CREATE TABLE event_all PARTITION OF event DEFAULT",
+    )
+    update = "UPDATE stock SET n = n + 1 WHERE id = 1"
+    async with shop.tx:
+        # The first change of each kind is checked separately, together with the dry run of its undo.
+        for statement in update, update, *(f"INSERT INTO event_all VALUES ({id})" for id in range(3)), update:
+            async with shop.tx.begin(), shop.database.session() as session:
+                await run(session, statement)
+            if statement == update:
+                await shop.assert_refused("of stock, which AT mode did not record", "UPDATE stock SET n = restock() WHERE id = 1")
+        with pytest.raises(QuorateError, match="track_counts is off"):
+            async with shop.tx.begin(), shop.database.session() as session:
+                await run(session, update, "SET LOCAL track_counts = off", "SELECT restock()")
+
+    assert [(1, 3), (2, 0)] == await shop.rows("SELECT id, n FROM stock ORDER BY id")

@@ -114,3 +114,21 @@ async def test_a_timeout_of_many_days_is_accepted(ledger: Ledger, way: str) -> N
         await application.tx.send("orders", "paid")
 
     assert 90 == await ledger.balance()
+
+
+@on("sqlite:at,local")
+@pytest.mark.parametrize("cause", ["listener", "new object", "changed object"])
+async def test_a_plain_session_is_flushed_whatever_it_has_pending(ledger: Ledger, way: str, cause: str) -> None:
+    async def work(session: AsyncSession) -> None:
+        await session.execute(select(Account.id))
+        if cause == "listener":
+            event.listen(session.sync_session, "before_commit", lambda own: own.add(Account(id=-1, balance=7)))
+        elif cause == "new object":
+            session.add(Account(id=-1, balance=7))
+        else:
+            (await session.get_one(Account, 1)).balance = 7
+
+    async with ledger.application(way, ledger.url) as application:
+        await application.commit(work)
+
+    assert 1 == await ledger.scalar("SELECT count(*) FROM account WHERE balance = 7")
