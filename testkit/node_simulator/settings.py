@@ -38,6 +38,8 @@ class RunSettings:
     clients: int = 3
     workers: int = 2
     """The number of concurrent operations per client."""
+    burst: int = 1
+    """The number of operations that a worker sometimes starts in one event loop iteration. Their writes form a batch."""
     keys: int = 3
     value_bytes: int = 8
     think_ns: int = 20 * MILLISECOND
@@ -99,4 +101,5 @@ def swarm(seed: int, engine: EngineName = "raft") -> RunSettings:
         weights={name: 0 if rng.random() < 0.4 else rng.randint(1, 8) for name in NODE_FAULTS},
         repair_ns=pick((100, 500, 1_500)) * MILLISECOND,
         groups=pick((0, 0, 2)),
+        burst=pick((1, 2, 3)),
     )

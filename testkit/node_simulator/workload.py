@@ -3,6 +3,7 @@
 Each client records exactly the responses that it received. An operation without a response has an unknown outcome.
 """
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import count
@@ -24,6 +25,8 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster, SimulatedTi
 
 MODEL = "kv"
 """The model that the histories are checked against."""
+BURST_SHARE = 0.25
+"""The probability that a worker starts `RunSettings.burst` operations at once instead of one."""
 LEASE_TTL_S = 1.0
 RETRY_DELAY_MS = 100
 
@@ -92,30 +95,38 @@ class Workload:
 
     async def _work(self, client: Client, name: str) -> None:
         settings, rng = self._settings, Random(f"{self._cluster.seed}/{name}")
-        recorded = RecordedClient(self._behavior.client(client), self.recorder)
-        acts = {"put": self._put, "cas": self._swap, "delete": self._delete, "txn": self._two_key_transaction}
+        first, *others = (RecordedClient(self._behavior.client(client), self.recorder) for _ in range(settings.burst))
         for number in count(1):
             if not self.on:
                 break
-            key, value = f"k{rng.randrange(settings.keys)}", f"{name}/{number}".ljust(settings.value_bytes)
-            if rng.random() < settings.read_share:
-                act = "range" if rng.random() < settings.ranges else "get"
+            if others and rng.random() < BURST_SHARE:
+                await asyncio.gather(*(self._operate(each, f"{name}/{number}.{at}", rng) for at, each in enumerate((first, *others))))
             else:
-                act = rng.choices(list(acts), (6, 2, 1, 1 if settings.ranges else 0))[0]
-            outcome = Outcome.OK
-            try:
-                if act == "get":
-                    leased = rng.random() < settings.lease_reads
-                    await self.read(recorded, key, Consistency.LEADER if leased else Consistency.LINEARIZABLE)
-                elif act == "range":
-                    await recorded.range(prefix="k", consistency=self._behavior.consistency or Consistency.LINEARIZABLE)
-                else:
-                    await acts[act](recorded, key, value, rng)
-            except QuorateError as error:
-                outcome = Outcome.FAILED if error.definite else Outcome.UNKNOWN
-            self._count(act, outcome)
+                await self._operate(first, f"{name}/{number}", rng)
             await sleep(self._timing, rng.randrange(2 * settings.think_ns // MILLISECOND + 1))
         self.running -= 1
+
+    async def _operate(self, recorded: RecordedClient, unique: str, rng: Random) -> None:
+        """Performs one random operation. A value that it writes begins with `unique`."""
+        settings = self._settings
+        acts = {"put": self._put, "cas": self._swap, "delete": self._delete, "txn": self._two_key_transaction}
+        key, value = f"k{rng.randrange(settings.keys)}", unique.ljust(settings.value_bytes)
+        if rng.random() < settings.read_share:
+            act = "range" if rng.random() < settings.ranges else "get"
+        else:
+            act = rng.choices(list(acts), (6, 2, 1, 1 if settings.ranges else 0))[0]
+        outcome = Outcome.OK
+        try:
+            if act == "get":
+                leased = rng.random() < settings.lease_reads
+                await self.read(recorded, key, Consistency.LEADER if leased else Consistency.LINEARIZABLE)
+            elif act == "range":
+                await recorded.range(prefix="k", consistency=self._behavior.consistency or Consistency.LINEARIZABLE)
+            else:
+                await acts[act](recorded, key, value, rng)
+        except QuorateError as error:
+            outcome = Outcome.FAILED if error.definite else Outcome.UNKNOWN
+        self._count(act, outcome)
 
     async def _work_in_group(self, client: Client, group: str, recorder: Recorder) -> None:
         """Reads and writes a key in a group other than the default group, using the first client's connections."""

@@ -26,8 +26,9 @@ from quorate.protocols.core import Configuration, Entry, Kind
 from quorate.protocols.shared.sessions import open_session, plain
 
 
-def backup(machine: str = "keyvalue") -> bytes:
+def backup(machine: str = "keyvalue", revision: int = 0) -> bytes:
     state = GroupMachine(KeyValueMachine())
+    state.inner.begin_anew(revision)
     version = b"\6" + (1).to_bytes(4, "little") * 2
     for index, envelope in enumerate(
         [version, open_session(b"n" * 16, 60_000), create_group_envelope("_x", Configuration()), plain(PUT)], 1
@@ -99,6 +100,14 @@ async def first_start(settings: NodeConfig, unix_ms: int) -> dict[str, tuple[int
 )
 def test_a_log_begins_at_the_current_time_and_always_above_the_backup(backup_index: int, formed_unix_ms: int, expected: int) -> None:
     assert expected == start_index(backup_index, taken_unix_ms=NOW_MS, formed_unix_ms=formed_unix_ms)
+
+
+@pytest.mark.parametrize(("unix_ms", "distance"), [(NOW_MS, 1_000), (1, STEP)])
+async def test_a_log_begins_above_a_revision_that_batches_have_raised_beyond_the_index(tmp_path: Path, unix_ms: int, distance: int) -> None:
+    revision = NOW_MS * 2000
+    restore(BytesIO(backup(revision=revision - 1)).read, "b", config(tmp_path))
+
+    assert {"default": (revision + distance, 1)} == await first_start(config(tmp_path), unix_ms)
 
 
 async def test_a_group_that_the_backup_lacks_begins_empty_at_the_current_time(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ Every seed is an ordinary run: no schedule is written for any of them. A failing
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from math import inf
 from random import Random
 from typing import Any
@@ -22,6 +23,7 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.errors import Uncertain
 from quorate.protocols.core import Configuration, Core, Recovered
 from quorate.protocols.raft import Raft, Rules
+from quorate.protocols.shared.sessions import Sessions, plain
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History
 from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
@@ -78,6 +80,11 @@ def lost_leaders() -> RunSettings:
         weights={"kill": 3, "isolate leader": 3, "transfer": 2},
         repair_ns=150 * MILLISECOND,
     )
+
+
+def lost_responses() -> RunSettings:
+    """Nodes crash while batches are in flight, and the clients wait long enough to retry the writes."""
+    return replace(lost_leaders(), burst=3, timeout_ms=2_000, faults_ns=2 * SECOND, read_share=0.2, weights={"kill": 3, "kill all": 2})
 
 
 @pytest.fixture(scope="module")
@@ -197,6 +204,28 @@ def rejected(one_run: Callable[[int], Result], first: int = 0) -> bool:
 @pytest.mark.parametrize(("rules", "first"), ABLATIONS.items())
 def test_an_acknowledgement_before_the_sync_is_found_in_the_history(rules: type[Rules], first: int) -> None:
     assert rejected(lambda seed: run(seed, power_cuts(), check=judged, core=without(rules)), first)
+
+
+def test_batched_writes_are_applied_once_although_leaders_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    apply_batch, sizes = Sessions.apply_batch, Counter[int]()
+    monkeypatch.setattr(Sessions, "apply_batch", lambda *args: sizes.update([len(args[5])]) or apply_batch(*args))
+
+    result = run(4, lost_responses(), check=judged)
+
+    assert "" == result.violation, result.replay
+    assert result.verdict is not None and Validity.VALID is result.verdict.answer
+    assert sizes[2] and sizes[3]
+
+
+def test_a_batch_whose_results_are_not_stored_is_found_in_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that is retried after its batch was committed is then applied twice."""
+
+    def apply_without_session(machine, entry, id, first_sequence, low_water, commands, apply_at_once):
+        return [machine.apply(replace(entry, data=plain(command))) for command in commands]
+
+    monkeypatch.setattr(Sessions, "apply_batch", apply_without_session)
+
+    assert rejected(lambda seed: run(seed, lost_responses(), check=judged), first=4)
 
 
 def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
