@@ -18,6 +18,10 @@ from quorate.protocols.shared.options import LogOptions
 
 ENVELOPED_BYTES_MAX = COMMAND_BYTES_MAX + 64
 """The maximum size of a command, including the header that identifies the client session."""
+MANY_GROUPS = 64
+"""The number of groups above which a node's idle Raft groups send heartbeats less often. Fewer groups cost too little to be worth the
+smaller margin for pauses.
+"""
 
 
 def load(engine: str) -> None:
@@ -67,8 +71,12 @@ def _lease_options(config: NodeConfig) -> dict[str, Any]:
 def _raft(config: NodeConfig) -> tuple[CoreFactory, LogOptions]:
     from quorate.protocols.raft import RaftOptions, raft
 
+    shared = _lease_options(config)
+    # Three heartbeats still fit in an election timeout, and they stay aligned with the heartbeats of busy groups.
+    idle_ticks = shared["election_ticks"] // 3 // shared["heartbeat_ticks"] * shared["heartbeat_ticks"]
     return raft, RaftOptions(
-        **_lease_options(config),
+        **shared,
+        idle_heartbeat_ticks=idle_ticks if len(config.groups) > MANY_GROUPS else 0,
         heartbeats_aligned=config.timing.coalesced,
         starts_quickly=True,
         priority=config.priority,

@@ -9,6 +9,7 @@ GIL and would delay the log thread. The leader would then wait for the follower'
 
 A core can report how long it will be idle. Such a core gets no clock ticks during that time, and afterwards gets all missed ticks at once.
 The missed ticks are delivered before any other event, so the core's state is the same as if it had received each tick individually.
+The routine heartbeats of an idle group need no scheduler pass at all, if the core can answer them directly (`Resting`).
 """
 
 from collections import deque
@@ -16,7 +17,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from quorate.cluster.replica.turns import TurnScheduler
-from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Message, NodeId, Send, Storage, Transport
+from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Message, NodeId, Resting, Send, Storage, Transport
 
 
 class EffectHandler(Protocol):
@@ -63,6 +64,7 @@ class Driver:
     def __init__(self, core: Core, storage: Storage, transport: Transport, scheduler: TurnScheduler, handler: EffectHandler) -> None:
         self.core = core
         self._idling = core if isinstance(core, Idling) else None
+        self._resting = core if isinstance(core, Resting) else None
         self._storage = storage
         self._transport = transport
         self._scheduler = scheduler
@@ -115,14 +117,29 @@ class Driver:
             return
         try:
             if self._is_idle:
+                if message.is_heartbeat and not self.is_woken and self._answer_heartbeat(sender, message):
+                    return
                 self._tick()
+            self.wake()
             self.core.receive(sender, message)
         except InvalidMessage:
             raise
         except Exception as error:
             self._handler.fail(error)
-        finally:
-            self.wake()
+
+    def _answer_heartbeat(self, sender: NodeId, message: Message) -> bool:
+        """Lets an idle core answer a routine heartbeat and stay idle. Returns False if the message needs a scheduler pass."""
+        # The clock is read because a follower's promise to respect the leader's lease must not start before the heartbeat arrived.
+        if self._resting is None or self._scheduler.read_clock() >= self.due:
+            return False
+        self._tick()
+        replies = self._resting.answer_heartbeat(sender, message)
+        if replies is None:
+            return False
+        self._is_idle = True
+        for reply in replies:
+            self._transport.send(sender, reply)
+        return True
 
     def unreachable(self, peer: NodeId) -> None:
         self.feed(lambda: self.core.unreachable(peer))
@@ -200,10 +217,10 @@ class Driver:
             self._written = effects.serial
             self._held.append(_HeldSends(effects.serial, effects.serial, effects.sends_after_sync))
             self._storage.write(effects, self._on_synced)
-        else:
+        elif effects.sends_after_sync or self._resting is None:
             self._held.append(_HeldSends(self._written, effects.serial, effects.sends_after_sync))
         self._handler.handle_effects(effects)
-        if self._durable >= self._written:
+        if self._held and self._durable >= self._written:
             self._release()
 
     def _on_synced(self, serial: int) -> None:

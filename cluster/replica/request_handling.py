@@ -484,10 +484,13 @@ class RequestHandler:
         self.snapshots.check_deadlines(deadlines.passed_ms)
 
     def _propose_due(self, now_ms: int) -> None:
+        if self.core.leader != self.node:
+            return
         commands: Iterable[bytes] = ()
-        if self.serving:
+        # The first comparison avoids building the core's status, which would be most of the cost of checking an idle group.
+        if (self.is_leader and self.applier.term == self.current_leadership.term) or self.serving:
             commands = self.applier.machine.due(now_ms, self.applier.term)
-        elif self._group_machine is not None and self.core.leader == self.node:
+        elif self._group_machine is not None:
             status = self.core.status
             if status.last == status.commit == self.applier.index:
                 commands = self._group_machine.opening(now_ms, status.term)

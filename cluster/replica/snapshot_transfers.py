@@ -127,6 +127,8 @@ class SnapshotTransfers:
 
     def receive(self, sender: NodeId, message: Message) -> bool:
         """Handles the message and returns True if it is part of a snapshot transfer. Returns False for any other message."""
+        if message.tag < Offer.tag:  # The tags of the engines are lower, and their messages are far more frequent.
+            return False
         match message:
             case Offer():
                 self._on_offer(sender, message.snapshot)

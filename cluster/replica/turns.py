@@ -68,6 +68,8 @@ class TurnScheduler:
         """
         self._slots = count()
         self._woken: list[ScheduledDriver] = []
+        self._unapplied: list[ScheduledDriver] = []
+        """The drivers that the last time slice for applying entries did not reach."""
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -100,8 +102,7 @@ class TurnScheduler:
     def _on_timer(self) -> None:
         self._start_timer()
         first, self.timer_count = self.timer_count + 1, self.timer_count + self._timer_ticks
-        self._read_clock()
-        ticks = self.ticks
+        ticks = self.read_clock()
         for drivers in self._drivers:
             for driver in drivers:
                 if driver.due <= ticks and not driver.is_woken:
@@ -110,21 +111,23 @@ class TurnScheduler:
             for driver in list(self._drivers[position % CHECK_INTERVAL]):
                 driver.check_deadlines()
 
-    def _read_clock(self) -> None:
+    def read_clock(self) -> int:
+        """Brings `ticks` up to date, and returns it."""
         elapsed = (self._clock.now_ms() - self._read_ms) // TICK_MS
         # If the clock was set back, no time has passed, and ticks are counted from the new reading.
         self._read_ms += elapsed * TICK_MS
         if elapsed > 0:
             self.ticks += min(elapsed, ELAPSED_TICKS_MAX)
+        return self.ticks
 
     def _turn(self) -> None:
         self._turn_due = False
         woken, self._woken = self._woken, []
-        self._read_clock()
+        self.read_clock()
         for driver in woken:
             driver.work()
         self._flush()
-        if len(woken) == 1:
+        if len(woken) == 1 and not self._unapplied:
             woken[0].apply()
         else:
             self._apply(woken)
@@ -133,15 +136,17 @@ class TurnScheduler:
     def _apply(self, woken: list[ScheduledDriver]) -> None:
         """Lets the drivers apply committed entries within one shared time slice.
 
-        If the time runs out, the remaining drivers run first in the next scheduler pass.
+        If the time runs out, the remaining drivers apply first in the next scheduler pass. They are not woken, because running a thousand
+        cores again for every slice would take longer than the slices themselves.
         """
+        drivers = list(dict.fromkeys(self._unapplied + woken)) if self._unapplied else woken
+        self._unapplied = []
         until = self._work_s() + SLICE_S
-        for position, driver in enumerate(woken, 1):
+        for position, driver in enumerate(drivers, 1):
             driver.apply()
-            if position < len(woken) and self._work_s() > until:
-                skipped = [other for other in woken[position:] if not other.is_woken]
-                woken_since, self._woken = self._woken, []
-                for other in skipped:
-                    self.wake(other)
-                self._woken += woken_since
+            if position < len(drivers) and self._work_s() > until:
+                self._unapplied = drivers[position:]
+                if not self._turn_due:
+                    self._turn_due = True
+                    self._loop.call_soon(self._turn)
                 return

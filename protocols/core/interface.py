@@ -5,7 +5,7 @@ to the core and then calls `take` to collect the effects. The safety rules of th
 each rule has a test that disables it and checks that an invariant breaks.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
@@ -328,6 +328,30 @@ class Idling(Core, Protocol):
         Args:
             elapsed: The number of ticks since the last call.
             turns: The number of times that the runtime checked its clock during those ticks. Election timers advance by one tick per check.
+        """
+
+
+@runtime_checkable
+class Resting(Idling, Protocol):
+    """An idle core that handles routine heartbeats without a batch of effects, which makes idle groups several times cheaper.
+
+    Such a core needs `synced` only for batches that write to the log or have `sends_after_sync`.
+    """
+
+    def answer_heartbeat(self, sender: NodeId, message: Message) -> Sequence[Message] | None:
+        """Handles a heartbeat, or the reply to one, if it has no effect other than renewing timers and leases.
+
+        The runtime calls this method instead of `receive` only if the core has received nothing but ticks and such heartbeats since the
+        last call of `take`, and the timer that `due_ticks` announced at that time is not due yet. The runtime has read its clock since the
+        message arrived, and has delivered all ticks. A handled message never makes a timer due earlier.
+
+        Args:
+            sender: The name of the node that sent the message.
+            message: The message.
+
+        Returns:
+            The replies, which may be sent to `sender` immediately. None means that the core is unchanged, and that the message must be
+            passed to `receive`.
         """
 
 

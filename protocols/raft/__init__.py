@@ -32,6 +32,7 @@ Heartbeats are sent in numbered rounds. The field `round` holds that number, and
         Reports that the logs differ at `previous_index`. It carries `round` and the hints `conflict_term` and `conflict_index`.
     Heartbeat (leader -> followers)
         Sent every `heartbeat_ticks`, and whenever reads are waiting. It starts a new `round` and carries `commit`.
+        An idle group uses `idle_heartbeat_ticks` instead, if that option is set.
     HeartbeatReply (follower -> leader)
         Sent without waiting for the disk. It carries `round` and the follower's last index, `last`, which reveals lost appends.
     Commit (leader -> follower)

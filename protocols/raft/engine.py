@@ -5,6 +5,7 @@ A node sends nothing in a term that it started until that term and its own vote 
 and may send appends while its own log is still being synced.
 """
 
+from collections.abc import Sequence
 from random import Random
 
 from quorate.protocols.core import Configuration, Entry, InvalidMessage, Message, NodeId, Snapshot
@@ -14,7 +15,7 @@ from quorate.protocols.raft.messages import Append, Appended, Commit, HardState,
 from quorate.protocols.raft.options import RaftOptions
 from quorate.protocols.raft.roles import Follower, RaftState
 from quorate.protocols.raft.rules import Rules
-from quorate.protocols.shared.progress import CatchUp, Peer
+from quorate.protocols.shared.progress import REPLICATE, CatchUp, Peer
 from quorate.protocols.shared.snapshots import Snapshots
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.core import TermCore
@@ -71,6 +72,25 @@ class Raft(TermCore[Peer]):
                     self._dispatch(sender, message)
             case _:
                 self.hear(sender, message)
+
+    def answer_heartbeat(self, sender: NodeId, message: Message) -> Sequence[Message] | None:
+        state = self.state
+        role, log = state.role, state.log
+        if type(message) is Heartbeat and type(role) is Follower:
+            is_followed = message.term == state.term and role.leader == sender and self.elections.heard is not None
+            if is_followed and message.commit <= state.commit and state.promise_durable and not log.is_freeing:
+                self.elections.leader_heard()
+                self.elections.promises.tick()  # The clock is up to date, so the promise does not have to wait for the next tick.
+                return (HeartbeatReply(state.term, message.round, log.last),)
+        elif type(message) is HeartbeatReply and type(role) is Leader and message.term == state.term:
+            peer = role.peers.get(sender)
+            # The follower has acknowledged the whole log, so its reply cannot reveal a lost message.
+            if peer is not None and peer.state == REPLICATE and peer.match == message.last == log.last:
+                self.leading.on_heartbeat_reply(role, sender, message)
+                if message.round > role.confirmed_round:
+                    self.commits.count_rounds(role)
+                return ()
+        return None
 
     def tell_term(self, sender: NodeId, message: Message) -> None:
         state = self.state

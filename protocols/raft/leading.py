@@ -13,6 +13,9 @@ from quorate.protocols.shared.voting import core
 from quorate.protocols.shared.voting.commit_tracker import CommitTracker
 from quorate.protocols.shared.voting.handover import Handover
 
+LEASE_KEPT_ELECTIONS = 10
+"""The number of election timeouts after a lease read during which a group does not count as idle, so that its lease stays valid."""
+
 
 class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
     """Replicates the leader's log to its followers."""
@@ -92,13 +95,21 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
         messages.
         """
         state = self.state
-        self.commits.open_round(me, round_)
+        idle_ticks = state.options.idle_heartbeat_ticks
+        self.commits.open_round(me, round_, idle_ticks if idle_ticks and self._is_idle(me) else 0)
         term, commit = state.term, state.commit
         for name, peer in me.peers.items():
             known = min(peer.match, commit)
             state.send(name, Heartbeat(term, known, me.round))
             peer.mark(me.round, known)
             peer.commit_sent = max(peer.commit_sent, known)
+
+    def _is_idle(self, me: RaftLeader) -> bool:
+        """Returns True if heartbeats are needed only to prevent an election, and not to renew the lease or to reveal lost appends."""
+        state, election_ticks = self.state, self.state.options.election_ticks
+        if me.lease_read_at is not None and state.now - me.lease_read_at < LEASE_KEPT_ELECTIONS * election_ticks:
+            return False
+        return all(peer.match == state.log.last or state.timer - peer.heard >= election_ticks for peer in me.peers.values())
 
     # Sending
 

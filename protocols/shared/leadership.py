@@ -33,6 +33,8 @@ class Leadership(LeaderRole):
     round_counting_due: bool = False
     lease_from: int | None = None
     """The tick at which the last confirmed heartbeat round was sent, or None while there is no lease."""
+    lease_read_at: int | None = None
+    """The tick at which the last lease read arrived."""
     lease_forfeited: bool = False
     """True once the leader has told a successor to take over. The successor does not wait for the lease, so this leader must
     stop using it.

@@ -92,9 +92,11 @@ class Reads(Generic[Role]):
         state = self.state
         role = state.serving
         if role is not None:
-            if lease and self.heartbeats.has_lease(role):
-                state.out.reads.append(ReadReady(token, state.commit))
-                return
+            if lease:
+                role.lease_read_at = state.now
+                if self.heartbeats.has_lease(role):
+                    state.out.reads.append(ReadReady(token, state.commit))
+                    return
         elif state.leader is None or lease:
             state.refuse(token, Reason.NOT_LEADER, state.leader)
             return

@@ -201,6 +201,11 @@ class Log:
         self._first_block = first
         self.base, self.base_term = index, term
 
+    @property
+    def is_freeing(self) -> bool:
+        """True if `free` still has memory to release."""
+        return bool(self._dropped)
+
     def free(self) -> None:
         """Releases the memory of one block of dropped entries, if there is one."""
         if self._dropped:

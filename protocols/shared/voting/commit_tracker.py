@@ -66,10 +66,10 @@ class CommitTracker(FollowerTracker[Leader[Peer]], Generic[Peer]):
     def count_rounds(self, me: Leader[Peer]) -> None:
         me.count_rounds(self.state.configuration.voters, me.peers, self.state)
 
-    def open_round(self, me: Leader[Peer], round_: int) -> None:
-        """Records that a heartbeat round is being sent to all peers."""
+    def open_round(self, me: Leader[Peer], round_: int, every: int = 0) -> None:
+        """Records that a heartbeat round is being sent to all peers. The next one is due after `every` ticks, or `heartbeat_ticks` if 0."""
         state = self.state
-        every = state.options.heartbeat_ticks
+        every = every or state.options.heartbeat_ticks
         me.open_round(round_, state.now, every - (state.now % every if state.options.heartbeats_aligned else 0))
 
     def has_lease(self, me: Leader[Peer]) -> bool:

@@ -22,10 +22,11 @@ from itertools import islice
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
+from urllib.request import urlopen
 
 import uvloop
 
-from benchmarks.cluster import call, samples
+from benchmarks.cluster import samples
 from benchmarks.processes import cpu_seconds, resident_bytes
 from quorate import Client, connect
 from quorate.cluster.local import LocalCluster
@@ -52,14 +53,20 @@ class Totals(NamedTuple):
 
 
 def totals(cluster: LocalCluster, groups: list[str]) -> Totals:
+    pages = [metrics(cluster.http_address(name)) for name in cluster.names]
     statuses = [cluster.status(name, timeout_s=TIMEOUT_S) for name in cluster.names]
-    pages = [call(f"http://{cluster.http_address(name)}/metrics") for name in cluster.names]
     return Totals(
         sum(max(status.groups[group].term for status in statuses) for group in groups),
         sum(max(status.groups[group].revision for status in statuses) for group in groups),
         sum(samples(page, ["quorate_log_written_bytes_total"]) for page in pages) / len(pages),
         sum(written_bytes(cluster.pid(name)) for name in cluster.names) / len(pages),
     )
+
+
+def metrics(address: str) -> str:
+    with urlopen(f"http://{address}/metrics", timeout=TIMEOUT_S) as response:
+        page: bytes = response.read()
+    return page.decode()
 
 
 def written_bytes(pid: int) -> int:

@@ -6,6 +6,8 @@ from collections.abc import Coroutine
 import pytest
 
 from quorate.cluster.client import Client
+from quorate.cluster.config.settings import TimingConfig
+from quorate.cluster.node.engines import MANY_GROUPS
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshotting import AUTOMATIC_COUNT_MAX
 from quorate.cluster.replicated_log import Consistency
@@ -61,6 +63,24 @@ def test_idle_groups_cost_a_frame_to_and_fro_for_each_pair_of_nodes_however_many
     sent = sum(after.values()) - sum(before.values())
     # A leader beats its two followers, and they answer: whoever leads, for one group or for all that it leads.
     assert abs(4 * BEATS * len(leaders) - sent) <= 4 * len(leaders), (sent, leaders)
+
+
+def test_many_idle_groups_send_a_third_of_the_heartbeats_and_need_few_turns() -> None:
+    def counts() -> tuple[int, int]:
+        nodes = [host.node for host in cluster.hosts.values() if host.node is not None]
+        turns = sum(replica.driver.turn_count for node in nodes for replica in node.groups.values())
+        return sum(node.opened.network.sent_count for node in nodes), turns
+
+    with quiet_cluster(1, RunSettings(groups=MANY_GROUPS, timing=TimingConfig())) as cluster:
+        assert cluster.run_until(lambda: all_led(cluster), 5 * SECOND)
+        cluster.run_for(3 * SECOND)
+        before = counts()
+        cluster.run_for(3 * SECOND)
+        messages, turns = ((after - earlier) / len(hosted(cluster)) for earlier, after in zip(before, counts(), strict=True))
+
+    # Each of the ten rounds has two heartbeats and two replies, but only one turn. A follower needs one turn per election timeout.
+    assert 36 <= messages <= 44
+    assert turns <= 10 + 2 * 4
 
 
 def test_many_reads_share_one_round_and_lease_reads_need_none() -> None:

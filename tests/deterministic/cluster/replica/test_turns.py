@@ -1,12 +1,12 @@
 """One tick and one turn for all groups of a node. Everything here is stepped by hand."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.turns import CHECK_INTERVAL, TurnScheduler
-from quorate.protocols.core import Effects, Message, NodeId, Recovered
+from quorate.protocols.core import Effects, Message, NodeId, Recovered, Send
 from quorate.protocols.raft.messages import Heartbeat
 from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
 from tests.support.clocks import VirtualClock
@@ -21,6 +21,14 @@ class Dozer(ScriptedCore):
 
     def tick(self, elapsed: int = 1, turns: int = 1) -> None:
         self.fed.append(("tick", elapsed, turns))
+
+
+class Rester(Dozer):
+    """An idle core that answers the heartbeats of term 1 directly."""
+
+    def answer_heartbeat(self, sender: NodeId, message: Message) -> Sequence[Message] | None:
+        self.fed.append(("answer_heartbeat",))
+        return (message,) if message == Heartbeat(1, 0, 0) else None
 
 
 class Group:
@@ -38,7 +46,8 @@ class Group:
 
     def write(self, effects: Effects, synced: Callable[[int], None]) -> None: ...
 
-    def send(self, to: NodeId, message: Message) -> None: ...
+    def send(self, to: NodeId, message: Message) -> None:
+        self.world.diary.append(f"{self.name} sends")
 
     def start_reads(self) -> None:
         self.world.diary.append(f"{self.name} works")
@@ -105,6 +114,63 @@ async def test_whom_the_slice_of_time_does_not_reach_applies_first_in_the_next_t
     await asyncio.sleep(0)
 
     assert ["c", "a"] == [line[0] for line in world.diary if "applies" in line]
+
+
+async def test_a_group_that_the_slice_does_not_reach_does_not_run_its_core_again() -> None:
+    world = World()
+    for name in ("a", "b", "c", "d", "e"):
+        group = world.group(name)
+        group.slices = 1
+        group.driver.wake()
+    for _ in range(4):
+        await asyncio.sleep(0)
+
+    assert [f"{name} {what}" for what in ("works", "applies") for name in "abcde"] == [line for line in world.diary if line != "flush"]
+
+
+async def resting_group() -> tuple[World, Group]:
+    world = World()
+    group = Group("a", Rester(50), world)
+    group.driver.wake()
+    await asyncio.sleep(0)
+    world.diary.clear()
+    group.core.fed.clear()
+    return world, group
+
+
+async def test_a_routine_heartbeat_is_answered_without_a_turn_but_after_the_clock_has_been_read() -> None:
+    """A promise that started at an older reading of the clock would end before the leader's lease does."""
+    world, group = await resting_group()
+    for _ in range(2):
+        world.clock.pass_ms(20 * TICK_MS)
+        group.driver.receive("n2", Heartbeat(1, 0, 0))
+        await asyncio.sleep(0)
+
+    assert 2 * [("tick", 20, 1), ("answer_heartbeat",)] == group.core.fed
+    assert ["a sends", "a sends"] == world.diary
+
+
+async def test_a_heartbeat_gets_a_turn_if_it_is_not_routine_or_the_core_has_other_work() -> None:
+    for term, passed_ticks, is_woken in ((2, 0, False), (1, 50, False), (1, 0, True)):
+        world, group = await resting_group()
+        world.clock.pass_ms(passed_ticks * TICK_MS)
+        if is_woken:
+            group.driver.wake()
+        group.driver.receive("n2", Heartbeat(term, 0, 0))
+        await asyncio.sleep(0)
+
+        assert "receive" in [event[0] for event in group.core.fed]
+        assert ["a works", "flush", "a applies", "flush"] == world.diary
+
+
+async def test_a_resting_core_gets_no_second_turn_for_a_batch_that_only_sends() -> None:
+    world, group = await resting_group()
+    group.core.script.append(Effects(1, sends=[Send("n2", Heartbeat(1, 0, 0))]))
+    group.driver.wake()
+    for _ in range(3):
+        await asyncio.sleep(0)
+
+    assert 1 == world.diary.count("a works")
 
 
 async def test_a_core_that_says_nothing_of_idleness_is_ticked_with_every_tick() -> None:
