@@ -104,6 +104,11 @@ class History:
         for segment in self._since(revision):
             yield from segment
 
+    def segments_after(self, revision: int) -> list[Segment]:
+        """Returns the segments that contain changes after `revision`. The first one can also contain earlier changes."""
+        segments = self._segments[max(0, bisect_right(self._firsts, revision) - 1) :]
+        return [segment for segment in segments if segment and segment[-1][0] > revision]
+
     def before(self, start: bytes, end: bytes, revision: int) -> dict[bytes, bytes | None]:
         """Finds the keys in [start, end) that have changed since `revision`, and returns the record that each key had at that revision.
 

@@ -26,6 +26,7 @@ from typing import NamedTuple, Protocol
 
 from quorate.cluster.kv.encoding import NIL, pack_pairs
 from quorate.cluster.kv.history import Event, event_size
+from quorate.cluster.kv.history_search import SegmentSearch
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api.commands import prefix, single
@@ -117,6 +118,10 @@ class WatchHub:
         self._index = _WatcherIndex()
         self._behind: deque[Watcher] = deque()
         """The lagging watchers that are ready to catch up from the history. Each watcher appears at most once."""
+        self._searches: dict[int, SegmentSearch] = {}
+        """The searches of the history's segments, keyed by the identity of the segment. Each progress report discards them, so that they
+        do not keep evicted segments in memory.
+        """
         self._progress_requests: dict[Watcher, None] = {}
         self._progress_revision = 0
         """The revision of the last progress report. Every caught-up watcher has either received at least this revision or is queued in
@@ -151,6 +156,7 @@ class WatchHub:
         """
         if not self._watchers:
             self._behind.clear()
+            self._searches.clear()
             self._seen = self._machine.revision
             return False
         if self._machine.revision != self._seen:
@@ -183,6 +189,7 @@ class WatchHub:
         """
         self._progress_revision = revision = self._seen
         self._unreported_count = self._unreported_bytes = 0
+        self._searches.clear()
         self._idle.update((watcher, None) for watcher in self._watchers if watcher.synced and watcher.reported < revision)
 
     def _fan_out(self) -> None:
@@ -267,19 +274,20 @@ class WatchHub:
 
     def _read(self, watcher: Watcher) -> tuple[list[Event], int, int]:
         """Returns the watcher's undelivered changes, the revision up to which they are complete, and the number of changes scanned."""
-        start, end = watcher.start, watcher.end
         found: list[Event] = []
-        cost, last = 0, watcher.cursor
-        for event in self._machine.history.since(watcher.cursor):
-            if event[0] != last and (cost >= WATCH_SCAN_MAX or len(found) >= WATCH_EVENTS_MAX):
-                break
-            last = event[0]
-            cost += 1
-            if start <= event[1] and (not end or event[1] < end):
+        cost, upto = 0, watcher.cursor
+        for segment in self._machine.history.segments_after(watcher.cursor):
+            if cost >= WATCH_SCAN_MAX:
+                return found[watcher.skip :], upto, cost
+            search = self._searches.get(id(segment)) or self._searches.setdefault(id(segment), SegmentSearch(segment))
+            events, search_cost = search.find(watcher.start, watcher.end, watcher.cursor)
+            cost += search_cost
+            for event in events:
+                if len(found) >= WATCH_EVENTS_MAX and event[0] != found[-1][0]:
+                    return found[watcher.skip :], found[-1][0], cost
                 found.append(event)
-        else:
-            last = max(self._machine.revision, watcher.cursor)
-        return found[watcher.skip :], last, cost
+            upto = segment[-1][0]
+        return found[watcher.skip :], max(self._machine.revision, watcher.cursor), cost
 
     def _deliver(self, watcher: Watcher, events: list[Event], upto: int) -> bool:
         """Delivers events in batches. Returns False as soon as the sink is full."""

@@ -1,8 +1,10 @@
 """Watches: ordered, each change once, resumable, bounded, and never a silent gap."""
 
+from random import Random
+
 import pytest
 
-from quorate.cluster.kv import watches
+from quorate.cluster.kv import history_search, watches
 from quorate.cluster.kv.watches import PROGRESS_BATCHES_MAX
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import HISTORY_EVENTS_MAX, WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX, WATCHERS_MAX
@@ -378,3 +380,42 @@ def test_watchers_of_one_range_keep_their_own_positions_when_some_are_full_or_st
     world.settle()
 
     assert expected == slow.seen
+
+
+def test_many_watches_that_resume_together_do_not_each_scan_the_history(world: World) -> None:
+    keys = [b"%03d" % number for number in range(200)]
+    world.do(*(commands.put(key, b"v") for _ in range(25) for key in keys))
+    clients = [world.watch(commands.single(key), from_revision=1)[0] for key in keys]
+    step_count = 1
+    while world.hub.advance():
+        step_count += 1
+
+    assert step_count * WATCH_SCAN_MAX < len(clients) * world.machine.revision / 5
+    assert [[(revision, key) for revision in range(first, 5_001, 200)] for first, key in enumerate(keys, 1)] == [
+        client.seen for client in clients
+    ]
+
+
+def test_the_index_of_a_growing_segment_finds_what_a_scan_finds() -> None:
+    rng, segment = Random(1), []
+    search = history_search.SegmentSearch(segment)
+    bounds = [b"", b"a", b"ab", b"b", b"c", b"d"]
+    for revision in range(1, 40):
+        segment += [(revision, key, None, None) for key in rng.sample(bounds[1:], rng.randint(1, 3))]
+        for _ in range(60):
+            start, end, after = rng.choice(bounds), rng.choice(bounds), rng.randint(0, revision)
+            expected = [event for event in segment if event[0] > after and start <= event[1] and (not end or event[1] < end)]
+
+            assert expected == search.find(start, end, after)[0]
+    assert search._keys
+
+
+def test_a_search_of_the_history_is_forgotten_with_the_next_progress_report(world: World) -> None:
+    world.puts(3)
+    world.watch(from_revision=1)
+    world.settle()
+    assert world.hub._searches
+
+    world.hub.report_progress()
+
+    assert not world.hub._searches
