@@ -1,7 +1,7 @@
 """msgpack-RPC over a stream. The frames are [0, id, method, params], [1, id, error, result] and [2, method, params].
 
-Each connection has its own C unpacker, which is discarded after any error. Invalid input closes the connection but never stops the process.
-All frames that are sent in one event loop iteration go out in a single write.
+A connection has a C unpacker to itself while it decodes, and the unpacker is discarded after any error. Invalid input closes the connection
+but never stops the process. All frames that are sent in one event loop iteration go out in a single write.
 """
 
 import asyncio
@@ -43,6 +43,10 @@ DECODER_BYTES = 64 << 10
 """The initial size of a decoder's buffer, which grows as needed. With msgpack's default buffer size, every connection that had received a
 total of 1 MiB would keep 1 MiB of memory resident.
 """
+SPARE_DECODERS_MAX = 4
+"""The number of unused decoders that the server connections of a process share. A decoder takes 40 KiB even when it is empty, which is ten
+times as much as the rest of a connection. A server connection therefore holds one only while it has an incomplete frame.
+"""
 CLIENT_ELEMENTS_MAX = 256
 """The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
 
@@ -68,6 +72,9 @@ TLS_RECORD = b"\x16\x03"
 UNEXPECTED_TLS = 'the remote end is using TLS, but this node has tls.mode = "off"'
 
 pack: Callable[[object], bytes] = msgpack.Packer(autoreset=True).pack
+
+_spare_decoders: dict[int, deque[msgpack.Unpacker]] = {}
+"""The decoders that are between two frames and belong to no connection, keyed by their maximum frame size."""
 
 
 def closing_frame(error: QuorateError) -> bytes:
@@ -119,7 +126,9 @@ class Stream(asyncio.Protocol):
             raw=False,
             strict_map_key=True,
         )
-        self._unpacker = self._new_unpacker()
+        self._unpacker: msgpack.Unpacker | None = None
+        self._unpacker_offset = 0
+        """The difference between a position in this stream and the same position as the unpacker counts it."""
         self._transport: asyncio.Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._outgoing: list[bytes] = []
@@ -181,7 +190,6 @@ class Stream(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER)
 
     def data_received(self, data: bytes) -> None:
-        unpacker = self._unpacker
         if self._is_refusing:
             return
         if len(data) > FEED_BYTES_MAX:
@@ -189,11 +197,15 @@ class Stream(asyncio.Protocol):
                 if not self.closed_because:
                     self.data_received(data[start : start + FEED_BYTES_MAX])
             return
+        unpacker = self._unpacker
+        if unpacker is None:
+            unpacker = self._unpacker = self._take_unpacker()
+            self._unpacker_offset = self._received_bytes - unpacker.tell()
         self._received_bytes += len(data)
         try:
             unpacker.feed(data)
             for frame in unpacker:
-                self._frame_begins_at = unpacker.tell()
+                self._frame_begins_at = unpacker.tell() + self._unpacker_offset
                 self._on_frame(frame)
             if self._frame_begins_at != self._received_bytes:
                 self._on_unfinished_frame(data)
@@ -205,6 +217,9 @@ class Stream(asyncio.Protocol):
         except (ValueError, TypeError, msgpack.exceptions.UnpackException, RecursionError) as error:
             # msgpack's own format errors are ValueErrors; UnicodeDecodeError is one too.
             self.close(f"invalid msgpack-RPC data: {error!r}")
+
+    def _take_unpacker(self) -> msgpack.Unpacker:
+        return self._new_unpacker()
 
     def _on_unfinished_frame(self, data: bytes) -> None:
         size = self._received_bytes - self._frame_begins_at
@@ -227,7 +242,7 @@ class Stream(asyncio.Protocol):
         and the connection would appear healthy.
         """
         assert self._loop is not None, "not connected yet"
-        begins_at = self._unpacker.tell()
+        begins_at = self._received_bytes if self._unpacker is None else self._unpacker.tell() + self._unpacker_offset
         missing = self._received_bytes - begins_at
         if missing and begins_at == unfinished_at:
             self.abort(f"a frame is still incomplete after {within_s:g} s ({missing} bytes received); its length field may be corrupt")
@@ -404,6 +419,7 @@ class ServerConnection(Stream):
         self._timings: dict[int, Timing] = {}
         """The requests in flight that are being timed, keyed by request ID."""
         self._has_grown = False
+        self._spare_decoders = _spare_decoders.setdefault(frame_size_max, deque(maxlen=SPARE_DECODERS_MAX))
         self.caller: Caller | None = None
         self.in_flight = 0
         """The number of requests that have been received but have no response yet."""
@@ -483,11 +499,17 @@ class ServerConnection(Stream):
         buffered_bytes = self._received_bytes - self._frame_begins_at + len(data)
         super().data_received(data)
         self._has_grown = self._has_grown or buffered_bytes > DECODER_BYTES
-        if self._has_grown and self._frame_begins_at == self._received_bytes:
-            # Replace the decoder, because its buffer never shrinks. Otherwise every client that once sent a large value would keep
-            # megabytes of memory allocated.
-            self._unpacker, self._has_grown = self._new_unpacker(), False
-            self._received_bytes = self._frame_begins_at = 0
+        if self._frame_begins_at == self._received_bytes:
+            # A decoder's buffer never shrinks, so a decoder that has held a large value is not reused.
+            if self._unpacker is not None and not self._has_grown:
+                self._spare_decoders.append(self._unpacker)
+            self._unpacker, self._has_grown = None, False
+
+    def _take_unpacker(self) -> msgpack.Unpacker:
+        try:
+            return self._spare_decoders.pop()  # Embedded nodes in other threads use the same queue.
+        except IndexError:
+            return self._new_unpacker()
 
     def _on_oversized_frame(self) -> None:
         """Responds to an oversized request with TooLarge, and closes the connection shortly afterwards.

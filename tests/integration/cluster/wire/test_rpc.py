@@ -177,7 +177,7 @@ async def test_a_few_bytes_that_announce_a_lot_reserve_little(server: Server, he
     try:
         peer.writer.write(b"\x94\x00\x01\xa4echo" + header * 1_000)
         await asyncio.sleep(0)
-        await until(lambda: server.ended or server.connections[0]._unpacker.tell() > 0)
+        await until(lambda: server.ended or server.connections[0]._received_bytes > 0)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
