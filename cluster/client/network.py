@@ -130,8 +130,8 @@ class Network:
         self._sweep_timer: Cancellable | None = None
         self._sweep_due_ms = 0
         self._sweep_count = 0
-        self._last_used = 0
-        """The index of the endpoint that `any_connection` last returned."""
+        self._last_used: int | None = None
+        """The index of the endpoint that `any_connection` last returned, or None before its first call."""
         self.is_sweeping = False
         self.is_closed = False
         self.closed_because = "this client is closed; reopen it with `await client.start()` or `async with client`"
@@ -160,6 +160,9 @@ class Network:
         if self.is_closed:
             return None
         count = len(self.endpoints)
+        if self._last_used is None:
+            # Clients list the endpoints in the same order, so a fixed start would put the first watch of every client on one node.
+            self._last_used = self.rng.randrange(count)
         now_ms = self.timing.now_ms()
         avoided: Connection | None = None
         for step in range(1, count + 1):

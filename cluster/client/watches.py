@@ -20,7 +20,6 @@ from quorate.cluster.client.connection import Connection, ConnectionLost, Deadli
 from quorate.cluster.client.network import Endpoint
 from quorate.cluster.client.requests import ATTEMPT_MS_MAX, RETRYABLE, Requests
 from quorate.cluster.client.scheduling import backoff_ms, wake
-from quorate.cluster.client.status import decode_status
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.decoding import decode_batch
 from quorate.cluster.kv_api.results import FutureRevision, WatchBatch, WatchEvent
@@ -369,7 +368,7 @@ class Watches:
         try:
             deadline_ms = self.timing.now_ms() + STATUS_POLL_MS
             reply = await self._requests.send(connection, "status_of", (self._requests.group,), deadline_ms)
-            is_ready = decode_status(reply).ready
+            is_ready = isinstance(reply, dict) and reply.get("ready") is True
         except ConnectionLost:
             return
         except (DeadlinePassed, QuorateError):

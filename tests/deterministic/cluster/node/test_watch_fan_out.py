@@ -55,6 +55,18 @@ def test_the_watches_of_a_large_client_are_spread_over_the_nodes(cluster: Simula
     assert [1, WATCHES_PER_TURN, WATCHES_PER_TURN] == sorted(Counter(watch.connection for watch in started).values())
 
 
+def test_the_only_watches_of_many_clients_are_spread_over_the_nodes(cluster: SimulatedCluster) -> None:
+    names = set()
+    for seed in range(12):
+        client = do(cluster, cluster.client("c1")[0].start())
+        client._network.rng.seed(seed)
+        do(cluster, client.put("connected", ""))
+        [watch] = do(cluster, start(client, 1))
+        names |= {endpoint.name for endpoint in client._network.endpoints if endpoint.connection is watch.connection}
+
+    assert set(cluster.hosts) == names
+
+
 def test_watches_that_share_a_connection_all_resume_after_its_node_crashes(cluster: SimulatedCluster, client: Client) -> None:
     started = do(cluster, start(client, 5))
     [name] = [endpoint.name for endpoint in client._network.endpoints if endpoint.connection is started[0].connection]
