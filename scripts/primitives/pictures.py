@@ -1,4 +1,4 @@
-"""The shared style of the hashing and circuit breaker pictures. It works on light and dark pages, and in greyscale."""
+"""The shared style of the hashing, circuit breaker and benchmark pictures. It works on light and dark pages, and in greyscale."""
 
 from quorate.testkit.reports.svg import element, figure
 

@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.support.paths import ROOT
 sys.path.insert(0, str(ROOT / "scripts"))
 ledger = importlib.import_module("benchmarks.load.ledger")
 checkouts = importlib.import_module("benchmarks.checkouts")
+chart = importlib.import_module("benchmarks.chart")
 cluster = importlib.import_module("benchmarks.cluster")
 processes = importlib.import_module("benchmarks.processes")
 options = importlib.import_module("benchmarks.options")
@@ -83,6 +85,25 @@ def test_an_engine_is_judged_by_its_part_of_rafts_rate_within_each_round() -> No
 
     assert [0.9, 0.72] == found.quotients("ops_per_s", "write", ("quorate-zab", "quorate"), 64)
     assert [("writes at 64: zab at least 80% of Raft", "0.81 x", True)] == [(one.text, one.measured, one.met) for one in judged]
+
+
+def test_the_chart_draws_the_median_of_each_system_to_one_scale() -> None:
+    cells = [("quorate", "write", 4000), ("quorate", "write", 9000), ("quorate", "write", 100), ("etcd", "write", 1000)]
+    cells += [("baseline", "write", 7), ("zookeeper", "read", 2000), ("quorate", "lock", 8)]
+    found = results.Results([{"system": system, "op": op, "in_flight": 64, "ops_per_s": rate} for system, op, rate in cells])
+    picture = ElementTree.fromstring(chart.draw(found))
+    bars = [(shape.get("class"), float(shape.get("width"))) for shape in picture if shape.get("class") in ("s0", "s1", "s2")]
+
+    assert [("s0", 1), ("s1", 0.25), ("s2", 0.5)] == [(system, round(width / bars[0][1], 2)) for system, width in bars]
+    assert {"Writes", "Linearizable reads", "64 in flight", "ZooKeeper", "4,000"} <= set(picture.itertext())
+    with pytest.raises(ValueError, match="there is no result"):
+        chart.draw(results.Results([]))
+
+
+def test_watches_are_measured_at_their_own_counts() -> None:
+    given = options.parse(["--ops", "separate-write,watch,failover", "--in-flight", "64"])
+
+    assert [("separate-write", 64), ("watch", 1_000), ("watch", 10_000)] == given.cells
 
 
 def test_the_ledger_accepts_only_writes_that_can_be_the_last_one() -> None:

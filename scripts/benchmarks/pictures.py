@@ -1,0 +1,1 @@
+../primitives/pictures.py
