@@ -3,6 +3,7 @@
 It serves the health and readiness probes, /metrics and the routes of services. `HttpGuard` checks every request.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 from aiohttp import web
@@ -32,7 +33,9 @@ def make_application(
         return web.json_response(text=body, status=status)
 
     async def serve_metrics(request: web.Request) -> web.Response:
-        return web.Response(body=exposition(samples), headers={"Content-Type": METRICS_TYPE})
+        # Rendering takes much longer than reading. With a thousand groups, it would delay the heartbeats if it ran in the event loop.
+        body = await asyncio.to_thread(exposition, list(samples()))
+        return web.Response(body=body, headers={"Content-Type": METRICS_TYPE})
 
     @web.middleware
     async def guarded(request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]) -> web.StreamResponse:

@@ -4,7 +4,7 @@ Metrics are stored as plain integers on the objects that update them. The intege
 cost to the hot path.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -21,12 +21,12 @@ FAMILIES = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogr
 class _Samples(Collector):
     """Converts a node's samples into Prometheus metric families during a scrape."""
 
-    def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
+    def __init__(self, samples: Iterable[Sample]) -> None:
         self._samples = samples
 
     def collect(self) -> Iterator[Metric]:
         families: dict[str, Metric] = {}
-        for name, kind, text, labels, value in self._samples():
+        for name, kind, text, labels, value in self._samples:
             family = families.get(name)
             if family is None:
                 family = families[name] = FAMILIES[kind](name, text, labels=tuple(labels))
@@ -40,7 +40,7 @@ class _Samples(Collector):
         yield from families.values()
 
 
-def exposition(samples: Callable[[], Iterable[Sample]]) -> bytes:
+def exposition(samples: Iterable[Sample]) -> bytes:
     """Returns the response body for a scrape."""
     registry = CollectorRegistry()
     registry.register(_Samples(samples))

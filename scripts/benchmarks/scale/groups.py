@@ -10,15 +10,18 @@ For each number of groups, the benchmark measures three phases:
   the other groups, which are now idle, must not make this expensive.
 
 The bytes written per byte of load are the average of the nodes. One figure counts the records of the log. The other counts everything that
-reaches the disk, including snapshots, the preparation of new segments, and the whole blocks that each sync writes.
+reaches the disk, including snapshots, the preparation of new segments, and the whole blocks that each sync writes. It is read from
+the block device, so no other program should write to that device.
 """
 
 import argparse
 import asyncio
+import os
 import tempfile
 import time
 from collections.abc import Awaitable, Iterator
 from itertools import islice
+from math import nan
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -40,6 +43,7 @@ KEY_COUNT = 100
 KEY_BYTES = 16
 SMALL_VALUE, SMALL_IN_FLIGHT = b"v" * 100, 256
 LARGE_VALUE, LARGE_IN_FLIGHT = b"v" * (64 << 10), 16
+SECTORS_WRITTEN_FIELD, SECTOR_BYTES = 6, 512
 MIB = 1 << 20
 
 
@@ -59,7 +63,7 @@ def totals(cluster: LocalCluster, groups: list[str]) -> Totals:
         sum(max(status.groups[group].term for status in statuses) for group in groups),
         sum(max(status.groups[group].revision for status in statuses) for group in groups),
         sum(samples(page, ["quorate_log_written_bytes_total"]) for page in pages) / len(pages),
-        sum(written_bytes(cluster.pid(name)) for name in cluster.names) / len(pages),
+        written_bytes(cluster.directory.path) / len(pages),
     )
 
 
@@ -69,9 +73,14 @@ def metrics(address: str) -> str:
     return page.decode()
 
 
-def written_bytes(pid: int) -> int:
-    counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-    return int(counters["write_bytes"])
+def written_bytes(folder: Path) -> float:
+    """Returns the number of bytes written to the block device that holds the folder, or NaN if there is no such device.
+
+    The counters of the processes are of no use here, because they count a whole page cache folio for each small write.
+    """
+    device = folder.stat().st_dev
+    counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    return int(counters.read_text().split()[SECTORS_WRITTEN_FIELD]) * SECTOR_BYTES if counters.exists() else nan
 
 
 def measure_idle(cluster: LocalCluster, count: int, seconds: float) -> None:

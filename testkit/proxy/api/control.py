@@ -169,7 +169,7 @@ class Control:
         )
 
     async def _metrics(self, request: web.Request) -> web.Response:
-        text = exposition(lambda: samples(self.network, len(self.transactions.active)))
+        text = exposition(samples(self.network, len(self.transactions.active)))
         return web.Response(body=text, headers={"Content-Type": METRICS_TYPE})
 
     async def _calibrate(self, request: web.Request) -> web.Response:

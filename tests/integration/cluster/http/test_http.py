@@ -4,7 +4,7 @@ import asyncio
 import json
 import sys
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 
 import aiohttp
@@ -96,6 +96,21 @@ async def test_samples_of_one_name_become_one_family_of_their_kind(asked: Asked)
         (sample.labels, sample.value) for sample in families["quorate_peer_up"].samples
     ]
     assert [("quorate_turns_total", 42.0)] == [(sample.name, sample.value) for sample in families["quorate_turns"].samples]
+
+
+async def test_metrics_are_read_in_the_event_loop_and_rendered_outside_it(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[threading.Thread] = []
+
+    def render(samples: Iterable[Sample]) -> bytes:
+        threads.append(threading.current_thread())
+        asked.values.clear()
+        return b"%d" % len(list(samples))
+
+    monkeypatch.setattr("quorate.cluster.http.application.exposition", render)
+    asked.values = [("quorate_up", "gauge", "whether", {}, 1)]
+
+    assert (200, "1") == await asked.get("/metrics")
+    assert threading.current_thread() not in threads
 
 
 async def test_a_histogram_counts_all_values_up_to_each_bound(asked: Asked) -> None:
