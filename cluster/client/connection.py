@@ -236,7 +236,8 @@ class Connection(Stream):
 
     def sweep(self, now_ms: int) -> None:
         """Fails requests that have timed out, drops cancelled ones, and pings or disconnects a silent node."""
-        _expire(self._pending, now_ms)
+        if self._pending:
+            _expire(self._pending, now_ms)
         while self._queue and (self._queue[0][0].done() or self._queue[0][1] <= now_ms):
             future, _ = self._queue.popleft()
             if not future.done():

@@ -136,6 +136,8 @@ class Waiters(Generic[T]):
 
     def sweep(self, now_ms: int, make_error: Callable[[], QuorateError]) -> bool:
         """Fails the waiters that have timed out and drops the cancelled ones. Returns whether any waiters remain."""
+        if not self._waiting:
+            return False
         keep = [entry for entry in self._waiting if entry[1] > now_ms and not entry[0].done()]
         if len(keep) < len(self._waiting):
             overdue = [future for future, deadline_ms in self._waiting if deadline_ms <= now_ms and not future.done()]

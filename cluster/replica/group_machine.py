@@ -63,6 +63,10 @@ class UnknownCommands(QuorateError):
 class BatchingMachine(Protocol):
     """A state machine whose commands can share a log entry, and therefore a log index."""
 
+    @property
+    def revision(self) -> int:
+        """The highest number that the machine has issued to a client. It can exceed the log index."""
+
     def can_batch(self, commands: list[bytes]) -> bool:
         """Returns False if a command relies on a unique log index, or if `version_of` could refuse it. The commands may be malformed."""
 
