@@ -127,7 +127,7 @@ class Call(Generic[T]):
             self._error = error
         _caller.reset(token)
         if self._task is None and (task := asyncio.current_task()) is not None:
-            task.uncancel()  # `_cancel` has cancelled only this call. A channel's task goes on to the next call.
+            task.uncancel()  # `_cancel` has cancelled only this call. A channel's task continues with the next call.
         self._task, self._is_done = None, True
         self._finish()
 
