@@ -126,7 +126,9 @@ class CoordinatorLog(TaskOwner):
         self._batches = Batches(self._send, self)
         self._ahead_ms = 0
         """The offset of the coordinator's clock from the clock of this process's event loop."""
-        self._reports: list[PlainReport] = []
+        self._reports: dict[tuple[str, str], PlainReport] = {}
+        """The queued reports, by gid and branch."""
+        self._reports_in_flight: dict[tuple[str, str], PlainReport] = {}
         self._reporting: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
@@ -217,9 +219,13 @@ class CoordinatorLog(TaskOwner):
 
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None:
         """Queues a report of a branch's outcome. Until the report is written, another process may finish the branch again."""
-        self._reports.append((gid, branch, int(state), note))
+        self._reports.setdefault((gid, branch), (gid, branch, int(state), note))
         if self._reporting is None:
             self._reporting = asyncio.create_task(self._report())
+
+    def is_unreported(self, gid: str, branch: str) -> bool:
+        """Returns True if this process has finished the branch, and the report has not been written yet."""
+        return (gid, branch) in self._reports or (gid, branch) in self._reports_in_flight
 
     async def undone(self, gid: str, branch: str, state: BranchState, note: str) -> None:
         """Reports the outcome of an AT rollback immediately, because the report releases the branch's row locks."""
@@ -231,10 +237,13 @@ class CoordinatorLog(TaskOwner):
             while self._reports:
                 if len(self._reports) < REPORTS_MAX:
                     await asyncio.sleep(REPORT_DELAY_S)
-                rows, self._reports = self._reports[:REPORTS_MAX], self._reports[REPORTS_MAX:]
-                rows.sort(key=itemgetter(0))  # The state machine ends a transaction in one step if its reports are adjacent.
+                self._reports_in_flight, self._reports = self._reports, {}
+                # The state machine ends a transaction in one step if its reports are adjacent.
+                rows = sorted(self._reports_in_flight.values(), key=itemgetter(0))
                 with suppress(QuorateError):  # If the reports are lost, the leader retries these branches, which produces new reports.
-                    await self._write(Finish(rows), CALL_TIMEOUT_S)
+                    for start in range(0, len(rows), REPORTS_MAX):
+                        await self._write(Finish(rows[start : start + REPORTS_MAX]), CALL_TIMEOUT_S)
+                self._reports_in_flight = {}
         finally:
             self._reporting = None
 

@@ -16,7 +16,7 @@ from quorate.cluster.client import Client, Lease
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import PREPARED_KEYS_MAX
-from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, RangeResult
+from quorate.cluster.kv_api.results import BranchOutcome, KeyChanged, KeyLocked, KeyValue, PreparedList, RangeResult
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import too_large
 from quorate.errors import BadRequest, QuorateError, TooLarge
@@ -33,6 +33,8 @@ The limit prevents deadlock, because the older transaction might be waiting for 
 the younger transaction, the older one retries until its own deadline.
 """
 RETRY_DELAY_S_MAX = 0.02
+LAST_ID = "~"
+"""A string that sorts after the id of every branch."""
 
 FINISHED = {
     BranchOutcome.COMMITTED: BranchResult.COMMITTED,
@@ -63,7 +65,7 @@ class GroupKeys(ResourceManager):
 
     async def open(self, coordinator: str) -> None:
         try:
-            await self.prepared()
+            await self._prepared_after(LAST_ID)  # The query checks the group and the permission, and lists nothing.
         except QuorateError as error:
             raise type(error)(f"cannot use the keys of group {self.group!r}: {error.message}", **error.details) from None
 
@@ -109,10 +111,13 @@ class GroupKeys(ResourceManager):
         found: list[str] = []
         more = True
         while more:
-            query = commands.encode(commands.prepared(after=found[-1] if found else ""))
-            ids, more = decoding.decode_prepared(await self._client().query(query, timeout=FINISH_TIMEOUT_S))
+            ids, more = await self._prepared_after(found[-1] if found else "")
             found += ids
         return [branch for id in found if (branch := BranchId.parse(id)) is not None]
+
+    async def _prepared_after(self, id: str) -> PreparedList:
+        query = commands.encode(commands.prepared(after=id))
+        return decoding.decode_prepared(await self._client().query(query, timeout=FINISH_TIMEOUT_S))
 
     async def close(self) -> None:
         """Does nothing, because the coordinator owns the client."""

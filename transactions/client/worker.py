@@ -1,8 +1,10 @@
 """The worker of this process: finishes the branches that other processes have left unfinished, and sends heartbeats to the coordinator."""
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict, deque
 from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
 
 from msgpack import unpackb
 
@@ -27,14 +29,27 @@ use up a shared limit.
 """
 
 
+class Order(NamedTuple):
+    """An order of the leader to commit or roll back one branch."""
+
+    id: BranchId
+    branch: Branch
+    commit: bool
+
+
 class Worker:
     """Commits or rolls back branches when the coordinator's leader orders it. `run` continues until it is cancelled."""
 
     def __init__(self, log: CoordinatorLog, participants: Participants) -> None:
         self._log = log
         self._participants = participants
-        self._running: dict[tuple[str, str], asyncio.Task[None]] = {}
-        self._limits: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(ORDERS_MAX))
+        self._accepted: set[BranchId] = set()
+        """The branches whose order is waiting or is being executed. Their number is bounded by that of the unfinished branches."""
+        self._waiting: defaultdict[str, deque[Order]] = defaultdict(deque)
+        """The waiting orders, by capability."""
+        self._running: dict[BranchId, asyncio.Task[None]] = {}
+        self._running_counts: Counter[str] = Counter()
+        """The number of orders that are being executed, by capability."""
         self.is_registered = asyncio.Event()
         """An event that is set once the worker has registered with the leader."""
 
@@ -46,6 +61,7 @@ class Worker:
                 self.is_registered.clear()
                 await asyncio.sleep(RESUBSCRIBE_DELAY_S)
         finally:
+            self._waiting.clear()
             await cancel_all(*self._running.values())
 
     async def _subscribe(self) -> None:
@@ -74,25 +90,42 @@ class Worker:
             is_known = await self._log.alive()
 
     def _begin(self, gid: str, commit: bool, packed: bytes) -> None:
-        """Starts committing or rolling back a branch, unless this process is already doing so."""
+        """Accepts an order, unless this process is already finishing the branch or has just finished it.
+
+        The leader repeats an order until it has the report. If repeated orders were executed, a process that is behind would fall further
+        behind.
+        """
         branch = Branch(*unpackb(packed))
-        key = gid, branch.id
         id = BranchId(self._log.id, gid, branch.id)
         if (interrupt := self._participants.running_steps.get(id)) is not None:
             interrupt()  # A compensation must not run before its step has ended. The leader will resend the order.
-        elif key not in self._running and id not in self._participants.finishing:
-            task = self._running[key] = asyncio.create_task(self._execute(gid, branch, commit=commit))
-            task.add_done_callback(lambda _: self._running.pop(key, None))
+        elif id not in self._accepted and id not in self._participants.finishing and not self._log.is_unreported(gid, branch.id):
+            needed = capability(branch)
+            self._accepted.add(id)
+            self._waiting[needed].append(Order(id, branch, commit))
+            self._start_waiting(needed)
+
+    def _start_waiting(self, needed: str) -> None:
+        if self._waiting[needed] and self._running_counts[needed] < ORDERS_MAX:
+            id, branch, commit = self._waiting[needed].popleft()
+            self._running_counts[needed] += 1
+            task = self._running[id] = asyncio.create_task(self._execute(id.gid, branch, commit=commit))
+            task.add_done_callback(partial(self._on_executed, needed, id))
+
+    def _on_executed(self, needed: str, id: BranchId, task: "asyncio.Task[None]") -> None:
+        del self._running[id]
+        self._running_counts[needed] -= 1
+        self._accepted.remove(id)
+        self._start_waiting(needed)
 
     async def _execute(self, gid: str, branch: Branch, *, commit: bool) -> None:
-        async with self._limits[capability(branch)]:
-            try:
-                state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
-            except Exception as error:
-                application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=str(error))
-                await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error}")
+        try:
+            state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
+        except Exception as error:
+            application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=str(error))
+            await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error}")
+        else:
+            if branch.mode == Mode.AT and not commit:
+                await self._log.undone(gid, branch.id, state, note)
             else:
-                if branch.mode == Mode.AT and not commit:
-                    await self._log.undone(gid, branch.id, state, note)
-                else:
-                    self._log.finished(gid, branch.id, state, note)
+                self._log.finished(gid, branch.id, state, note)

@@ -213,6 +213,8 @@ class ServiceFinisher:
     async def _execute(self, order: BranchOrder) -> None:
         gid, branch = order.transaction.gid, order.branch
         try:
+            if self._log().is_unreported(gid, branch.id):
+                return
             options = CallbackOptions.of(branch)
             if options.is_confirmed if order.commit else options.is_cancelled:
                 result = await self._callbacks.call(gid, branch, "/confirm" if order.commit else "/cancel")

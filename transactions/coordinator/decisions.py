@@ -312,6 +312,10 @@ class Decisions:
         """
         return gid in self.unfinished or self._ended(gid) is not None
 
+    def outcome(self, gid: str) -> Decision | Ended | Unknown:
+        found = self.unfinished.get(gid)
+        return Decision(found.state, found.reason) if found else self._ended(gid) or Unknown()
+
     def _ended(self, gid: str) -> Ended | None:
         """Returns the result for a transaction that has ended, or None if no such transaction existed."""
         if (state := self.outcomes.get(gid)) is not None:

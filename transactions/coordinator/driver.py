@@ -4,6 +4,7 @@ Invariant: every action is derived from the log and is idempotent. The driver's 
 consists of the connected workers, and the attempt count and next retry time of each branch. The driver has no clock and does no I/O.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
@@ -12,7 +13,7 @@ from typing import NamedTuple
 from quorate.backoff import Backoff
 from quorate.transactions.commands import Expiry
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import Branch, Mode, State, TransactionRecord, capability
+from quorate.transactions.records import ACTIVE, Branch, BranchState, Mode, State, TransactionRecord, capability
 
 HEARTBEAT_TIMEOUT_MS = 5_000
 """The time without a heartbeat after which a process is presumed dead and its undecided transactions are rolled back.
@@ -28,14 +29,18 @@ workers.
 BACKOFF_MS = Backoff(250, 30_000)
 """The backoff between attempts to finish a branch. A branch is retried indefinitely."""
 SCAN_INTERVAL_MS = 200
-"""The interval between scans of the unfinished transactions, while there are any."""
-SCANNED_MAX = 2_000
+"""The interval between scans of the unfinished transactions, while one scan covers all of them."""
+SCANNED_MAX = 500
 """The maximum number of transactions that one scan examines.
 
-A scan of this size takes a few milliseconds. Each scan continues where the previous one stopped.
+A scan of this size takes a few milliseconds, including its orders. Each scan continues where the previous one stopped.
 """
-EXPIRED_MAX = 500
+SCAN_INTERVAL_MS_MIN = 50
+"""The shortest interval between scans. With more than `SCANNED_MAX` transactions, the interval shrinks in proportion, down to this."""
+EXPIRED_MAX = 250
 """The maximum number of transactions that one command rolls back."""
+ALL = ""
+"""The key under which a retry of all branches is counted. No capability has this name."""
 
 
 class BranchOrder(NamedTuple):
@@ -75,6 +80,32 @@ class RetryState:
     next_ms: int = 0
     error: str = ""
     """The error of the last attempt."""
+    reset_count: int = 0
+    """The value of `Candidates.reset_count` at the last attempt. If that value has changed since, the backoff no longer applies."""
+
+
+class Candidates:
+    """The connected workers that have one capability."""
+
+    def __init__(self, workers: list[ConnectedWorker], reset_count: int) -> None:
+        self.workers = workers
+        self.reset_count = reset_count
+        """How often the backoff of the branches that need this capability has been reset."""
+        self._indexes = {worker.id: index for index, worker in enumerate(workers)}
+
+    def choose(self, branch: Branch, attempts: RetryState) -> ConnectedWorker:
+        """Chooses the worker that will finish a branch.
+
+        The first choice is the process that ran the branch, if that process is alive. Retries go to the capable workers in round-robin
+        order.
+
+        A saga step is an exception, because no database row guards it against concurrent execution. The step stays assigned to the process
+        that ran it until that process reports a failure. Only that process knows whether the step or its compensation is still running.
+        """
+        own_index = self._indexes.get(branch.worker)
+        if own_index is not None and branch.mode == Mode.ACTION and not branch.resource and not attempts.error:
+            return self.workers[own_index]
+        return self.workers[((own_index or 0) + attempts.count) % len(self.workers)]
 
 
 @dataclass(slots=True)
@@ -94,6 +125,11 @@ class Driver:
         self._began_ms = now_ms
         self._attempts: dict[str, dict[str, RetryState]] = {}
         """The retry state of the open branches of decided transactions, by gid and branch."""
+        self._backoff_resets: Counter[str] = Counter()
+        """For each capability, how often a worker has connected or an operator has requested a retry. Counting these events avoids visiting
+        every waiting branch when one occurs.
+        """
+        self._next_scan_ms = now_ms
         self._decided: list[str] = []
         self._left: Iterator[str] = iter(())
         """The gids that remain to be scanned before the next pass starts."""
@@ -101,13 +137,9 @@ class Driver:
     # Events
 
     def on_worker(self, worker: ConnectedWorker) -> None:
-        """Registers a process that has connected or reconnected. The branches that it can finish are retried immediately."""
+        """Registers a process that has connected or reconnected. The branches that it can finish are retried without their backoff."""
         self.workers[worker.id] = worker
-        for gid, of_branches in self._attempts.items():
-            transaction = self.machine.unfinished.get(gid)
-            for branch in transaction.open_branches if transaction is not None else ():
-                if branch.id in of_branches and capability(branch) in worker.capabilities:
-                    of_branches[branch.id].next_ms = worker.heartbeat_ms
+        self._backoff_resets.update(worker.capabilities)
 
     def on_heartbeat(self, id: str, now_ms: int) -> bool:
         """Records a heartbeat. Returns False if the process is unknown and must reconnect."""
@@ -128,20 +160,34 @@ class Driver:
 
     def retry(self, now_ms: int, *, gid: str = "", database: str = "") -> int:
         """Schedules an immediate retry of the open branches of a transaction or a database. Returns the number of branches."""
-        count = 0
-        for each in [gid] if gid else list(self.machine.unfinished):
-            transaction = self.machine.unfinished.get(each)
-            if transaction is None or transaction.state == State.ACTIVE:
-                continue
-            for branch in transaction.open_branches:
-                if not database or capability(branch) == f"database:{database}":
-                    count += 1
-                    if (attempts := self.attempts(each, branch.id)) is not None:
-                        attempts.next_ms = now_ms
-        return count
+        needed = f"database:{database}"
+        if gid:
+            transaction = self.machine.unfinished.get(gid)
+            branches = transaction.open_branches if transaction is not None and transaction.state != ACTIVE else ()
+            chosen = [branch for branch in branches if not database or capability(branch) == needed]
+            for branch in chosen:
+                if (attempts := self.attempts(gid, branch.id)) is not None:
+                    attempts.next_ms = now_ms
+            return len(chosen)
+        self._backoff_resets[needed if database else ALL] += 1
+        is_open, modes = BranchState.OPEN, (Mode.XA, Mode.AT)
+        return sum(
+            1
+            for transaction in self.machine.unfinished.values()
+            if transaction.state != ACTIVE
+            for branch in transaction.branches
+            if branch.state == is_open and (not database or (branch.resource == database and branch.mode in modes))
+        )
 
     def attempts(self, gid: str, branch: str) -> RetryState | None:
         return self._attempts.get(gid, {}).get(branch)
+
+    def is_backoff_reset(self, branch: Branch, attempts: RetryState) -> bool:
+        """Returns True if the next scan of the branch retries it, regardless of `attempts.next_ms`."""
+        return attempts.reset_count != self._reset_count(capability(branch))
+
+    def _reset_count(self, needed: str) -> int:
+        return self._backoff_resets[needed] + self._backoff_resets[ALL]
 
     def capable_workers(self, branch: Branch) -> list[ConnectedWorker]:
         """Returns the connected workers that can finish the branch."""
@@ -150,29 +196,41 @@ class Driver:
 
     # Scheduling
 
-    def wait_ms(self) -> int | None:
+    def wait_ms(self, now_ms: int) -> int | None:
         """Returns the time until the next scan, or None if there are no unfinished transactions."""
-        return SCAN_INTERVAL_MS if self.machine.unfinished else None
+        return max(0, self._next_scan_ms - now_ms) if self.machine.unfinished else None
+
+    def poll(self, now_ms: int, unix_ms: int) -> DriverWork:
+        """Scans if a scan is due. Otherwise, examines only the newly decided transactions, so that the cost of a decision does not depend
+        on the number of unfinished transactions.
+        """
+        return self.scan(now_ms, unix_ms) if now_ms >= self._next_scan_ms else self._examine([], now_ms, unix_ms)
 
     def scan(self, now_ms: int, unix_ms: int) -> DriverWork:
         """Examines the newly decided transactions and the next batch of the other unfinished transactions. Returns the work that is due."""
-        due = DriverWork()
+        interval_ms = SCAN_INTERVAL_MS * SCANNED_MAX // max(SCANNED_MAX, len(self.machine.unfinished))
+        self._next_scan_ms = now_ms + max(SCAN_INTERVAL_MS_MIN, interval_ms)
         for worker in [worker for worker in self.workers.values() if worker.is_gone(now_ms)]:
             del self.workers[worker.id]
+        return self._examine(self._next(), now_ms, unix_ms)
+
+    def _examine(self, gids: list[str], now_ms: int, unix_ms: int) -> DriverWork:
+        due = DriverWork()
+        candidates: dict[str, Candidates] = {}
         decided, self._decided = self._decided, []
-        for gid in (*decided, *self._next()):
+        for gid in (*decided, *gids):
             transaction = self.machine.unfinished.get(gid)
             if transaction is None:
                 continue
             caller = self.workers.get(transaction.worker)
-            if transaction.state == State.ACTIVE:
+            if transaction.state == ACTIVE:
                 if transaction.deadline_ms <= unix_ms:
                     due.expired.append(Expiry(transaction.gid))
                 elif transaction.worker and caller is None and self._had_time(transaction, now_ms, unix_ms):
                     due.expired.append(Expiry(transaction.gid, transaction.worker))
             else:
                 is_done_by_caller = caller is not None and caller.lost_ms is None and unix_ms - transaction.decided_ms < GRACE_MS
-                self._carry_out(transaction, now_ms, due, spared=transaction.worker if is_done_by_caller else "")
+                self._carry_out(transaction, now_ms, due, candidates, spared=transaction.worker if is_done_by_caller else "")
         del due.expired[EXPIRED_MAX:]
         return due
 
@@ -189,40 +247,27 @@ class Driver:
         """Returns True if the process that began the transaction has had enough time to connect to this leader."""
         return now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and unix_ms - transaction.began_ms >= HEARTBEAT_TIMEOUT_MS
 
-    def _carry_out(self, transaction: TransactionRecord, now_ms: int, due: DriverWork, *, spared: str) -> None:
+    def _carry_out(
+        self, transaction: TransactionRecord, now_ms: int, due: DriverWork, candidates: dict[str, Candidates], *, spared: str
+    ) -> None:
         """Appends a `BranchOrder` to the pending work (`due`) for each branch whose next attempt is due.
 
-        The `spared` argument is the id of a process that is still finishing its own branches. Those branches are skipped.
+        `candidates` caches the capable workers by capability for the duration of one scan. The `spared` argument is the id of a process
+        that is still finishing its own branches. Those branches are skipped.
         """
         for branch in transaction.due_branches:
             if spared and branch.worker == spared:
                 continue
-            attempts = self._attempts.setdefault(transaction.gid, {}).setdefault(branch.id, RetryState())
-            if attempts.next_ms > now_ms:
+            needed = capability(branch)
+            if (capable := candidates.get(needed)) is None:
+                capable = candidates[needed] = Candidates(self.capable_workers(branch), self._reset_count(needed))
+            if not capable.workers:
                 continue
-            worker = self._worker_for(branch, attempts)
-            if worker is not None:
-                attempts.next_ms = now_ms + BACKOFF_MS.delay(attempts.count)
-                attempts.count += 1
-                due.orders.append((worker, BranchOrder(transaction, branch)))
-
-    def _worker_for(self, branch: Branch, attempts: RetryState) -> ConnectedWorker | None:
-        """Chooses the worker that will finish a branch.
-
-        The first choice is the process that ran the branch, if that process is alive. Retries go to the capable workers in round-robin
-        order.
-
-        A saga step is an exception, because no database row guards it against concurrent execution. The step stays assigned to the process
-        that ran it until that process reports a failure. Only that process knows whether the step or its compensation is still running.
-        """
-        capable_workers = self.capable_workers(branch)
-        capable_workers.sort(key=lambda worker: worker.id != branch.worker)
-        if (
-            capable_workers
-            and capable_workers[0].id == branch.worker
-            and branch.mode == Mode.ACTION
-            and not branch.resource
-            and not attempts.error
-        ):
-            return capable_workers[0]
-        return capable_workers[attempts.count % len(capable_workers)] if capable_workers else None
+            attempts = self.attempts(transaction.gid, branch.id)
+            if attempts is None:
+                attempts = self._attempts.setdefault(transaction.gid, {})[branch.id] = RetryState()
+            elif attempts.next_ms > now_ms and attempts.reset_count == capable.reset_count:
+                continue
+            due.orders.append((capable.choose(branch, attempts), BranchOrder(transaction, branch)))
+            attempts.next_ms, attempts.reset_count = now_ms + BACKOFF_MS.delay(attempts.count), capable.reset_count
+            attempts.count += 1

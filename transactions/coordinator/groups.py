@@ -7,10 +7,11 @@ because the application might otherwise still commit the transaction.
 """
 
 import asyncio
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
-from msgpack import packb, unpackb
+from msgpack import packb
 
 from quorate import logs
 from quorate.cluster.kv.keyvalue import KeyValueMachine
@@ -18,28 +19,32 @@ from quorate.cluster.kv.prepared import outcome
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import BranchOutcome
 from quorate.cluster.node.services import HostingNode
-from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.commands import Decision, Expire, Expiry, Finish, GetOutcome, Report
+from quorate.errors import QuorateError
+from quorate.transactions.commands import Decision, Expire, Expiry, Finish, Report
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.encoding import Forgotten, stamped
-from quorate.transactions.records import AS_DECIDED, BranchState, State, began_ms
+from quorate.transactions.records import ACTIVE, AS_DECIDED, COMMITTED, BranchState, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, name_of_group
+from quorate.transactions.tasks import gather_all
 from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.records import gid_of
+from quorate.transactions.topics.records import HeldMessages, gid_of
 
 if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
 
-SCAN_INTERVAL_S = 0.2
-"""The interval at which a group's leader checks its prepared branches, while there are any."""
-ABANDONED_AFTER_MS = 500
-"""The age at which a prepared branch is presumed abandoned. It is also the interval between further queries for the branch's outcome.
+T = TypeVar("T")
+
+ABANDONED_AFTER_S = 0.4
+"""The time after which a prepared branch is presumed abandoned. It is also the pause between passes over a group's prepared branches.
 
 The application usually finishes a branch within milliseconds.
 """
-QUERIES_MAX = 100
-"""The maximum number of branches whose outcome is queried at once."""
+SLICE_COUNT, SLICE_PAUSE_S = 250, 0.02
+"""The number of prepared branches that are examined at once, and the pause between two such slices.
+
+A slice takes a few milliseconds, so a pass over any number of branches does not delay other requests.
+"""
 UNKNOWN_TIMEOUT_S = 2.0
 """The time after which a prepared branch is presumed abandoned if its transaction is not in the log.
 
@@ -54,6 +59,13 @@ STATES = {
 }
 
 
+async def _slices(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    for start in range(0, len(items), SLICE_COUNT):
+        if start:
+            await asyncio.sleep(SLICE_PAUSE_S)
+        yield items[start : start + SLICE_COUNT]
+
+
 async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyValueMachine, coordinator: str) -> None:
     """Finishes abandoned prepared branches while this node leads the group.
 
@@ -61,38 +73,38 @@ async def finish_prepared(node: HostingNode, replica: "Replica", machine: KeyVal
     """
     prepared = asyncio.Event()
     machine.on_prepared = prepared.set
-    since: dict[str, int] = {}
     try:
         while True:
             if not machine.store.locks.branches:
                 prepared.clear()
                 await prepared.wait()
-            await asyncio.sleep(SCAN_INTERVAL_S)
-            now_ms = node.clock.now_ms()
-            since = {id: since.get(id, now_ms) for id in machine.store.locks.branches}
-            left = [id for id, since_ms in since.items() if now_ms - since_ms >= ABANDONED_AFTER_MS][:QUERIES_MAX]
-            since.update(dict.fromkeys(left, now_ms))
-            branches = [branch for id in left if (branch := BranchId.parse(id)) is not None]
-            with suppress(BadRequest):  # A cluster whose consensus engine can lose decisions does not host the coordinator.
-                log = node.replica(coordinator)
-                await asyncio.gather(*(_finish_as_decided(log, replica, branch) for branch in branches))
+            listed = list(machine.store.locks.branches)
+            await asyncio.sleep(ABANDONED_AFTER_S)
+            # The next pass retries after an error. A cluster whose consensus engine can lose decisions does not host the coordinator.
+            with suppress(QuorateError):
+                async for ids in _slices(listed):
+                    left = [branch for id in ids if id in machine.store.locks.branches and (branch := BranchId.parse(id)) is not None]
+                    if left:
+                        await _finish_as_decided(node.replica(coordinator), replica, left)
     finally:
         machine.on_prepared = None
 
 
-async def _finish_as_decided(log: "Replica", replica: "Replica", branch: BranchId) -> None:
-    """Applies the decision to a branch. Does nothing if the transaction is undecided or belongs to another coordinator."""
-    with suppress(QuorateError):  # The query is retried later.
-        query = GetOutcome(branch.gid)
-        result = query.result(unpackb(await log.query(packb(query.row), timeout=CALL_TIMEOUT_S)))
-        assert isinstance(log.machine, CoordinatorMachine), log.machine
-        if log.machine.id != branch.coordinator:
-            return
+async def _finish_as_decided(log: "Replica", replica: "Replica", branches: list[BranchId]) -> None:
+    """Applies the decisions to branches. Skips a branch if its transaction is undecided or belongs to another coordinator."""
+    await log.barrier(timeout=CALL_TIMEOUT_S)
+    machine = log.machine
+    assert isinstance(machine, CoordinatorMachine), machine
+    finishes = []
+    for branch in branches:
+        if branch.coordinator != machine.id:
+            continue
+        result = machine.outcome(branch.gid)
         if isinstance(result, Forgotten):
             logs.logger().warning("the outcome of a prepared branch is no longer known", group=replica.group, branch=str(branch))
-        elif isinstance(result, Decision) and result.state != State.ACTIVE:
-            finish = commands.finish(str(branch), began_ms(branch.gid), commit=result.state == State.COMMITTED)
-            await replica.propose(commands.encode(finish), timeout=CALL_TIMEOUT_S)
+        elif isinstance(result, Decision) and result.state != ACTIVE:
+            finishes.append(commands.finish(str(branch), began_ms(branch.gid), commit=result.state == COMMITTED))
+    await gather_all([replica.propose(commands.encode(finish), timeout=CALL_TIMEOUT_S) for finish in finishes])
 
 
 async def roll_back_unknown(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
@@ -100,16 +112,27 @@ async def roll_back_unknown(node: HostingNode, log: "Replica", machine: Coordina
     seen: set[str] = set()
     while True:
         await asyncio.sleep(UNKNOWN_TIMEOUT_S)
-        stores = [replica.machine.store for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
-        prepared = [branch for store in stores for id in store.locks.branches if (branch := BranchId.parse(id)) is not None]
-        waiting = {branch.gid for branch in prepared if branch.coordinator == machine.id}
-        for replica in node.replicas:
-            if isinstance(replica.machine, TopicsMachine):
-                waiting |= {gid_of(held.id) for held in replica.machine.held.values() if not held.decider}
-        unknown = {gid for gid in waiting if not machine.knows(gid)}
-        rows = [Expiry(gid) for gid in sorted(unknown & seen)[:QUERIES_MAX]]
+        unknown: set[str] = set()
+        async for gids in _waiting_gids(node, machine.id):
+            found = {gid for gid in gids if not machine.knows(gid)}
+            unknown |= found
+            await expire(node, log, [Expiry(gid) for gid in sorted(found & seen)])
         seen = unknown
-        await expire(node, log, rows)
+
+
+async def _waiting_gids(node: HostingNode, coordinator: str) -> AsyncIterator[list[str]]:
+    """Yields, in slices, the gids of this node's prepared branches and held messages that wait for the coordinator's decision."""
+    branch_ids: list[str] = []
+    held: list[HeldMessages] = []
+    for replica in node.replicas:
+        if isinstance(replica.machine, KeyValueMachine):
+            branch_ids += replica.machine.store.locks.branches
+        elif isinstance(replica.machine, TopicsMachine):
+            held += replica.machine.held.values()
+    async for ids in _slices(branch_ids):
+        yield [branch.gid for id in ids if (branch := BranchId.parse(id)) is not None and branch.coordinator == coordinator]
+    async for messages in _slices(held):
+        yield [gid_of(each.id) for each in messages if not each.decider]
 
 
 async def expire(node: HostingNode, log: "Replica", expired: list[Expiry]) -> None:
@@ -139,34 +162,43 @@ class GroupWorker:
         self._machine = machine
         self._driver = driver
         groups = [replica.group for replica in node.replicas if isinstance(replica.machine, KeyValueMachine)]
-        capabilities = frozenset((f"database:{TOPICS}", *(f"database:{name_of_group(group)}" for group in groups)))
-
-        def send(order: BranchOrder) -> None:
-            node.start(self._record_outcome(order))
-
-        self._worker = ConnectedWorker(f"node {node.name}", capabilities, send, node.clock.now_ms())
+        self._groups = {TOPICS: TOPICS} | {name_of_group(group): group for group in groups}
+        """The name of the group behind each resource name."""
+        self._orders: dict[str, list[BranchOrder]] = {}
+        """The orders of the current scan, by group. They share a read barrier and log entries."""
+        capabilities = frozenset(f"database:{resource}" for resource in self._groups)
+        self._worker = ConnectedWorker(f"node {node.name}", capabilities, self._on_order, node.clock.now_ms())
 
     def offer(self) -> None:
         """Registers this worker with the driver, or renews its heartbeat."""
         self._worker.heartbeat_ms = self._node.clock.now_ms()
         self._driver.workers[self._worker.id] = self._worker
 
-    async def _record_outcome(self, order: BranchOrder) -> None:
-        """Records the outcome of a branch in the log, if the branch's group has finished the branch."""
-        gid, branch = order.transaction.gid, order.branch
+    def _on_order(self, order: BranchOrder) -> None:
+        group = self._groups[order.branch.resource]
+        if group not in self._orders:
+            self._node.start(self._record_outcomes(group))
+        self._orders.setdefault(group, []).append(order)
+
+    async def _record_outcomes(self, group: str) -> None:
+        """Records in the log the outcomes of the ordered branches that the group has finished. The driver retries the other branches."""
+        orders = self._orders.pop(group)
         try:
-            group = TOPICS if branch.resource == TOPICS else str(unpackb(branch.details)["group"])
             replica = self._node.replica(group)
             await replica.barrier(timeout=CALL_TIMEOUT_S)
-            if isinstance(replica.machine, TopicsMachine):
-                state = _messages_state(replica.machine, gid + branch.id.removeprefix(TOPICS), commit=order.commit)
-            else:
-                assert isinstance(replica.machine, KeyValueMachine), replica.machine
-                store, id = replica.machine.store, str(BranchId(self._machine.id, gid, branch.id))
-                state = None if id in store.locks.branches else STATES[outcome(store, id, began_ms(gid), commit=order.commit).outcome]
-            if state is None:
-                return  # The group's leader has not finished the branch yet, so the driver will retry.
-            command = packb(Finish([Report(gid, branch.id, state, "")]).row)
-            await self._log.propose(stamped(self._node.unix_ms(), command), timeout=CALL_TIMEOUT_S)
+            for start in range(0, len(orders), SLICE_COUNT):
+                states = [(order, self._state_in(replica, order)) for order in orders[start : start + SLICE_COUNT]]
+                if reports := [Report(order.transaction.gid, order.branch.id, state, "") for order, state in states if state is not None]:
+                    await self._log.propose(stamped(self._node.unix_ms(), packb(Finish(reports).row)), timeout=CALL_TIMEOUT_S)
         except QuorateError as error:
-            self._driver.on_failed(gid, branch.id, f"{type(error).__name__}: {error}")
+            for order in orders:
+                self._driver.on_failed(order.transaction.gid, order.branch.id, f"{type(error).__name__}: {error}")
+
+    def _state_in(self, replica: "Replica", order: BranchOrder) -> BranchState | None:
+        """Returns the outcome of a branch, or None if its group has not finished the branch yet."""
+        gid, branch = order.transaction.gid, order.branch
+        if isinstance(replica.machine, TopicsMachine):
+            return _messages_state(replica.machine, gid + branch.id.removeprefix(TOPICS), commit=order.commit)
+        assert isinstance(replica.machine, KeyValueMachine), replica.machine
+        store, id = replica.machine.store, str(BranchId(self._machine.id, gid, branch.id))
+        return None if id in store.locks.branches else STATES[outcome(store, id, began_ms(gid), commit=order.commit).outcome]

@@ -18,7 +18,6 @@ from quorate.transactions.commands import (
     AnyCommand,
     AnyQuery,
     Command,
-    Decision,
     ListLocksResult,
     ListResult,
     LockedRows,
@@ -172,8 +171,7 @@ class CoordinatorMachine(Decisions, StateMachine):
     def _answer(self, query: AnyQuery | None) -> tuple[object, ...]:
         match query:
             case commands.GetOutcome():
-                found = self.unfinished.get(query.gid)
-                return query.reply(Decision(found.state, found.reason) if found else self._ended(query.gid) or Unknown())
+                return query.reply(self.outcome(query.gid))
             case commands.Show():
                 found = self.unfinished.get(query.gid)
                 return query.reply(ShowResult(found) if found else self._ended(query.gid) or Unknown())

@@ -229,14 +229,14 @@ class TransactionsService(Service):
         try:
             async with self._calling_services(driver):
                 async for _ in replica.changes():
-                    while (wait_ms := driver.wait_ms()) is not None:
+                    while (wait_ms := driver.wait_ms(self.node.clock.now_ms())) is not None:
+                        await wait_until_set(decided, wait_ms / 1000)
+                        decided.clear()
                         groups.offer()
-                        due = driver.scan(self.node.clock.now_ms(), self.node.unix_ms())
+                        due = driver.poll(self.node.clock.now_ms(), self.node.unix_ms())
                         for worker, order in due.orders:
                             worker.send(order)
                         await expire(self.node, replica, due.expired)
-                        await wait_until_set(decided, wait_ms / 1000)
-                        decided.clear()
         finally:
             looking.cancel()
             machine.on_decided = machine.on_settled = self.driver = None

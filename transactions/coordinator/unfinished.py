@@ -7,7 +7,7 @@ metrics, except for its own count of decisions.
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from heapq import nsmallest
-from itertools import islice
+from itertools import filterfalse, islice
 from operator import attrgetter
 
 from quorate.cluster.http.samples import Sample
@@ -34,6 +34,9 @@ ALARMING_MS = 60_000
 DECISIONS = "quorate_transactions_decisions"
 DECISIONS_HELP = "transactions decided since this node started"
 
+_state_of = attrgetter("state")
+"""Returns a transaction's state, which is false only for ACTIVE. Filtering with it runs no Python code for each transaction."""
+
 
 def local_machine(node: HostingNode) -> CoordinatorMachine:
     """Returns this node's replica of the coordinator, which may be behind the leader's."""
@@ -49,20 +52,19 @@ def build_report(
 
     `driver` is None on a node that is not the leader. The report then contains no attempt counts or retry times.
     """
-    clock_ms = unix_ms - now_ms
     if gid:
         found = [machine.unfinished[gid]] if gid in machine.unfinished else []
     else:
         count = min(limit, SHOWN_MAX)
         found = nsmallest(count, decided(machine), key=_urgency)
-        undecided = (each for each in machine.unfinished.values() if each.state == State.ACTIVE)  # Oldest first.
+        undecided = filterfalse(_state_of, machine.unfinished.values())  # Oldest first.
         found += islice(undecided, count - len(found))
-    return StatusReport(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, clock_ms) for each in found))
+    return StatusReport(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, now_ms, unix_ms) for each in found))
 
 
 def decided(machine: CoordinatorMachine) -> Iterator[TransactionRecord]:
     """Returns up to EXAMINED_MAX decided transactions that are still unfinished, oldest first."""
-    return islice((each for each in machine.unfinished.values() if each.state != State.ACTIVE), EXAMINED_MAX)
+    return islice(filter(_state_of, machine.unfinished.values()), EXAMINED_MAX)
 
 
 def _urgency(transaction: TransactionRecord) -> tuple[bool, int]:
@@ -70,31 +72,32 @@ def _urgency(transaction: TransactionRecord) -> tuple[bool, int]:
     return all(branch.state != BranchState.HEURISTIC for branch in transaction.branches), transaction.decided_ms
 
 
-def _unfinished(transaction: TransactionRecord, driver: Driver | None, clock_ms: int) -> UnfinishedTransaction:
+def _unfinished(transaction: TransactionRecord, driver: Driver | None, now_ms: int, unix_ms: int) -> UnfinishedTransaction:
     awaited = []
     if transaction.state != State.ACTIVE:
         for branch in transaction.branches:
             if branch.state in (BranchState.OPEN, BranchState.HEURISTIC):
-                awaited.append(_pending_branch(transaction.gid, branch, driver, clock_ms))
+                awaited.append(_pending_branch(transaction.gid, branch, driver, now_ms, unix_ms))
     bare = tuple(branch._replace(arguments=b"", details=b"") for branch in transaction.branches)
     return UnfinishedTransaction(transaction._replace(branches=bare), tuple(awaited))
 
 
-def _pending_branch(gid: str, branch: Branch, driver: Driver | None, clock_ms: int) -> PendingBranch:
+def _pending_branch(gid: str, branch: Branch, driver: Driver | None, now_ms: int, unix_ms: int) -> PendingBranch:
     if branch.state == BranchState.HEURISTIC:
         return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, branch.note)
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
     worker_count = len(driver.capable_workers(branch)) if driver is not None else None
-    if attempts is None:
+    if driver is None or attempts is None:
         return PendingBranch(branch.id, participant(branch), False, worker_count, 0, 0, "")
-    next_ms = attempts.next_ms + clock_ms if worker_count and attempts.next_ms else 0
+    wait_ms = 0 if driver.is_backoff_reset(branch, attempts) else attempts.next_ms - now_ms
+    next_ms = unix_ms + wait_ms if worker_count else 0
     return PendingBranch(branch.id, participant(branch), False, worker_count, attempts.count, next_ms, attempts.error)
 
 
 def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
     """Yields the metrics. Branches are counted only in the oldest EXAMINED_MAX decided transactions."""
     unfinished = machine.unfinished.values()
-    by_state = Counter(map(attrgetter("state"), unfinished))
+    by_state = Counter(map(_state_of, unfinished))
     first = next(iter(unfinished), None)
     for state, label in LABELS.items():
         yield _gauge("unfinished", by_state[state], {"state": label})

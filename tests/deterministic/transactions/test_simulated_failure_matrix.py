@@ -367,8 +367,13 @@ def no_recovery(patch: pytest.MonkeyPatch) -> None:
 
 def no_retry(patch: pytest.MonkeyPatch) -> None:
     """The leader makes one attempt at each branch."""
-    worker_for = Driver._worker_for
-    patch.setattr(Driver, "_worker_for", lambda driver, branch, attempt: None if attempt else worker_for(driver, branch, attempt))
+    carry_out = Driver._carry_out
+
+    def carry_out_once(driver: Driver, transaction, *arguments: object, **options: object) -> None:
+        if transaction.gid not in driver._attempts:
+            carry_out(driver, transaction, *arguments, **options)
+
+    patch.setattr(Driver, "_carry_out", carry_out_once)
 
 
 def decides_twice(patch: pytest.MonkeyPatch) -> None:

@@ -32,6 +32,8 @@ STATUS_CHECK_BACKOFF_MS = Backoff(500, 30_000)
 """The backoff between status checks for one transaction. The checks are retried indefinitely."""
 QUERIES_MAX = 200
 """The maximum number of coordinator queries that one scan starts."""
+SCANNED_MAX = 2_000
+"""The maximum number of transactions with held messages that one scan examines. Each scan continues where the previous one stopped."""
 FIRST_CHECK_AFTER_MS = 500
 """How long a transaction's messages are held before the first status check.
 
@@ -244,6 +246,8 @@ class Delivery:
 
         The operations are kept here instead of in the `Feed`, because the group might have no consumers left.
         """
+        self._unexamined: deque[str] = deque()
+        """The ids of the held messages that remain to be examined before the next pass starts."""
         self._status_checks: dict[str, tuple[int, int]] = {}
         """The number of status checks so far and the time of the next check, keyed by the id of a transaction's held messages."""
 
@@ -404,11 +408,15 @@ class Delivery:
         outcome.
         """
         held_by_id = self.machine.held
-        self._status_checks = {id: asked for id, asked in self._status_checks.items() if id in held_by_id}
+        if not self._unexamined:
+            self._status_checks = {id: asked for id, asked in self._status_checks.items() if id in held_by_id}
+            self._unexamined.extend(held_by_id)
         undecided: list[HeldMessages] = []
-        for held in held_by_id.values():
+        for _ in range(min(len(self._unexamined), SCANNED_MAX)):
             if len(undecided) >= QUERIES_MAX:
                 break
+            if (held := held_by_id.get(self._unexamined.popleft())) is None:
+                continue
             count, next_ms = self._status_checks.get(held.id, (0, now_ms))
             if next_ms > now_ms or not self._is_abandoned(held, now_ms, unix_ms):
                 continue

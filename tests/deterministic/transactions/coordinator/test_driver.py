@@ -1,5 +1,7 @@
 """What the coordinator's leader does about transactions that nobody finishes, at chosen times and without I/O."""
 
+import pytest
+
 from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.driver import (
     BACKOFF_MS,
@@ -7,7 +9,10 @@ from quorate.transactions.coordinator.driver import (
     GRACE_MS,
     HEARTBEAT_TIMEOUT_MS,
     RECONNECT_TIMEOUT_MS,
+    SCAN_INTERVAL_MS,
+    SCAN_INTERVAL_MS_MIN,
     SCANNED_MAX,
+    Driver,
 )
 from quorate.transactions.records import BranchState, Mode
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
@@ -116,3 +121,66 @@ def test_a_step_is_compensated_by_its_own_process_until_that_reports_a_failure()
     assert ["caller"] * 3 == [worker for at_ms in range(0, 6 * RETRY_MS, 10) for worker, _, _ in world.orders(at_ms)]
     world.driver.on_failed(GID, "book.1", "ConnectionError")
     assert [("other", "book.1", False)] == world.orders(10 * RETRY_MS)
+
+
+class CountedLookups(dict):
+    """A table of unfinished transactions that counts how often a transaction is looked up."""
+
+    count = 0
+
+    def get(self, gid):
+        self.count += 1
+        return super().get(gid)
+
+
+def committed_backlog(count: int) -> tuple[World, CountedLookups]:
+    """Returns a world in which the worker "other" has been ordered once to commit each of `count` transactions."""
+    world = World(workers=("other",))
+    for number in range(2, 2 + count):
+        world.write(0, Command.COMMIT, f"{NOW_MS:012x}{number:020x}", "gone", [branch("a", "gone")])
+    assert count == sum(len(world.orders(0)) for _ in range(1 + count // SCANNED_MAX))
+    table = world.machine.unfinished = CountedLookups(world.machine.unfinished)
+    return world, table
+
+
+def test_a_decision_or_a_new_worker_between_scans_does_not_visit_the_other_transactions() -> None:
+    world, table = committed_backlog(2 * SCANNED_MAX)
+    world.write(1, Command.DECIDE, GID, True, [], [], "")
+    table.count = 0
+    world.connect("new", 1)
+    world.driver.on_decided(GID)
+    world.driver.poll(1, NOW_MS + 1)
+    assert 1 == table.count
+
+    world.driver.poll(SCAN_INTERVAL_MS, NOW_MS + SCAN_INTERVAL_MS)
+    assert 1 + SCANNED_MAX == table.count
+
+
+def test_a_scan_lists_the_capable_workers_once_for_all_its_branches(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, _ = committed_backlog(10)
+    listed, capable_workers = [], Driver.capable_workers
+    monkeypatch.setattr(Driver, "capable_workers", lambda driver, branch: listed.append(branch) or capable_workers(driver, branch))
+
+    assert (10, 1) == (len(world.orders(RETRY_MS)), len(listed))
+
+
+@pytest.mark.parametrize(("count", "interval_ms"), [(1, SCAN_INTERVAL_MS), (5 * SCANNED_MAX, SCAN_INTERVAL_MS_MIN)])
+def test_scans_follow_each_other_sooner_if_one_does_not_cover_all_transactions(count: int, interval_ms: int) -> None:
+    assert interval_ms == committed_backlog(count)[0].driver.wait_ms(0)
+
+
+@pytest.mark.parametrize(("database", "count"), [("", 3), ("a", 3), ("b", 0)])
+def test_a_retry_by_an_operator_ends_the_backoff_once(database: str, count: int) -> None:
+    world, _ = committed_backlog(3)
+
+    assert count == world.driver.retry(1, database=database)
+    assert [count, 0] == [len(world.orders(1)) for _ in range(2)]
+
+
+def test_a_worker_that_connects_ends_the_backoff_only_of_the_branches_that_it_can_finish() -> None:
+    world, _ = committed_backlog(3)
+    world.connect("unable", 1, "database:b")
+    assert [] == world.orders(1)
+    world.connect("able", 2, "database:a")
+
+    assert [3, 0] == [len(world.orders(2)) for _ in range(2)]

@@ -6,7 +6,16 @@ from random import Random
 import pytest
 from msgpack import packb
 
-from quorate.transactions.topics.broker.delivery import HEARTBEAT_TIMEOUT_MS, RECONNECT_TIMEOUT_MS, Consumer, Delivery, Feed, Process
+from quorate.transactions.topics.broker import delivery as delivering
+from quorate.transactions.topics.broker.delivery import (
+    HEARTBEAT_TIMEOUT_MS,
+    RECONNECT_TIMEOUT_MS,
+    SCAN_INTERVAL_MS,
+    Consumer,
+    Delivery,
+    Feed,
+    Process,
+)
 from quorate.transactions.topics.operations import Operation
 from quorate.transactions.topics.records import FAILURES_MAX, GONE, HeldMessages, Message
 from tests.support.transactions.topics.topic_log import GROUP, TOPIC, Log, gid, row
@@ -248,3 +257,19 @@ def test_a_process_is_asked_about_messages_whose_own_process_is_gone_and_not_bef
     assert [gid(1)] == asked
     log.write(Operation.DECIDE, gid(1), True)
     assert delivery.wait_ms() is None
+
+
+def test_each_scan_examines_a_bounded_number_of_held_messages_and_continues_the_previous_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delivering, "SCANNED_MAX", 2)
+    log, asked, counts = Log(), list[str](), []
+    delivery = log.machine.listener = Delivery(log.machine, log.now_ms, lambda: None)
+    delivery.on_process("w2", log.now_ms, frozenset(("shop",)), lambda held: asked.append(held.id))
+    for number in range(5):
+        log.write(Operation.HOLD, gid(number), "gone", "shop", 1, [("orders", f"m{number}", "", packb(1))])
+    for _ in range(3):
+        log.now_ms += SCAN_INTERVAL_MS
+        delivery.scan(log.now_ms, log.now_ms)
+        counts.append(len(asked))
+
+    assert [2, 4, 5] == counts
+    assert [gid(number) for number in range(5)] == asked
