@@ -52,6 +52,8 @@ _BATCHED_HEADS = frozenset(bytes((header, code)) for header in range(0x91, 0xA0)
 """The first two bytes of the commands that can share a log entry: an array header and an operation code. A lease grant is not among them,
 because the index of its entry identifies the lease.
 """
+_BRANCH_HEADS = frozenset((bytes((0x96, codes.PREPARE)), bytes((0x94, codes.FINISH))))
+"""The first two bytes of the PREPARE and FINISH commands that have the right number of arguments."""
 
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """Memory overheads in bytes: per key (in addition to the key and its record), per lease, and per key that is attached to a lease."""
@@ -125,7 +127,12 @@ class KeyValueMachine:
         return _BATCHED_HEADS.issuperset([command[:2] for command in commands])
 
     def apply_at_once(self, commands: list[bytes]) -> list[bytes] | None:
-        """Applies the commands if all of them are plain puts that cannot fail. A batched value is always within the size limit."""
+        """Applies the commands if all of them are plain puts that cannot fail, or if all of them prepare or finish branches.
+
+        A batched value is always within the size limit.
+        """
+        if commands[0][:2] in _BRANCH_HEADS:
+            return self._apply_to_branches(commands)
         if self._prepared:
             return None
         try:
@@ -139,6 +146,23 @@ class KeyValueMachine:
         first = store.revision + 1
         store.put_each(puts)
         return [pack((OK, revision)) for revision in range(first, store.revision + 1)]
+
+    def _apply_to_branches(self, commands: list[bytes]) -> list[bytes] | None:
+        if not _BRANCH_HEADS.issuperset([command[:2] for command in commands]):
+            return None
+        try:
+            operations = list(map(unpackb, commands))
+        except MALFORMED:
+            return None
+        store, results = self.store, []
+        for code, *arguments in operations:
+            try:
+                results.append(prepare(store, *arguments) if code == codes.PREPARE else finish(store, *arguments))
+            except Refusal as refusal:
+                results.append(refusal.result)
+        if self._prepared and self.on_prepared is not None:
+            self.on_prepared()
+        return results
 
     def adds_data(self, command: bytes) -> bool:
         try:

@@ -288,3 +288,30 @@ def test_without_the_memory_of_rollbacks_a_late_preparation_leaves_a_lock_for_ev
         found[type(rules)] = world.do(commands.put(b"a", b"2"))
 
     assert {Rules: PutResult(1), WithoutMemory: KeyLocked} == found
+
+
+def test_a_batch_of_branch_commands_has_the_results_and_effects_of_the_separate_commands() -> None:
+    batch = [
+        prepare("t1", (b"a", b"1", 0)),
+        prepare("t2", (b"a", b"2", 0)),
+        prepare("t3", reads=[(b"b", 7)]),
+        finish("t1"),
+        finish("t4", commit=False),
+        prepare("t4"),
+        prepare(""),
+        prepare("t2", (b"a", b"2", 0)),
+    ]
+    world, machine, notified = World(), KeyValueMachine(), []
+    machine.on_prepared = lambda: notified.append(True)
+
+    assert [world.apply(operation) for operation in batch] == machine.apply_at_once(list(map(encode, batch)))
+    assert image(world.machine) == image(machine)
+    assert notified
+
+
+@pytest.mark.parametrize("other", [encode(commands.put(b"k", b"")), encode(finish())[:-1], encode(finish()[:-1])])
+def test_a_batch_with_any_other_command_is_left_to_be_applied_command_by_command(other: bytes) -> None:
+    machine = KeyValueMachine()
+
+    assert None is machine.apply_at_once([encode(prepare("t1", (b"a", b"1", 0))), other])
+    assert {} == machine.store.locks.branches
