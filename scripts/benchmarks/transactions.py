@@ -22,7 +22,8 @@ Three run the UPDATE in one database:
 The last four run a saga of two steps, one after the other, with a compensation. DBOS runs in its own process and virtual environment:
 
     saga        the UPDATE in each database as a TCC action. Each step is registered on a majority of three nodes before it runs, and
-                commits together with a row that makes it take effect once. The decision is replicated too.
+                commits together with a row that makes it take effect once. The decision is replicated too, and each step then
+                commits a second row that records its confirmation.
     dbos        the same steps as transactions of a DBOS workflow. Each step commits together with such a row. The start of the workflow,
                 the result of each step and the end are committed in a third database on the same server, which has no replica.
     empty-saga  steps that do nothing, which shows the cost of the coordinator alone

@@ -341,15 +341,18 @@ async def test_the_check_that_is_sent_with_the_commit_allows_exactly_the_recorde
         "CREATE TABLE event_all PARTITION OF event DEFAULT",
     )
     update = "UPDATE stock SET n = n + 1 WHERE id = 1"
+
+    async def commit(*statements: str) -> None:
+        async with shop.tx.begin(), shop.database.session() as session:
+            await run(session, *statements)
+
     async with shop.tx:
-        # The first change of each kind is checked separately, together with the dry run of its undo.
-        for statement in update, update, *(f"INSERT INTO event_all VALUES ({id})" for id in range(3)), update:
-            async with shop.tx.begin(), shop.database.session() as session:
-                await run(session, statement)
-            if statement == update:
-                await shop.assert_refused("of stock, which AT mode did not record", "UPDATE stock SET n = restock() WHERE id = 1")
+        for _ in range(3):  # The first change of each kind is checked in a separate request, together with the dry run of its undo.
+            await commit(update)
+            await shop.assert_refused("of stock, which AT mode did not record", "UPDATE stock SET n = restock() WHERE id = 1")
         with pytest.raises(QuorateError, match="track_counts is off"):
-            async with shop.tx.begin(), shop.database.session() as session:
-                await run(session, update, "SET LOCAL track_counts = off", "SELECT restock()")
+            await commit(update, "SET LOCAL track_counts = off", "SELECT restock()")
+        for id in range(3):
+            await commit(f"INSERT INTO event_all VALUES ({id})")
 
     assert [(1, 3), (2, 0)] == await shop.rows("SELECT id, n FROM stock ORDER BY id")
