@@ -75,7 +75,7 @@ def draw(results: Results) -> str:
             drawn.append(text(right + 6, y + 10.5, figure, "tick"))
             y += BAR
         y += GAP
-    labels = [(LEFT + rate * scale, f"{rate:,.0f}") for rate in ticks(0, rate_max, TICKS_MAX)]
+    labels = [(LEFT + rate * scale, f"{round(rate):,}") for rate in ticks(0, rate_max, TICKS_MAX)]
     grid = axis(y, labels, LEFT, WIDTH - MARGIN, MARGIN)
     drawn.append(text((LEFT + WIDTH - MARGIN) / 2, y + 36, "requests per second (higher is better)", "", "middle"))
     y += 48
