@@ -89,7 +89,7 @@ TARGETS = (
     ("at", "update", 16, 0.45),
     *((saga, workflow, in_flight, 1.0) for saga, workflow in (("saga", "dbos"), ("empty-saga", "empty-dbos")) for in_flight in (1, 16)),
     ("decisions", "puts", 64, 1 / 3),
-    ("keys", "puts", 64, 0.1),
+    ("keys", "puts", 64, 0.2),
 )
 """The performance targets. Each tuple has a system, its baseline, the number of transactions in flight, and the minimum
 throughput ratio.
