@@ -4,6 +4,7 @@
     PYTHONPATH=scripts python -m benchmarks.chart results.json [--output docs/images/benchmarks.svg]
 
 Each bar is the median of the rounds. All bars share one scale, which starts at zero. Loads and systems without results are left out.
+So is a round in which a system completed no request, because ZooKeeper 3.8.0 can hang if it has only one client (ZOOKEEPER-4537).
 """
 
 import argparse
@@ -11,6 +12,7 @@ import json
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
 
 from benchmarks.checkouts import ROOT
@@ -46,8 +48,8 @@ class Bars(NamedTuple):
 def groups(results: Results) -> Iterator[Bars]:
     for op, (heading, label) in LOADS.items():
         for count in COUNTS:
-            medians = {system: results.median("ops_per_s", op=op, system=system, in_flight=count) for system in SYSTEMS}
-            rates = {system: rate for system, rate in medians.items() if rate is not None}
+            rounds = {system: results.values("ops_per_s", results.rows(op=op, system=system, in_flight=count)) for system in SYSTEMS}
+            rates = {system: median(filter(None, each)) for system, each in rounds.items() if any(each)}
             # One separate client is the same load as one write in flight.
             if rates and (op, count) != ("separate-write", 1):
                 yield Bars(heading, label.format(count), rates)

@@ -171,3 +171,9 @@ def test_dbos_is_measured_only_on_request(capsys: pytest.CaptureFixture[str]) ->
     with pytest.raises(SystemExit):
         options.parse(["--workloads", "saga,dbos"])
     assert "--workloads requires --transactions" in capsys.readouterr().err
+
+
+def test_the_chart_omits_a_round_in_which_a_system_was_stuck() -> None:
+    rows = [{"op": "read", "system": "zookeeper", "in_flight": 1, "ops_per_s": rate} for rate in (0.0, 3_000.0, 0.0)]
+
+    assert [{"zookeeper": 3_000.0}] == [bars.rates for bars in chart.groups(results.Results(rows))]
