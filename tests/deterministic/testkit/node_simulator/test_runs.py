@@ -41,7 +41,7 @@ SEEDS_OF_CAMPAIGN = 12
 """With --all: so many reach every fault and every branch of recovery."""
 SEEDS_OF_OTHERS = (0, pytest.param(1, marks=pytest.mark.full), pytest.param(2, marks=pytest.mark.full))
 """For each engine but Raft, on which the runtime itself is tested."""
-ABLATIONS = {AcksBeforeSync: 2, CountsItselfBeforeSync: 7}
+ABLATIONS = {AcksBeforeSync: 4, CountsItselfBeforeSync: 16}
 """Each with a seed of `power_cuts` whose history was rejected when this was written."""
 ABLATED_SEEDS_MAX = 25
 """About one run in four breaks without a safeguard: so many runs miss it once in a thousand times."""
@@ -210,7 +210,7 @@ def test_batched_writes_are_applied_once_although_leaders_are_lost(monkeypatch: 
     apply_batch, sizes = Sessions.apply_batch, Counter[int]()
     monkeypatch.setattr(Sessions, "apply_batch", lambda *args: sizes.update([len(args[5])]) or apply_batch(*args))
 
-    result = run(4, lost_responses(), check=judged)
+    result = run(5, lost_responses(), check=judged)
 
     assert "" == result.violation, result.replay
     assert result.verdict is not None and Validity.VALID is result.verdict.answer
@@ -225,7 +225,7 @@ def test_a_batch_whose_results_are_not_stored_is_found_in_the_history(monkeypatc
 
     monkeypatch.setattr(Sessions, "apply_batch", apply_without_session)
 
-    assert rejected(lambda seed: run(seed, lost_responses(), check=judged), first=4)
+    assert rejected(lambda seed: run(seed, lost_responses(), check=judged), first=5)
 
 
 def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
