@@ -25,6 +25,9 @@ COMPACT = 9
 PREPARE = 10
 FINISH = 11
 LEASE_GRANT_TO = 12
+EXTENDED_TXN = 13
+LEASE_GRANT_WITH_ID = 14
+EMPTY_REVISION = 15
 
 GET = 16
 RANGE = 17
@@ -32,9 +35,11 @@ LEASE = 18
 LEASES = 19
 STATS = 20
 PREPARED = 21
+SELECT = 22
 
 VERSIONS = {PUT: 0, DELETE: 0, DELETE_RANGE: 0, SWAP: 0, TXN: 0, LEASE_GRANT: 0, LEASE_REVOKE: 0, LEASE_EXPIRE: 0, COMPACT: 0}
 VERSIONS |= {PREPARE: 1, FINISH: 1, LEASE_GRANT_TO: 2}
+VERSIONS |= {EXTENDED_TXN: 3, LEASE_GRANT_WITH_ID: 3, EMPTY_REVISION: 3}
 """Maps each command to the command version (see COMMANDS_VERSION) that introduced it. Version 0 predates versioning. The state machine
 executes a command only if the log has been upgraded to at least that version.
 """

@@ -1,0 +1,106 @@
+"""The interface between the transports of the etcd port (gRPC and JSON) and the code that serves the API.
+
+A transport decodes requests, encodes responses and enforces the bounds of a connection. It knows nothing about keys or users.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Protocol
+
+from quorate.cluster.etcd.messages import Message, Method
+from quorate.cluster.etcd.status import RpcError
+
+if TYPE_CHECKING:
+    from quorate.cluster.wire.permissions import Permission
+
+
+class Peer(ABC):
+    """One client connection."""
+
+    transport: asyncio.Transport
+    at_end: list[Callable[[], None]]
+    """Callbacks that run once when the connection has closed."""
+
+    @abstractmethod
+    def close(self, reason: str) -> None:
+        """Closes the connection, which cancels its calls."""
+
+
+class Caller(Protocol):
+    """The user of a call, when access control is on."""
+
+    @property
+    def owner(self) -> bytes:
+        """The tag that marks the user's leases. It is empty for an anonymous caller in `observe` mode."""
+
+    def require(self, needs: "list[Permission]") -> None:
+        """Authorizes, audits and rate-limits one request. Raises a `QuorateError` or an `RpcError` if the request is refused."""
+
+    def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
+        """Returns True if the user may read the range, or the key `start` if `end` is None."""
+
+
+class Call(ABC):
+    """One call of a method.
+
+    The server ends every call with `finish` or `fail`, even a cancelled one. Until then, the call counts against the limit of its
+    connection, so a client cannot start unbounded work by cancelling calls. Anything that is sent on a cancelled or ended call is dropped.
+    """
+
+    __slots__ = ("caller", "headers", "is_open", "method", "on_cancel", "peer")
+
+    def __init__(self, peer: Peer, method: Method, headers: Mapping[bytes, bytes]) -> None:
+        self.peer = peer
+        self.method = method
+        self.headers = headers
+        """The gRPC metadata, or its equivalent in the HTTP headers of a JSON request. The names are in lower case."""
+        self.caller: Caller | None = None
+        self.is_open = True
+        """False once the call has ended or was cancelled."""
+        self.on_cancel: Callable[[], object] | None = None
+        """Called once if the client cancels the call, its deadline passes, a request is invalid, or the connection closes."""
+
+    @abstractmethod
+    async def receive(self) -> list[Message]:
+        """Waits for requests of a method that streams them, and returns a bounded number. Returns an empty list once the client has ended
+        its side. A client cannot get far ahead of this method, because of flow control.
+        """
+
+    @property
+    @abstractmethod
+    def has_room(self) -> bool:
+        """False while the client is too far behind in reading responses. It is always True once the call is no longer open."""
+
+    @abstractmethod
+    def when_room(self, callback: Callable[[], None]) -> None:
+        """Runs `callback` once, when `has_room` has become True. It is never run from within `send`, `finish` or this method."""
+
+    @abstractmethod
+    def send(self, response: Message, *, is_large: bool = False) -> None:
+        """Sends one response of a method that streams them, even if there is no room.
+
+        A response is normally encoded at once, so the caller may then change and reuse it. If `is_large` is true, the transport takes over
+        the response and encodes it in slices, so that the event loop is not blocked. The order of responses is kept in either case.
+        """
+
+    @abstractmethod
+    def finish(self, response: Message = None, *, is_large: bool = False) -> None:
+        """Ends the call successfully, after sending `response` if it is given. See `send` for `is_large`."""
+
+    @abstractmethod
+    def fail(self, error: RpcError) -> None:
+        """Ends the call with an error, after the responses that were already sent."""
+
+
+class Api(Protocol):
+    """What the transports serve."""
+
+    def serve(self, call: Call, request: Message) -> None:
+        """Starts to serve a call, and never raises an exception. `request` is None if the method streams its requests."""
+
+    def version(self) -> Mapping[str, str]:
+        """Returns the body of GET /version."""
+
+    def health(self) -> tuple[bool, str]:
+        """Returns whether the node is ready, and otherwise the reason. It answers GET /health."""
