@@ -31,6 +31,7 @@ from quorate.cluster.local.directory import (
     NodeRecord,
     NotReady,
     Settings,
+    give_etcd_port,
     new_node,
     node_settings,
     remove_atomically,
@@ -122,6 +123,7 @@ class LocalCluster(RenamedMembers):
         attached: bool = True,
         command: Callable[[Path], list[str]] | None = None,
         proxied: bool = False,
+        etcd: bool = False,
     ) -> "LocalCluster":
         """Creates the files of a new cluster and reserves its ports. No node is started.
 
@@ -135,6 +137,7 @@ class LocalCluster(RenamedMembers):
             command: A function that returns the command line for a node, given the path of its configuration file. By default, nodes run
                 `quorate node` with the current Python interpreter.
             proxied: Whether all traffic between the nodes goes through a fault proxy.
+            etcd: Whether the nodes serve etcd's v3 API. See `enable_etcd`.
 
         Returns:
             The new cluster.
@@ -155,7 +158,10 @@ class LocalCluster(RenamedMembers):
             return ClusterRecord(f"local-{secrets.token_hex(4)}", engine, records, dict(settings or {}), proxy)
 
         files.create(make)
-        return cls(files, attached=attached, command=command)
+        cluster = cls(files, attached=attached, command=command)
+        if etcd:
+            cluster.enable_etcd()
+        return cluster
 
     @classmethod
     def open(cls, directory: Path | str, *, attached: bool = True, command: Callable[[Path], list[str]] | None = None) -> "LocalCluster":
@@ -211,6 +217,11 @@ class LocalCluster(RenamedMembers):
         return ",".join(node.client for node in self.record.remaining.values())
 
     @property
+    def etcd_endpoints(self) -> list[str]:
+        """The `host:port` addresses at which the nodes that have not been removed serve etcd's v3 API. It is empty if none of them does."""
+        return [node.etcd for node in self.record.remaining.values() if node.etcd]
+
+    @property
     def credentials(self) -> Credentials:
         """The administrator's credentials, to pass to `connect`. They are empty if the cluster does not use TLS."""
         return self.record.credentials
@@ -222,6 +233,16 @@ class LocalCluster(RenamedMembers):
     def http_address(self, name: str) -> str:
         """Returns the HTTP address of the node `name`, as `host:port`."""
         return self._node(name).http
+
+    def etcd_address(self, name: str) -> str:
+        """Returns the address at which the node `name` serves etcd's v3 API, as `host:port`.
+
+        Raises:
+            LocalError: The node does not serve etcd's API.
+        """
+        if not (address := self._node(name).etcd):
+            raise LocalError(f"{name} does not serve etcd's API; create the cluster with etcd=True, or call enable_etcd()")
+        return address
 
     def data_path(self, name: str) -> Path:
         """Returns the path of the data directory of the node `name`."""
@@ -288,6 +309,17 @@ class LocalCluster(RenamedMembers):
         access: Settings = {"mode": "required", "administrators": [ADMINISTRATOR]}
         self.configure_all({"tls": {"mode": "required", "authority": str(authority)}, "access": access})
 
+    def enable_etcd(self) -> None:
+        """Makes every node serve etcd's v3 API, which takes effect the next time each node starts. The nodes need the `etcd` extra.
+
+        Each node, including any that is added later, gets a loopback port that it keeps. See `etcd_endpoints`. The other settings of
+        `services.etcd` are given like any setting, for example as `{"services": {"etcd": {"group": "kubernetes"}}}`.
+        """
+        with self._directory.changing() as record:
+            nodes = [node for node in record.nodes.values() if not node.etcd]
+            for node, port in zip(nodes, free_ports(len(nodes), self._directory.lock_path)):
+                give_etcd_port(node, port)
+
     def add_node(self, settings: Settings | None = None) -> str:
         """Defines an additional node without starting it. Once started, the node waits to be added with `quorate member add`.
 
@@ -312,6 +344,8 @@ class LocalCluster(RenamedMembers):
             name = f"n{number}"
             record.nodes[name] = new_node(number, iter(free_ports(3, self._directory.lock_path)), join=True)
             record.nodes[name].settings = dict(settings or {})
+            if any(node.etcd for node in record.nodes.values()) and not record.nodes[name].etcd:
+                give_etcd_port(record.nodes[name], *free_ports(1, self._directory.lock_path))
             if record.certificates is not None:
                 _make_certificates(record.certificates, [name], [])
         return name

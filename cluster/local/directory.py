@@ -85,6 +85,14 @@ class NodeRecord:
         return Identity(self.pid, self.started) if self.pid else None
 
     @property
+    def etcd(self) -> str:
+        """The address at which the node serves etcd's v3 API, as `host:port`, or an empty string if it does not serve that API."""
+        match self.settings.get("services"):
+            case {"etcd": {"listen": str(address)}}:
+                return address
+        return ""
+
+    @property
     def running(self) -> bool:
         """True if the node's process is alive, even if it is paused."""
         return is_running(self.identity)
@@ -337,6 +345,11 @@ def checked_settings(values: Mapping[str, object]) -> dict[str, Setting]:
 def new_node(number: int, ports: Iterator[int], *, join: bool) -> NodeRecord:
     peer, client, http = (f"127.0.0.1:{next(ports)}" for _ in range(3))
     return NodeRecord(number, peer, client, http, join)
+
+
+def give_etcd_port(node: NodeRecord, port: int) -> None:
+    """Makes a node serve etcd's v3 API. The port is stored as a setting of the node, so older releases can still read cluster.json."""
+    node.settings = merged(node.settings, {"services": {"etcd": {"listen": f"127.0.0.1:{port}"}}})
 
 
 def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
