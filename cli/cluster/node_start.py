@@ -60,9 +60,9 @@ def load_config(options: NodeOptions) -> "LoadedConfig":
     if options.data:
         flags["data"] = options.data
     from quorate.cluster.config.loading import load_with_origin
-    from quorate.cluster.node.services import settings_of_services
+    from quorate.cluster.node.services import listeners_of_services, settings_of_services
 
-    return load_with_origin(options.config, flags, settings_of_services())
+    return load_with_origin(options.config, flags, settings_of_services(), listeners_of_services)
 
 
 def run_node(options: NodeOptions) -> int:

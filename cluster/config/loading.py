@@ -6,7 +6,7 @@ Every invalid setting is reported before anything starts, with the name of the f
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
@@ -60,8 +60,16 @@ def load(path: Path | None, flags: Mapping[str, object] | None = None, services:
     return load_with_origin(path, flags, services).config
 
 
-def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, services: Mapping[str, type[BaseModel]] | None) -> LoadedConfig:
-    """Loads the settings like `load`, and also returns the details needed to open or create the data directory safely."""
+def load_with_origin(
+    path: Path | None,
+    flags: Mapping[str, object] | None,
+    services: Mapping[str, type[BaseModel]] | None,
+    service_listeners: Callable[[NodeConfig], Mapping[str, str]] = lambda config: {},
+) -> LoadedConfig:
+    """Loads the settings like `load`, and also returns the details needed to open or create the data directory safely.
+
+    `service_listeners` returns the addresses that services listen on, keyed by setting name. They are checked with the node's own.
+    """
     where = str(path) if path else "the environment and flags"
     model, converter = _model_with(services or {}), Converter(missing="required, but not set in the file, the environment or the flags")
     settings: dict[str, Any] = {}
@@ -76,7 +84,8 @@ def load_with_origin(path: Path | None, flags: Mapping[str, object] | None, serv
         config = model(**settings)
     except ValidationError as error:
         raise ConfigError(f"{where}: {converter.explain(error, model)}") from None
-    soft_errors = [*converter.soft_errors, *listener_problems(listeners_of(config)), *filter(None, [unexpanded_problem(config.data)])]
+    listeners = {**listeners_of(config), **service_listeners(config)}
+    soft_errors = [*converter.soft_errors, *listener_problems(listeners), *filter(None, [unexpanded_problem(config.data)])]
     if soft_errors and not has_data(config.data):
         raise ConfigError(f"{where}: {'; '.join(soft_errors)}")
     return LoadedConfig(config, DataLocation(config, written, path), soft_errors)

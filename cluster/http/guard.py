@@ -8,6 +8,7 @@ rebinding). Other sites cannot send `application/json` without a CORS preflight 
 """
 
 import re
+from asyncio import BaseTransport
 from base64 import b64decode
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
@@ -105,15 +106,20 @@ class HttpGuard:
         remedy = 'Open the page on the same machine as the node or through an SSH tunnel, or set http.show_keys = "always"'
         if not self.requires_users:
             return f'keys and locks are not shown to other machines unless access.mode is "required". {remedy}'
-        here = _local_address(request)
+        here = _local_address(request.transport)
         listening = [host for host in map(_address, self.client_hosts()) if host is not None and not host.is_loopback]
         if not any(host == here or host.is_unspecified for host in listening):
             return f"keys and locks are not shown on an address that the client port does not listen on. {remedy}"
         return ""
 
+    def is_known_host(self, host_header: str, transport: BaseTransport | None) -> bool:
+        """Returns whether a `Host` header that arrived on `transport` names this node or its cluster."""
+        host = _host_of(host_header)
+        return host == LOCAL or host in self.configured_hosts or _is_this_machine(host, transport) or covers(self.own_hosts(), host)
+
     def _check_host(self, request: "web.Request") -> None:
-        asked, host = request.headers.get("Host", ""), _host_of(request)
-        if not (host == LOCAL or host in self.configured_hosts or _is_this_machine(host, request) or covers(self.own_hosts(), host)):
+        asked = request.headers.get("Host", "")
+        if not self.is_known_host(asked, request.transport):
             raise self._refused(
                 request, f"unknown host {asked!r:.100} in the Host header; add it to http.hosts in the nodes' configuration"
             )
@@ -188,8 +194,8 @@ def _is_allowed_origin(origin: str, asked: str, configured: Collection[str]) -> 
     return site.scheme in ("http", "https") and (site.netloc.lower() == asked.lower() or host in configured)
 
 
-def _host_of(request: "web.Request") -> str:
-    found = _HOST.fullmatch(request.headers.get("Host", ""))
+def _host_of(host_header: str) -> str:
+    found = _HOST.fullmatch(host_header)
     return (found["six"] or found["name"]).lower() if found else ""
 
 
@@ -200,21 +206,21 @@ def _address(host: str) -> IPv4Address | IPv6Address | None:
         return None
 
 
-def _local_address(request: "web.Request") -> IPv4Address | IPv6Address | None:
+def _local_address(transport: BaseTransport | None) -> IPv4Address | IPv6Address | None:
     """Returns the address at which the request arrived."""
-    here = request.transport.get_extra_info("sockname") if request.transport is not None else None
+    here = transport.get_extra_info("sockname") if transport is not None else None
     return None if here is None else _address(here[0])
 
 
-def _is_this_machine(host: str, request: "web.Request") -> bool:
+def _is_this_machine(host: str, transport: BaseTransport | None) -> bool:
     """Returns whether `host` is a loopback address or the address at which the request arrived."""
     address = _address(host)
-    return address is not None and (address.is_loopback or address == _local_address(request))
+    return address is not None and (address.is_loopback or address == _local_address(transport))
 
 
 def _is_local(request: "web.Request") -> bool:
     """Returns whether the request originated on this machine and was not forwarded by a local reverse proxy."""
-    remote, host = _address(request.remote or ""), _host_of(request)
-    if remote is None or not (remote.is_loopback or remote == _local_address(request)):
+    remote, host = _address(request.remote or ""), _host_of(request.headers.get("Host", ""))
+    if remote is None or not (remote.is_loopback or remote == _local_address(request.transport)):
         return False
-    return (host == LOCAL or _is_this_machine(host, request)) and not any(header in request.headers for header in PROXY_HEADERS)
+    return (host == LOCAL or _is_this_machine(host, request.transport)) and not any(header in request.headers for header in PROXY_HEADERS)

@@ -1,4 +1,4 @@
-"""The HTTP, peer and client ports of a node, and its client connections."""
+"""The HTTP, peer and client ports of a node, the ports of its services, and its client connections."""
 
 import asyncio
 import socket
@@ -16,20 +16,22 @@ from quorate.cluster.http.server import PATHS, AdminServer, Probe
 from quorate.cluster.node.capacity.open_files import ConnectionLimit
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.security import NodeSecurity, exposure
-from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.node.services import HostingNode, Service, ServicePort, listen_setting, listeners_of_services
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.security.tls.listening import Port, TlsListener
 from quorate.cluster.security.tls.node import Listening, listen
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
-from quorate.cluster.wire.tcp import hosts_to_listen_on, split_address
+from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef
 
 CONNECTIONS_MAX = 10_000
-"""The maximum number of client connections. It applies regardless of the open file limit, because each connection also uses memory."""
+"""The maximum number of connections to the client port and the ports of services together. It applies regardless of the open file limit,
+because each connection also uses memory.
+"""
 
 
 class Ports:
@@ -50,6 +52,9 @@ class Ports:
         self.limit = ConnectionLimit(group_count=1 + len(config.groups))
         self.meters = RequestMeters(boot_ns)
         self.http_address = ""
+        self.http_guard = HttpGuard()
+        self.service_addresses: dict[str, str] = {}
+        """The address that each service with a port is bound to, keyed by service name."""
         self._node = node
         self._config = config
         self._resolve = environment.resolve
@@ -58,6 +63,8 @@ class Ports:
         self._outbox = outbox
         self._clients: Listening | None = None
         self._admin: AdminServer | None = None
+        self._service_ports: list[ServicePort] = []
+        self._service_listeners: list[Listening] = []
 
     async def listen(self, network: PeerNetwork, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> None:
         config = self._config
@@ -71,24 +78,31 @@ class Ports:
         if self._security.tls is not None:
             self._node.start(self._security.tls.keep_checking())
         if config.http.enabled:
-            with _reporting_setting("http", config.http.listen):
+            with _reporting_setting("http.listen", config.http.listen):
                 await admin.listen(config.http.listen, backlog=self.limit.backlog)
             self.http_address = admin.address
-        with _reporting_setting("peer", config.peer.listen):
+        with _reporting_setting("peer.listen", config.peer.listen):
             await network.listen(config.peer.listen, backlog=self.limit.backlog)
-        with _reporting_setting("client", config.client.listen):
+        with _reporting_setting("client.listen", config.client.listen):
             self._clients = await self._listen_to_clients()
-        logs.logger().info(
-            "listening", peers=config.peer.listen, clients=config.client.listen, http=self.http_address, data=str(config.data)
-        )
+        listeners = listeners_of_services(config)
+        for service in self._services:
+            if address := listeners.get(listen_setting(service.name)):
+                await self._listen_for(service, address)
+        addresses = {"peers": config.peer.listen, "clients": config.client.listen, "http": self.http_address}
+        logs.logger().info("listening", **addresses | self.service_addresses | {"data": str(config.data)})
 
     async def close(self, network: PeerNetwork) -> None:
         """Closes all ports. The HTTP port is closed last, so that /health responds for as long as possible."""
         if self._clients is not None:
             self._clients.close()
+        for listener in self._service_listeners:
+            listener.close()
         for connection in list(self.connections):
             connection.close("this node is shutting down")
         await network.close()
+        for port in self._service_ports:
+            await port.close()
         if self._admin is not None:
             await self._admin.close()
 
@@ -104,7 +118,7 @@ class Ports:
                         raise BadRequest(f"service {service.name!r}: {reason}")
                     yield route
 
-        guard = HttpGuard(
+        guard = self.http_guard = HttpGuard(
             {*self._config.http.hosts, *(host for service in self._services for host in service.hosts())},
             self._security.http_hosts,
             self._security.tls,
@@ -129,6 +143,19 @@ class Ports:
         )
         return await listen(served, hosts, port, tls=self._security.tls, backlog=self.limit.backlog)
 
+    async def _listen_for(self, service: Service, address: str) -> None:
+        setting, opened = listen_setting(service.name), service.open_port()
+        self._service_ports.append(opened)
+        # A TLS listener applies the limits itself, before it spends time on a handshake.
+        make_protocol = opened.make_protocol if self._security.tls else lambda: _Admission(self._refusal_of_client, opened.make_protocol)
+        served = Port(make_protocol, self._refusal_of_client, opened.plaintext_response, name=setting, alpn=opened.alpn)
+        host, port = split_address(address)
+        with _reporting_setting(setting, address):
+            hosts = await hosts_to_listen_on(host, self._resolve)
+            listener = await listen(served, hosts, port, tls=self._security.tls, backlog=self.limit.backlog)
+        self._service_listeners.append(listener)
+        self.service_addresses[service.name] = join_address(*listener.sockets[0].getsockname()[:2])
+
     async def attach(self, connected: socket.socket) -> None:
         """Serves the client at the other end of this socket."""
         await asyncio.get_running_loop().connect_accepted_socket(
@@ -140,8 +167,8 @@ class Ports:
         self.connections[connection] = None
 
     def _refusal_of_client(self, descriptor: int) -> str:
-        pending_count = self._clients.pending_count if isinstance(self._clients, TlsListener) else 0
-        if len(self.connections) + pending_count >= CONNECTIONS_MAX:
+        pending_count = sum(each.pending_count for each in (self._clients, *self._service_listeners) if isinstance(each, TlsListener))
+        if len(self.connections) + sum(port.connection_count() for port in self._service_ports) + pending_count >= CONNECTIONS_MAX:
             return self.limit.refuse(f"the limit of {CONNECTIONS_MAX} client connections has been reached")
         return self.limit.refusal("client", descriptor)
 
@@ -159,11 +186,27 @@ class Ports:
             self._security.failed_handshakes.note("a client", UNEXPECTED_TLS)
 
 
+class _Admission(asyncio.Protocol):
+    """A temporary protocol that closes a new connection if `refusal` gives a reason, and otherwise hands it over to the real protocol."""
+
+    def __init__(self, refusal: Callable[[int], str], make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
+        self._refusal = refusal
+        self._make_protocol = make_protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if self._refusal(descriptor(transport)):
+            transport.close()
+        else:
+            protocol = self._make_protocol()
+            transport.set_protocol(protocol)
+            protocol.connection_made(transport)
+
+
 @contextmanager
-def _reporting_setting(section: str, address: str) -> Iterator[None]:
+def _reporting_setting(setting: str, address: str) -> Iterator[None]:
     """Converts an `OSError` from listening on `address` into an `Unavailable` error that names the corresponding setting."""
     try:
         yield
     except OSError as error:
-        reason = f"{section}.listen = {address}: {error.strerror or error}"
+        reason = f"{setting} = {address}: {error.strerror or error}"
         raise Unavailable(f"{reason}; stop the process that is using the address, or choose another address") from None

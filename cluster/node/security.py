@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from quorate.clock import utc_date
 from quorate.cluster.config.settings import ConfigError, NodeConfig, is_loopback
 from quorate.cluster.node.monitoring.metrics import Reading
-from quorate.cluster.node.services import HostingNode, StatusLine
+from quorate.cluster.node.services import HostingNode, StatusLine, listeners_of_services
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.security.access.accounts import Accounts
@@ -37,9 +37,10 @@ def exposure(config: NodeConfig) -> str:
 
     Returns an empty string if the node is protected or `insecure` is set.
     """
-    for section, listener in (("client", config.client), ("peer", config.peer)):
-        if not (is_loopback(listener.listen) or config.access.mode == "required" or config.insecure):
-            return f"anyone who can reach {section}.listen = {listener.listen} can read and change everything: {REMEDIES}"
+    listeners = {"client.listen": config.client.listen, "peer.listen": config.peer.listen, **listeners_of_services(config)}
+    for setting, address in listeners.items():
+        if not (is_loopback(address) or config.access.mode == "required" or config.insecure):
+            return f"anyone who can reach {setting} = {address} can read and change everything: {REMEDIES}"
     return ""
 
 
@@ -61,6 +62,7 @@ class NodeSecurity:
         self._node = node
         self._config = config
         self.failed_handshakes = FailedHandshakes()
+        self._service_addresses = [*listeners_of_services(config).values()]
         self.tls = _tls_of(config, self._peer_hosts, self.failed_handshakes)
         self._audit = Audit(config.node, node.unix_ms)
         self.access: AccessControl | None = None
@@ -94,7 +96,12 @@ class NodeSecurity:
     def http_hosts(self) -> set[str]:
         """Returns the host names that this node accepts in addition to `http.hosts`."""
         config = self._config
-        addresses = [config.http.listen, config.client_address, *(member.client_address for member in self._members())]
+        addresses = [
+            config.http.listen,
+            config.client_address,
+            *self._service_addresses,
+            *(member.client_address for member in self._members()),
+        ]
         in_certificate = self.tls.contexts().own.hosts if self.tls is not None else ()
         return {*(split_address(address)[0].lower() for address in addresses if address), *self._peer_hosts(None), *in_certificate}
 
@@ -197,6 +204,13 @@ def _tls_of(config: NodeConfig, hosts_of: Callable[[str | None], list[str]], fai
     assert tls.authority is not None, tls
     try:
         files = TlsFiles(tls.authority, tls.certificate, tls.key)
-        return NodeTls(config.node, files, is_required=tls.mode == "required", hosts_of=hosts_of, failed=failed)
+        return NodeTls(
+            config.node,
+            files,
+            is_required=tls.mode == "required",
+            hosts_of=hosts_of,
+            failed=failed,
+            service_ports=[*listeners_of_services(config)],
+        )
     except BadRequest as error:
         raise ConfigError(f"tls: {error.message}") from None

@@ -7,7 +7,7 @@ and CLI commands. Each node creates one instance of the class, and that instance
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
@@ -27,7 +27,9 @@ if TYPE_CHECKING:  # The `quorate` command imports this module, and these import
     from aiohttp.web import RouteDef
     from typer import Typer
 
+    from quorate.cluster.config.settings import NodeConfig
     from quorate.cluster.replica.replica import Replica
+    from quorate.cluster.security.access.control import AccessControl
 
 ENTRY_POINTS = "quorate.services"
 MACHINES = "quorate.machines"
@@ -91,6 +93,32 @@ class HostingNode(ABC):
         """The credentials that this node uses as a client of the other nodes. These credentials have all permissions."""
         return Credentials()
 
+    @property
+    def uses_tls(self) -> bool:
+        """True if the node's ports accept TLS, which is the case unless `tls.mode` is "off"."""
+        return False
+
+    @property
+    def access(self) -> "AccessControl | None":
+        """The node's access control, or None if `access.mode` is "open".
+
+        The node applies it to RPC methods and HTTP routes. A service that opens a port must apply it to the requests on that port.
+        """
+        return None
+
+    def is_known_host(self, host_header: str, transport: asyncio.BaseTransport | None = None) -> bool:
+        """Returns True if the node's HTTP port would accept a `Host` header. Rejecting other hosts protects against DNS rebinding.
+
+        Args:
+            host_header: The value of the header, with or without a port.
+            transport: The connection of the request. If it is given, the address at which the request arrived is accepted too.
+        """
+        return False
+
+    def ready(self) -> tuple[bool, str]:
+        """Returns whether the node is ready to serve clients, and otherwise the reason. `/ready` reports the same."""
+        return True, ""
+
     def facts(self) -> "Iterable[StatusLine]":
         """Returns the dashboard status lines of the node and all its services."""
         return ()
@@ -129,6 +157,21 @@ class StatusLine(NamedTuple):
     """True if the line is also shown as an alarm."""
     path: str = ""
     """The path of a page on this node that has more details."""
+
+
+class ServicePort(NamedTuple):
+    """What a service serves on its own port. `Service.open_port` returns it."""
+
+    make_protocol: Callable[[], asyncio.BaseProtocol]
+    """Creates the protocol of a new connection. With TLS, it is called after the handshake."""
+    connection_count: Callable[[], int]
+    """Returns the number of open connections, which count towards the node's limit on client connections."""
+    close: Callable[[], Awaitable[None]]
+    """Closes the open connections. The node calls it at a stop, after it has stopped listening."""
+    alpn: Sequence[str] = ()
+    """The protocols that TLS offers by ALPN, the preferred one first."""
+    plaintext_response: bytes = b""
+    """The response to a client that does not use TLS although `tls.mode` is "required". The connection is then closed."""
 
 
 class NoSettings(BaseModel):
@@ -216,8 +259,28 @@ class Service:
         """
         return {}
 
+    @classmethod
+    def listen_address(cls, settings: BaseModel) -> str:
+        """Returns the `host:port` address of the service's own port, or an empty string if the service has no port.
+
+        Errors and logs call the address `services.NAME.listen`. As for the client port, a new node refuses to start if other machines could
+        reach the address while access control is not required.
+
+        Args:
+            settings: An instance of the service's `Settings` model.
+        """
+        return ""
+
     def __init__(self, node: HostingNode, settings: BaseModel) -> None:
         self.node = node
+
+    def open_port(self) -> ServicePort:
+        """Prepares the service's own port. A service that overrides `listen_address` must override this method too.
+
+        The node calls it once, in the event loop, before it listens on `listen_address`. The node does not host any groups yet at that
+        time. An embedded node opens no ports. The node applies TLS and its limits on connections, and the service applies `node.access`.
+        """
+        raise NotImplementedError(f"service {self.name!r} has a listen address, so it must override open_port")
 
     def methods(self) -> Mapping[str, Method]:
         """Returns the RPC methods that clients can call on the node's client port, keyed by name.
@@ -378,6 +441,22 @@ def installed_services() -> Mapping[str, type[Service]]:
 def settings_of_services() -> Mapping[str, type[BaseModel]]:
     """Returns the settings model of each service, keyed by service name."""
     return {name: service.Settings for name, service in installed_services().items()}
+
+
+def settings_of(service: type[Service], config: "NodeConfig") -> BaseModel:
+    """Returns the section of a node's configuration that belongs to a service, or the service's defaults."""
+    return getattr(config.services, service.name, None) or service.Settings()
+
+
+def listen_setting(service: str) -> str:
+    """Returns the name of the setting that holds the address of a service's port."""
+    return f"services.{service}.listen"
+
+
+def listeners_of_services(config: "NodeConfig") -> dict[str, str]:
+    """Returns the addresses that the services of a node listen on, keyed by setting name."""
+    addresses = {listen_setting(name): kind.listen_address(settings_of(kind, config)) for name, kind in installed_services().items()}
+    return {setting: address for setting, address in addresses.items() if address}
 
 
 def groups_of_services() -> Mapping[str, str]:

@@ -25,7 +25,7 @@ from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
 from quorate.cluster.node.rpc.backup import BackupService
 from quorate.cluster.node.rpc.client import ClientService, ServingNode, respond_with
 from quorate.cluster.node.security import NodeSecurity
-from quorate.cluster.node.services import Service, StatusLine, groups_of_services, installed_services
+from quorate.cluster.node.services import Service, StatusLine, groups_of_services, installed_services, settings_of
 from quorate.cluster.node.upgrade import Upgrade
 from quorate.cluster.peers.bootstrap import Bootstrapper
 from quorate.cluster.peers.handshake import PeerIdentity
@@ -34,6 +34,7 @@ from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import version_of_group
+from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import Journal
@@ -76,7 +77,7 @@ class WiredNode(ServingNode):
         self.stopping = asyncio.Event()
         self._outbox = Outbox()
         self.security = NodeSecurity(self, config, CONNECTIONS_MAX)
-        self.services = [kind(self, getattr(config.services, name, None) or kind.Settings()) for name, kind in installed_services().items()]
+        self.services = [kind(self, settings_of(kind, config)) for kind in installed_services().values()]
         self._started: set[asyncio.Task[None]] = set()
         """The background tasks that services have started and that are still running."""
         self.ports = Ports(self, config, environment, self.security, self.services, self._outbox)
@@ -191,6 +192,17 @@ class WiredNode(ServingNode):
     @property
     def credentials(self) -> Credentials:
         return self.security.credentials
+
+    @property
+    def uses_tls(self) -> bool:
+        return self.security.tls is not None
+
+    @property
+    def access(self) -> AccessControl | None:
+        return self.security.access
+
+    def is_known_host(self, host_header: str, transport: asyncio.BaseTransport | None = None) -> bool:
+        return self.ports.http_guard.is_known_host(host_header, transport)
 
     def service_of(self, group: str) -> Service:
         machine = self.config.for_group(group).machine

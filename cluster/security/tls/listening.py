@@ -55,6 +55,10 @@ class Port(NamedTuple):
     plaintext_response: bytes | None = None
     """The response to a plaintext client when TLS is required. If it is None, plaintext clients are served normally."""
     needs_certificate: bool = False
+    name: str = ""
+    """For the port of a service, the name under which `NodeTls` keeps its contexts."""
+    alpn: Sequence[str] = ()
+    """For the port of a service, the protocols to offer by ALPN."""
 
 
 class TlsListener:

@@ -44,6 +44,8 @@ class Contexts(NamedTuple):
     """The server context for client connections. A client certificate is optional, because clients can log in with a token or a
     password.
     """
+    for_services: Mapping[str, ssl.SSLContext]
+    """A context like `for_clients` for the port of each service, because the protocols that ALPN offers are a property of the context."""
     own: Certificate
     authorities: frozenset[Certificate]
     ends_unix_s: Mapping[str, int]
@@ -68,7 +70,8 @@ class FailedHandshakes:
 class NodeTls:
     """The TLS state of a node. Raises BadRequest if the files cannot be used.
 
-    `hosts_of` returns the known hosts of a node, or of all nodes if it is called with None.
+    `hosts_of` returns the known hosts of a node, or of all nodes if it is called with None. `service_ports` has the `Port.name` of each
+    port that a service will open.
     """
 
     def __init__(
@@ -80,12 +83,14 @@ class NodeTls:
         hosts_of: Callable[[str | None], Iterable[str]] = lambda node: (),
         failed: FailedHandshakes | None = None,
         unix_s: Callable[[], float] = unix_s,
+        service_ports: Sequence[str] = (),
     ) -> None:
         self.is_required = is_required
         self._node = node
         self._hosts_of = hosts_of
         self._failed = failed or FailedHandshakes()
         self._unix_s = unix_s
+        self._service_ports = service_ports
         self._origins: WeakKeyDictionary[ssl.SSLContext, _Origin] = WeakKeyDictionary()
         self._reloading = FileReloader(files, self._load)
         self._in_use = self._reloading.current()
@@ -135,10 +140,18 @@ class NodeTls:
         return TlsListener(
             port if self.is_required else port._replace(plaintext_response=None),
             sockets,
-            context=lambda: self.contexts().for_peers if port.needs_certificate else self.contexts().for_clients,
+            context=lambda: self._context_for(port),
             on_connected=self._track,
             on_failed=self._failed.note,
         )
+
+    def _context_for(self, port: Port) -> ssl.SSLContext:
+        contexts = self.contexts()
+        if not port.name:
+            return contexts.for_peers if port.needs_certificate else contexts.for_clients
+        context = contexts.for_services[port.name]
+        context.set_alpn_protocols(port.alpn)  # The files are first loaded before the service has named its protocols.
+        return context
 
     async def connect(
         self, peer: str, make_protocol: Callable[[], AnyProtocol], addresses: Sequence[Address]
@@ -228,9 +241,12 @@ class NodeTls:
             wildcards = "; a wildcard matches only the first label of a host name" if "*" in "".join(own.hosts) else ""
             raise BadRequest(f"{files.certificate} is {own}, but node {self._node} needs a certificate with {needed}{wildcards}")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
+        for_services = {name: files.context(is_server=True, verify=ssl.CERT_OPTIONAL) for name in self._service_ports}
         origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialing.get_ca_certs())))
-        self._origins.update(dict.fromkeys((dialing, for_peers, for_clients), origin))
-        return Contexts(dialing, for_peers, for_clients, own, origin.authorities, chain_expiries(files, origin.chain, for_peers))
+        self._origins.update(dict.fromkeys((dialing, for_peers, for_clients, *for_services.values()), origin))
+        return Contexts(
+            dialing, for_peers, for_clients, for_services, own, origin.authorities, chain_expiries(files, origin.chain, for_peers)
+        )
 
 
 class _Origin(NamedTuple):
