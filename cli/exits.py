@@ -96,7 +96,7 @@ _NEXT: tuple[tuple[type[QuorateError], str], ...] = (
     (NotLeader, "try again in a moment, or check `quorate status`"),
     (Superseded, "retry the command"),
     (Overloaded, "retry after a short delay"),
-    (TooLarge, "the limits are 4 KiB per key, 1 MiB per value, and 2 MiB and 512 operations per transaction"),
+    (TooLarge, "the limits are 4 KiB per key, 1.5 MiB per value, and 2 MiB and 512 operations per transaction"),
     (Compacted, "read the current state, or watch from a later revision"),
     (LeaseNotFound, "`quorate lease list` shows the active leases"),
     (ChangeRefused, "`quorate member list` shows the members and their progress"),

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 KINDS = ("put", "get", "mixed")
 SECONDS_DEFAULT = 5.0
 KEYS_MAX = 10_000_000
-VALUE_BYTES_MAX = 1 << 20
+VALUE_BYTES_MAX = 3 << 19
 IN_FLIGHT_MAX = 4096
 OPERATIONS_MAX = 50_000_000
 """The maximum number of operations in a run. It bounds memory use, because the timing of every operation is kept."""

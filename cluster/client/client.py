@@ -368,7 +368,7 @@ class Client(AwaitableClient):
 
         Args:
             key: The key, from 1 to 4,096 bytes long.
-            value: The value, at most 1 MiB.
+            value: The value, at most 1.5 MiB. The limit is 1 MiB until the cluster has been upgraded to this release.
             lease: The lease to attach the key to, or its ID. With 0, the key has no lease.
             keep_lease: Whether the key keeps its current lease. If true, `lease` is ignored.
             previous: Whether to return the key-value pair that is replaced.

@@ -75,7 +75,7 @@ class Draft:
     def _put(self, key: object, value: object, lease: object = 0, flags: object = 0) -> PartialResult:
         if not isinstance(flags, int):
             raise _invalid_operation()
-        key, value, lease = checked_key(key), checked_value(value), checked_number(lease, "a lease id")
+        key, value, lease = checked_key(key), checked_value(value, self._store.value_bytes_max), checked_number(lease, "a lease id")
         if not flags:
             self.put(key, value, lease)
             return 2, b""
@@ -204,9 +204,9 @@ def swap(store: Store, key: bytes, expected: object, value: object, lease: int) 
     if succeeded and value is None:
         draft.delete(key)
     elif succeeded:
-        draft.put(key, checked_value(value), lease)
+        draft.put(key, checked_value(value, store.value_bytes_max), lease)
     elif value is not None:
-        checked_value(value)
+        checked_value(value, store.value_bytes_max)
     revision = store.write(draft.changes.items())
     head: bytes = pack(succeeded) + pack(revision)
     return b"\x94\x00" + head + pack_pair(key, draft.record(key))

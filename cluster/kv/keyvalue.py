@@ -28,10 +28,12 @@ from quorate.cluster.kv_api.limits import (
     CHOSEN_LEASE_ID_MAX,
     CHOSEN_LEASE_ID_MIN,
     KEY_BYTES_MAX,
+    LARGE_VALUES_VERSION,
     LEASE_TTL_MS_MAX,
     LEASE_TTL_MS_MIN,
     LEASES_MAX,
     MALFORMED,
+    OLDER_VALUE_BYTES_MAX,
     RANGE_ITEMS_MAX,
     VALUE_BYTES_MAX,
     Refusal,
@@ -74,10 +76,20 @@ class KeyValueMachine:
         """A callback that runs whenever a branch of a distributed transaction is prepared. The node uses this callback to ensure that the
         branch is eventually committed or rolled back.
         """
-        self.version: int | None = None
+        self._version: int | None = None
         self._adopt(Store(rules))
 
     version_of = staticmethod(codes.version_of)
+
+    @property
+    def version(self) -> int | None:
+        """The command version of the log, or None if the machine runs without a log and therefore accepts everything."""
+        return self._version
+
+    @version.setter
+    def version(self, version: int | None) -> None:
+        self._version = version
+        self.store.value_bytes_max = VALUE_BYTES_MAX if version is None or version >= LARGE_VALUES_VERSION else OLDER_VALUE_BYTES_MAX
 
     @property
     def revision(self) -> int:
@@ -101,7 +113,7 @@ class KeyValueMachine:
                 raise bad_request(StoredMessage.NOT_MSGPACK.format()) from None
             if type(command) is list and len(command) == 3 and command[0] == _PUT:
                 _, key, value = command
-                if type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(value) is bytes and len(value) <= VALUE_BYTES_MAX:
+                if type(key) is bytes and 0 < len(key) <= KEY_BYTES_MAX and type(value) is bytes and len(value) <= OLDER_VALUE_BYTES_MAX:
                     if self._prepared:
                         self.store.locks.check_write(key)
                     result: bytes = pack((OK, self.store.put(key, value)))
@@ -209,6 +221,7 @@ class KeyValueMachine:
 
     def _adopt(self, store: Store) -> None:
         self.store = store
+        self.version = self._version
         self.deadlines = Deadlines(store.leases)
         self._queues = queues.Queues(store)
         self._prepared = store.locks.branches
@@ -221,7 +234,7 @@ class KeyValueMachine:
         return _packed(OK, store.revision, count, False, ())
 
     def _write(self, entry: Entry, command: object) -> bytes:
-        introduced_in, active_version = codes.version_of(entry.data), self.version
+        introduced_in, active_version = codes.version_of(entry.data), self._version
         if introduced_in is None or (active_version is not None and introduced_in > active_version):
             if active_version:
                 raise UnknownCommands(

@@ -5,6 +5,8 @@ A prepared branch must always be able to commit, so all checks happen during PRE
 order. See locks.py for the locks that are held between the two commands.
 """
 
+from itertools import repeat
+
 from quorate.cluster.kv.locks import Branch, Outcomes
 from quorate.cluster.kv.store import Store, fields, make_record, pack
 from quorate.cluster.kv_api.codes import CHANGED, LEASE_NOT_FOUND, LIMIT_REACHED, OK, ROLLED_BACK, TOO_LARGE
@@ -39,7 +41,7 @@ def prepare(store: Store, id: object, began: object, reads: object, ranges: obje
         raise Refusal(ROLLED_BACK, StoredMessage.ROLLED_BACK.format(branch=id))
     if began <= locks.outcomes.forgotten_rolled_back:
         raise Refusal(ROLLED_BACK, StoredMessage.BRANCH_TOO_OLD.format(branch=id))
-    branch = _checked(began, reads, ranges, writes)
+    branch = _checked(began, reads, ranges, writes, store.value_bytes_max)
     if locks.byte_count + branch.size > PREPARED_BYTES_MAX:
         message = StoredMessage.TOO_MANY_BRANCHES.format(count=len(locks.branches))
         raise Refusal(LIMIT_REACHED, message, PREPARED_BYTES_MAX)
@@ -152,14 +154,16 @@ def _checked_id(id: object) -> str:
     return id
 
 
-def _checked(began: int, reads: object, ranges: object, writes: object) -> Branch:
+def _checked(began: int, reads: object, ranges: object, writes: object, value_bytes_max: int) -> Branch:
     if type(reads) is not list or type(ranges) is not list or type(writes) is not list:
         raise bad_request(StoredMessage.INVALID_BRANCH.format())
     count = len(reads) + len(ranges) + len(writes)
     if count > PREPARED_ITEMS_MAX:
         message = StoredMessage.BRANCH_TOO_LARGE.format(count=count, limit=PREPARED_ITEMS_MAX)
         raise Refusal(TOO_LARGE, message, PREPARED_ITEMS_MAX)
-    branch = Branch(began, tuple(map(_read, reads)), tuple(map(_range, ranges)), tuple(map(_checked_write, writes)))
+    branch = Branch(
+        began, tuple(map(_read, reads)), tuple(map(_range, ranges)), tuple(map(_checked_write, writes, repeat(value_bytes_max)))
+    )
     if len(writes) > 1 and len({key for key, _, _ in branch.writes}) < len(branch.writes):
         raise bad_request(StoredMessage.DUPLICATE_WRITE.format())
     return branch
@@ -179,8 +183,8 @@ def _range(seen: object) -> tuple[bytes, bytes, int, int]:
     raise bad_request(StoredMessage.INVALID_RANGE_READ.format())
 
 
-def _checked_write(write: object) -> tuple[bytes, bytes | None, int]:
+def _checked_write(write: object, value_bytes_max: int) -> tuple[bytes, bytes | None, int]:
     match write:
         case [key, value, lease]:
-            return checked_key(key), None if value is None else checked_value(value), checked_number(lease, "a lease id")
+            return checked_key(key), None if value is None else checked_value(value, value_bytes_max), checked_number(lease, "a lease id")
     raise bad_request(StoredMessage.INVALID_WRITE.format())

@@ -19,6 +19,7 @@ from quorate.cluster.kv.leases import Leases
 from quorate.cluster.kv.locks import Locks, Rules
 from quorate.cluster.kv.records import SHARD_MASK, Records
 from quorate.cluster.kv_api.codes import PUT
+from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
 
 HAS_LEASE = 0x95
 """The first byte of a record that has a lease. This byte is the msgpack header of a five-element array."""
@@ -87,6 +88,8 @@ class Store:
         self.locks = Locks(rules)
         self.byte_count = 0
         """The total size of all keys and records."""
+        self.value_bytes_max = VALUE_BYTES_MAX
+        """The size of the largest value that a command can write. The state machine derives it from the log's command version."""
         self.views: list[SavedRecords] = []
         """The original records that the store has saved for each open `FrozenView`."""
 

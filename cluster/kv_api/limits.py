@@ -17,10 +17,15 @@ from quorate.cluster.wire.stored_messages import StoredMessage
 KEY_BYTES_MAX = 4_096
 """The maximum size of a key. It is limited because every index entry, event and comparison copies or scans a key."""
 
-VALUE_BYTES_MAX = 1_048_576
-"""The maximum size of a value. The limit is low because the store is meant for coordination data, and because sending one value must never
-delay heartbeats on a slow link.
+VALUE_BYTES_MAX = 1_572_864
+"""The maximum size of a value, which is etcd's limit for a request. A Kubernetes secret of 1 MiB fits together with its metadata. The limit
+is low because the store is meant for coordination data, and because sending one value must never delay heartbeats on a slow link.
 """
+
+OLDER_VALUE_BYTES_MAX = 1_048_576
+"""The maximum size of a value in a log whose command version is below LARGE_VALUES_VERSION, which older releases may replay."""
+
+LARGE_VALUES_VERSION = 3
 
 TXN_OPERATIONS_MAX = 512
 """The maximum total number of comparisons and operations in a transaction, including both the `then` and the `otherwise` operations. It is
@@ -136,11 +141,11 @@ def checked_key(key: object) -> bytes:
     return key
 
 
-def checked_value(value: object) -> bytes:
+def checked_value(value: object, bytes_max: int = VALUE_BYTES_MAX) -> bytes:
     if type(value) is not bytes:
         raise bad_request(StoredMessage.INVALID_VALUE.format())
-    if len(value) > VALUE_BYTES_MAX:
-        raise Refusal(TOO_LARGE, StoredMessage.VALUE_TOO_LARGE.format(size=len(value), limit=VALUE_BYTES_MAX), VALUE_BYTES_MAX)
+    if len(value) > bytes_max:
+        raise Refusal(TOO_LARGE, StoredMessage.VALUE_TOO_LARGE.format(size=len(value), limit=bytes_max), bytes_max)
     return value
 
 

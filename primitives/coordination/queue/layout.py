@@ -33,12 +33,12 @@ from typing import NamedTuple
 from quorate.clock import LoopTiming, Timing, unix_ms
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Operation
-from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
+from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.store import KeyStore
 
-JOB_BYTES_MAX = VALUE_BYTES_MAX - 16_384
+JOB_BYTES_MAX = RANGE_BYTES_MAX - 16_384
 """The maximum size of a job's payload. The limit leaves room for the job's other keys when the job is read, and for the error text when the
 job becomes a dead letter.
 """

@@ -121,8 +121,8 @@ class Zeros(io.RawIOBase):
 @pytest.mark.parametrize(
     ("words", "code", "limit"),
     [
-        ("put key", 5, "1 MiB"),
-        ("put key --file /dev/zero", 5, "1 MiB"),
+        ("put key", 5, "1,536 KiB"),
+        ("put key --file /dev/zero", 5, "1,536 KiB"),
         ("txn", 5, "8 MiB"),
         ("user password ada", 2, "64 KiB"),
         ("node --check --config /dev/zero", 2, "4 MiB"),

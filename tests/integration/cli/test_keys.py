@@ -128,7 +128,7 @@ def test_a_refusal_says_what_to_do_next(typed: Command, served: Served) -> None:
     assert 5 == ran.code
     assert ran.err == (
         "error: the value has 9 bytes too many\n  next: "
-        "the limits are 4 KiB per key, 1 MiB per value, and 2 MiB and 512 operations per transaction\n"
+        "the limits are 4 KiB per key, 1.5 MiB per value, and 2 MiB and 512 operations per transaction\n"
     )
 
 

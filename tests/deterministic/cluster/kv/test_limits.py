@@ -1,10 +1,13 @@
 """Every bound of the service holds, and what is over it is refused."""
 
+from collections.abc import Callable
+
 import pytest
+from msgpack import packb
 
 from quorate.cluster.kv.snapshot import digest
-from quorate.cluster.kv_api import commands, decoding, limits
-from quorate.cluster.kv_api.commands import encode
+from quorate.cluster.kv_api import codes, commands, decoding, limits
+from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.cluster.kv_api.results import (
     DeleteResult,
@@ -17,7 +20,7 @@ from quorate.cluster.kv_api.results import (
     TxnResult,
 )
 from quorate.errors import BadRequest, Compacted, TooLarge
-from tests.contracts.machine import entry
+from tests.contracts.machine import entry, restore
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 
 
@@ -34,6 +37,29 @@ def test_keys_and_values_are_bounded(world: World) -> None:
     assert world.ask(commands.get(b"k" * (KEY_BYTES_MAX + 1))) is TooLarge
     many = [commands.put(b"k", b"v")] * (limits.TXN_OPERATIONS_MAX + 1)
     assert world.do(commands.transaction([], many)) is TooLarge
+
+
+WRITES_OF_A_VALUE: dict[str, Callable[[bytes], Operation]] = {
+    "put": lambda value: commands.put(b"k", value),
+    "put with options": lambda value: commands.put(b"k", value, previous=True),
+    "swap": lambda value: commands.compare_and_swap(b"k", None, value),
+    "swap that fails": lambda value: commands.compare_and_swap(b"k", b"other", value),
+    "transaction": lambda value: commands.transaction([], [commands.put(b"k", value)]),
+    "branch": lambda value: (codes.PREPARE, "branch", 1, [], [], [[b"k", value, 0]]),
+}
+
+
+@pytest.mark.parametrize(("version", "limit"), [(2, 1_048_576), (3, 1_572_864)])
+@pytest.mark.parametrize("write", WRITES_OF_A_VALUE.values(), ids=WRITES_OF_A_VALUE.keys())
+def test_the_largest_value_depends_on_the_version_of_the_log(
+    world: World, write: Callable[[bytes], Operation], version: int, limit: int
+) -> None:
+    world.machine.version = version
+    restore(world.machine, list(world.machine.freeze()()))
+
+    assert packb((2, f"a value of {limit + 1} bytes; at most {limit}", limit)) == world.apply(write(bytes(limit + 1)))
+    assert decoding.error_of(world.apply(write(bytes(limit)))) is None
+    assert digest(world.machine) == digest(copied(world.machine))
 
 
 def test_too_many_keys_to_delete_at_once_are_refused_and_go_in_pieces(world: World) -> None:
@@ -117,6 +143,6 @@ def test_history_is_bounded_in_bytes(world: World) -> None:
     for index in range(1, 100):
         world.machine.apply(entry(index, data))
 
-    # Each event has the record and the one before it, of a megabyte each.
+    # Each event has the record and the one before it, of 1.5 MiB each.
     assert world.machine.history.byte_count <= limits.HISTORY_BYTES_MAX + 3 * VALUE_BYTES_MAX
     assert world.machine.history.compacted >= 60

@@ -8,10 +8,11 @@ import pytest
 
 from quorate.cluster.kv_api.commands import encode, lease_grant_to
 from quorate.cluster.kv_api.decoding import decode_lease_grant
+from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
 from quorate.cluster.replica.group_machine import VERSION, version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS, OLDER_COMMANDS_VERSION
 from quorate.cluster.wire.batches import BATCH
-from quorate.errors import ChangeRefused, Unavailable
+from quorate.errors import ChangeRefused, TooLarge, Unavailable
 from quorate.protocols.core import Kind
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
@@ -141,3 +142,20 @@ def test_a_cluster_whose_first_members_left_under_the_older_release_gets_an_id_a
 
         [cluster_id] = told(cluster, "cluster_id")
         assert cluster_id
+
+
+def test_a_value_above_one_mebibyte_is_stored_and_watched_only_after_the_finish() -> None:
+    first, second = b"1" * VALUE_BYTES_MAX, b"2" * VALUE_BYTES_MAX
+    with unfinished_cluster(RunSettings(nodes=1, timeout_ms=20_000), OLDER_COMMANDS_VERSION) as cluster:
+        client, _ = cluster.client("c1")
+        with pytest.raises(TooLarge, match="at most 1048576 bytes"):
+            do(cluster, client.put("large", first))
+
+        do(cluster, client.call("finish_upgrade"))
+        do(cluster, client.put("large", first))
+        replaced = do(cluster, client.put("large", second, previous=True))
+        do(cluster, client.snapshot())
+        restart(cluster)
+
+        event = do(cluster, anext(do(cluster, client.watch("large", from_revision=replaced.revision, previous=True).__aenter__())))
+        assert (first, first, second) == (replaced.previous.value, event.previous.value, event.current.value)
