@@ -1,0 +1,96 @@
+"""The etcd port, which serves gRPC and JSON on one socket. The first bytes of a connection decide which of the two it speaks."""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import cast
+
+from quorate.clock import LoopTiming, Timing
+from quorate.cluster.etcd.calls import Api, Peer
+from quorate.cluster.etcd.http2 import Http2Connection
+from quorate.cluster.etcd.resources import REQUEST_TIMEOUT_MS, Resources
+
+HTTP2_START = b"PRI "
+STOPPING = "the node is stopping"
+
+
+class EtcdPort:
+    """Serves `api` on the connections that a listener accepts. It must be created in the running event loop.
+
+    `is_known_host` takes the Host header of a JSON request, and returns False if the request must be refused.
+    """
+
+    def __init__(self, api: Api, *, is_known_host: Callable[[str], bool], timing: Timing | None = None) -> None:
+        self._resources = Resources(api, timing or LoopTiming())
+        self._peers: set[Peer] = set()
+        self._is_closed = False
+        self._is_empty = asyncio.Event()
+
+    @property
+    def connection_count(self) -> int:
+        return len(self._peers)
+
+    def make_protocol(self) -> asyncio.Protocol:
+        """Returns the protocol for a new connection, with or without TLS."""
+        return _NewConnection(self)
+
+    async def close(self) -> None:
+        """Ends all calls with Unavailable and closes all connections, without waiting for clients that do not read."""
+        self._is_closed = True
+        for peer in list(self._peers):
+            peer.close(STOPPING)
+        if self._peers:
+            await self._is_empty.wait()
+
+    def _add(self, peer: Peer) -> None:
+        self._peers.add(peer)
+        self._is_empty.clear()
+        peer.at_end.append(partial(self._remove, peer))
+
+    def _remove(self, peer: Peer) -> None:
+        self._peers.discard(peer)
+        if not self._peers:
+            self._is_empty.set()
+
+    def _hand_over(self, transport: asyncio.Transport, received: bytes) -> None:
+        connection = Http2Connection(self._resources)
+        self._add(connection)
+        transport.set_protocol(connection)
+        connection.connection_made(transport)
+        connection.data_received(received)
+
+
+class _NewConnection(asyncio.Protocol, Peer):
+    """A connection that has not sent enough bytes yet to show its protocol."""
+
+    def __init__(self, port: EtcdPort) -> None:
+        self.at_end = []
+        self._port = port
+        self._received = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self._timer = self._port._resources.timing.call_later(REQUEST_TIMEOUT_MS, self.transport.abort)
+        self._port._add(self)
+        if self._port._is_closed:
+            self.close(STOPPING)
+        elif (connected := transport.get_extra_info("socket")) is not None:
+            with suppress(OSError):  # A watch can be silent for ever, so only the kernel notices that the client's machine is gone.
+                connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        is_undecided = len(self._received) < len(HTTP2_START) and HTTP2_START.startswith(self._received)
+        if not is_undecided and not self.transport.is_closing():
+            self._port._hand_over(self.transport, self._received)
+            self.connection_lost(None)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._timer.cancel()
+        while self.at_end:
+            self.at_end.pop()()
+
+    def close(self, reason: str) -> None:
+        self.transport.abort()
