@@ -76,6 +76,10 @@ class GroupStatus:
     """True if the node has caught up with the group's leader. The `/ready` endpoint succeeds only if this is the case. The value is `None`
     if the node does not report this field.
     """
+    history_changes_max: int = 0
+    """The number of changes that the history can hold, if the group is a key-value store."""
+    history_bytes_max: int = 0
+    """The size that the history can reach, if the group is a key-value store."""
 
 
 @dataclass(frozen=True, slots=True)

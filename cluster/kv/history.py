@@ -1,14 +1,15 @@
 """The recent changes to the store, which serve historical reads and watches.
 
-The history is part of the replicated state. Retention depends only on the changes and never on a node's memory or clock, so every replica
-returns the same result for a historical read. `compacted` is the oldest readable revision, and all later changes are retained. A read
-requires a revision >= compacted, and a watch requires a revision > compacted.
+The history and its limits are part of the replicated state. Retention depends only on the log and never on a node's settings, memory or
+clock, so every replica returns the same result for a historical read. `compacted` is the oldest readable revision, and all later changes
+are retained. A read requires a revision >= compacted, and a watch requires a revision > compacted.
 
 Changes are stored in segments. Full segments are immutable, so a frozen view can share them. Eviction drops whole segments.
 """
 
 from bisect import bisect_right
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
@@ -31,6 +32,16 @@ previous record is None if the key did not exist. Both records are encoded as in
 Segment = list[Event]
 
 
+class HistoryLimits(NamedTuple):
+    """The largest number and the largest total size of the changes in the full segments of a history."""
+
+    changes_max: int
+    bytes_max: int
+
+
+DEFAULT_LIMITS = HistoryLimits(HISTORY_EVENTS_MAX, HISTORY_BYTES_MAX)
+
+
 def event_size(event: Event) -> int:
     """Returns the size of an event in bytes, as counted against the history's size limit."""
     _, key, record, previous = event
@@ -42,8 +53,9 @@ class History:
     segment.
     """
 
-    def __init__(self, compacted: int = 0) -> None:
+    def __init__(self, compacted: int = 0, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         self.compacted = compacted
+        self.limits = limits
         self.tail: Segment = []
         """The segment that is still being filled, which is the last one in `_segments`. The store appends to it directly."""
         self.tail_bytes = 0
@@ -87,17 +99,24 @@ class History:
         self._full_events += len(self.tail)
         self.tail, self.tail_bytes = [], 0
         self._segments.append(self.tail)
-        while self._full_bytes > HISTORY_BYTES_MAX or self._full_events > HISTORY_EVENTS_MAX:
-            self._drop_oldest()
+        self.limit(self.limits)
 
-    def compact(self, revision: int) -> None:
-        """Discards the changes that are needed only to read revisions before `revision`. A segment is kept until all of its changes can be
-        discarded.
+    def limit(self, limits: HistoryLimits) -> list[Segment]:
+        """Sets the limits, evicts the oldest segments until the history is within them, and returns the evicted segments."""
+        self.limits, evicted = limits, []
+        while self._full_bytes > limits.bytes_max or self._full_events > limits.changes_max:
+            evicted.append(self._drop_oldest())
+        return evicted
+
+    def compact(self, revision: int) -> list[Segment]:
+        """Discards the changes that are needed only to read revisions before `revision`, and returns the discarded segments. A segment is
+        kept until all of its changes can be discarded.
         """
         assert revision >= self.compacted, (revision, self.compacted)
-        self.compacted = revision
+        self.compacted, discarded = revision, []
         while self._firsts and self._segments[0][-1][0] <= revision:
-            self._drop_oldest()
+            discarded.append(self._drop_oldest())
+        return discarded
 
     def since(self, revision: int) -> Iterator[Event]:
         """Yields the changes after `revision`, in order. The history must not be modified during the iteration."""
@@ -162,12 +181,13 @@ class History:
             segments[1] = segments[1][bisect_right(segments[1], revision, key=_revision) :]
         return segments
 
-    def _drop_oldest(self) -> None:
+    def _drop_oldest(self) -> Segment:
         segment = self._segments.pop(0)
         self._full_events -= len(segment)
         self._full_bytes -= self._sizes.pop(0)
         del self._firsts[0]
         self.compacted = max(self.compacted, segment[-1][0])
+        return segment
 
 
 def _revision(event: Event) -> int:

@@ -15,7 +15,7 @@ from msgpack import unpackb
 from quorate.cluster.kv import queues
 from quorate.cluster.kv.drafts import Draft, swap, transact
 from quorate.cluster.kv.encoding import get_result, range_result, result_of
-from quorate.cluster.kv.history import History
+from quorate.cluster.kv.history import History, HistoryLimits, Segment
 from quorate.cluster.kv.leases import Deadlines, Lease, Leases
 from quorate.cluster.kv.locks import Rules
 from quorate.cluster.kv.prepared import finish, prepare
@@ -24,6 +24,7 @@ from quorate.cluster.kv.snapshot import encoder, renumbered, restored, revision_
 from quorate.cluster.kv.store import Store, pack
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.codes import COMPACTED, FUTURE_REVISION, LEASE_EXISTS, LEASE_NOT_FOUND, LIMIT_REACHED, OK
+from quorate.cluster.kv_api.commands import encode, limit_history
 from quorate.cluster.kv_api.limits import (
     CHOSEN_LEASE_ID_MAX,
     CHOSEN_LEASE_ID_MIN,
@@ -60,6 +61,9 @@ _BRANCH_HEADS = frozenset((bytes((0x96, codes.PREPARE)), bytes((0x94, codes.FINI
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """Memory overheads in bytes: per key (in addition to the key and its record), per lease, and per key that is attached to a lease."""
 
+LIMITS_RETRY_MS = 1_000
+"""The time after which the leader proposes its history limits again if they have not been applied."""
+
 
 class KeyValueMachine:
     """The state machine of the key-value store. It executes the operations in kv_api/commands.py. The `deadlines` attribute holds the lease
@@ -76,6 +80,11 @@ class KeyValueMachine:
         """A callback that runs whenever a branch of a distributed transaction is prepared. The node uses this callback to ensure that the
         branch is eventually committed or rolled back.
         """
+        self.on_discarded: Callable[[list[Segment]], None] = lambda segments: None
+        """A callback that receives the segments that a command has removed from the history, so that the node can free them in steps."""
+        self.wanted_history_limits: HistoryLimits | None = None
+        """The history limits that this node proposes while it is the leader. They are not part of the replicated state."""
+        self._limits_due_ms = 0
         self._version: int | None = None
         self._adopt(Store(rules))
 
@@ -194,7 +203,16 @@ class KeyValueMachine:
         return MemoryUse(keys + leases + store.locks.byte_count, store.history.sealed_bytes)
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
-        return self.deadlines.overdue(now_ms, term)
+        expiries, wanted = self.deadlines.overdue(now_ms, term), self.wanted_history_limits
+        if wanted is None or wanted == self.store.history.limits or now_ms < self._limits_due_ms or not self.can_limit_history:
+            return expiries
+        self._limits_due_ms = now_ms + LIMITS_RETRY_MS
+        return (*expiries, encode(limit_history(*wanted)))
+
+    @property
+    def can_limit_history(self) -> bool:
+        """False while the log might be replayed by a release whose history limits are fixed."""
+        return self._version is None or self._version >= codes.VERSIONS[codes.LIMIT_HISTORY]
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         return encoder(self.store)
@@ -211,7 +229,7 @@ class KeyValueMachine:
         the original cluster cannot resume on the restored cluster.
         """
         revision = max(index, self.store.revision)  # Batched writes share a log entry, so a revision can exceed the log index.
-        self.store.revision, self.store.history = revision, History(revision)
+        self.store.revision, self.store.history = revision, History(revision, self.history.limits)
 
     def renumbering(self, index: int) -> "KeyValueMachine":
         """Returns a special state machine that only rewrites a snapshot, setting its revision to `index` and dropping its history. The
@@ -274,6 +292,10 @@ class KeyValueMachine:
                 return self._end(lease)
             case [codes.COMPACT, revision]:
                 return self._compact(checked_number(revision, "a revision"))
+            case [codes.LIMIT_HISTORY, changes_max, bytes_max] if introduced_in:
+                limits = HistoryLimits(checked_number(changes_max, "a limit"), checked_number(bytes_max, "a limit"))
+                self.on_discarded(self.history.limit(limits))
+                return _packed(OK, self.revision, self.history.compacted)
             case _:
                 raise bad_request(StoredMessage.INVALID_COMMAND.format())
 
@@ -331,7 +353,7 @@ class KeyValueMachine:
     def _compact(self, revision: int) -> bytes:
         store = self.store
         self._readable_revision(revision)
-        store.history.compact(max(revision, store.history.compacted))
+        self.on_discarded(store.history.compact(max(revision, store.history.compacted)))
         return _packed(OK, store.revision, store.history.compacted)
 
     def _lease(self, id: object) -> Lease:

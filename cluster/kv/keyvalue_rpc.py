@@ -13,12 +13,14 @@ from pydantic import BaseModel
 
 from quorate.clock import Clock
 from quorate.cluster.http.samples import Sample
+from quorate.cluster.kv.history import Segment
 from quorate.cluster.kv.keyvalue import KeyValueMachine, is_coordination
 from quorate.cluster.kv.leases import Renewal
 from quorate.cluster.kv.permissions import claim, permissions_to_use_lease, redacted, required_permissions, restricted, written_key
+from quorate.cluster.kv.settings import MIB, KeyValueSettings
 from quorate.cluster.kv.watch_rpc import PROGRESS_S, GroupWatches, machine_of, parse_watch_request
 from quorate.cluster.kv_api.commands import compact, encode
-from quorate.cluster.node.services import HostingNode, Service
+from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
@@ -35,17 +37,24 @@ GAUGES = {
     "quorate_keys": "number of keys in the store",
     "quorate_leases": "number of active leases",
     "quorate_watches": "number of open watches on this node",
+    "quorate_history_changes": "number of changes in the history",
 }
 """The name and help text of each per-group metric."""
 
 TRIM_S = 5.0
 """The timeout for the automatic compaction that keeps the store within its quota."""
 
+FREED_SEGMENTS_MAX = 8
+"""The number of history segments that are freed in one step, which takes about 1 ms. Freeing a long history at once would delay
+heartbeats.
+"""
+
 
 class KeyValueService(Service):
     """Serves keep-alives and watches for all groups of a node. The state for a group is created on first use."""
 
     name = "keyvalue"
+    Settings = KeyValueSettings
 
     @classmethod
     def machine(cls) -> KeyValueMachine:
@@ -53,8 +62,15 @@ class KeyValueService(Service):
 
     def __init__(self, node: HostingNode, settings: BaseModel) -> None:
         super().__init__(node, settings)
+        assert isinstance(settings, KeyValueSettings), settings
+        self._settings = settings
         self._keep_alives: dict[str, KeepAlives] = {}
         self._watching: dict[str, GroupWatches] = {}
+
+    def on_hosted(self, replica: "Replica") -> None:
+        if isinstance(machine := replica.machine, KeyValueMachine):
+            machine.wanted_history_limits = self._settings.history_limits(replica.group)
+            machine.on_discarded = self._on_discarded
 
     def methods(self) -> Mapping[str, Method]:
         return {
@@ -94,13 +110,42 @@ class KeyValueService(Service):
             machine, labels = replica.machine, {"group": replica.group}
             if isinstance(machine, KeyValueMachine):
                 watching = self._watching.get(replica.group)
-                sizes = len(machine.store.records), len(machine.leases), 0 if watching is None else len(watching.hub)
+                sizes = (
+                    len(machine.store.records),
+                    len(machine.leases),
+                    0 if watching is None else len(watching.hub),
+                    machine.history.event_count,
+                )
                 for (name, text), size in zip(GAUGES.items(), sizes, strict=True):
                     yield Sample(name, "gauge", text, labels, size)
 
     def status(self, replica: "Replica") -> Mapping[str, object]:
         machine = replica.machine
-        return {"keys": len(machine.store.records), "revision": machine.revision} if isinstance(machine, KeyValueMachine) else {}
+        if not isinstance(machine, KeyValueMachine):
+            return {}
+        changes_max, bytes_max = machine.history.limits
+        return {
+            "keys": len(machine.store.records),
+            "revision": machine.revision,
+            "history_changes_max": changes_max,
+            "history_bytes_max": bytes_max,
+        }
+
+    def facts(self) -> Iterator[StatusLine]:
+        """Reports history settings that are not in effect."""
+        machines = {replica.group: replica.machine for replica in self.node.replicas if isinstance(replica.machine, KeyValueMachine)}
+        if machines and (unknown := sorted(self._settings.groups.keys() - machines.keys())):
+            yield StatusLine("history", f"services.keyvalue.groups.{unknown[0]} is ignored, because no key-value group has that name", True)
+        for group, machine in machines.items():
+            if (limits := machine.history.limits) != machine.wanted_history_limits:
+                reason = "the leader's settings apply" if machine.can_limit_history else "the upgrade is not finished"
+                kept = f"{limits.changes_max:,} changes or {limits.bytes_max // MIB:,} MiB"
+                yield StatusLine("history", f"group {group} keeps {kept}, which differs from this node's settings, because {reason}", True)
+                return
+
+    def _on_discarded(self, segments: list[Segment]) -> None:
+        if len(segments) > FREED_SEGMENTS_MAX:
+            self.node.start(_free(segments))
 
     def _keep_alive(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
         keep_alives = self._keep_alives.get(group)
@@ -130,6 +175,12 @@ class KeyValueService(Service):
             await asyncio.sleep(PROGRESS_S)
             for watching in self._watching.values():
                 watching.tick()
+
+
+async def _free(segments: list[Segment]) -> None:
+    while segments:
+        del segments[-FREED_SEGMENTS_MAX:]
+        await asyncio.sleep(0)
 
 
 class KeepAlives:

@@ -161,6 +161,8 @@ def _operation_permissions(replica: "Replica", operation: object) -> Iterator[Pe
             yield TRANSACTION_PARTICIPANT
         case [codes.COMPACT, revision]:
             yield from audited(f"compact group {group} up to revision {revision!r:.20}")
+        case [codes.LIMIT_HISTORY, *_]:
+            yield from audited(f"change the history limits of group {group}")
         case [codes.LEASES, _]:
             yield Permission(READ, group)
         case [codes.STATS]:

@@ -1,8 +1,8 @@
 """The snapshot format of a store.
 
-A snapshot is a stream of msgpack arrays. It starts with [VERSION, revision, compacted], followed by the leases, the history segments, the
-keys with their records, and the state of distributed transactions. Each array, called a slice, holds about 256 KiB. An end marker holds the
-number of keys. Equal stores produce identical bytes, because keys are sorted and everything else is in log order.
+A snapshot is a stream of msgpack arrays. It starts with [VERSION, revision, compacted], followed by the history's limits, the leases, the
+history segments, the keys with their records, and the state of distributed transactions. Each array, called a slice, holds about 256 KiB.
+An end marker holds the number of keys. Equal stores produce identical bytes, because keys are sorted and everything else is in log order.
 
 `encoder` creates a point-in-time view of the store without copying the state. The index is copy-on-write, so the view sees the keys as of
 that moment. When a record is first replaced after that moment, the store saves the original for the view. The view reads all other records
@@ -16,7 +16,7 @@ from hashlib import blake2b
 from msgpack import Unpacker
 from msgpack.exceptions import UnpackException
 
-from quorate.cluster.kv.history import History, Segment, event_size
+from quorate.cluster.kv.history import DEFAULT_LIMITS, History, HistoryLimits, Segment, event_size
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.locks import Branch
 from quorate.cluster.kv.records import SHARD_MASK
@@ -38,6 +38,10 @@ OWNED_LEASES = 8
 """The type tag of a snapshot array that holds leases with owners. Such an array is written only if a lease has an owner. Leases get owners
 only from command version 2.
 """
+HISTORY_LIMITS = 9
+"""The type tag of the array that holds the history's limits. It is written only if they are not the defaults, which is possible only from
+command version 3. It precedes the segments, which would otherwise be evicted while they are restored.
+"""
 
 SLICE_BYTES = 262_144
 """The target size of each array in a snapshot. This size and SLICE_ITEMS keep the time to encode or restore one array well below 2 ms."""
@@ -58,6 +62,7 @@ class FrozenView:
         self.head = (VERSION, store.revision, store.history.compacted)
         self.leases = list(store.leases)
         """The store's leases. The view reads only the immutable fields of each lease."""
+        self.history_limits = store.history.limits
         self.segments = store.history.freeze()
         self.branches = list(store.locks.branches.items())
         self.outcomes = store.locks.outcomes.copy()
@@ -93,6 +98,8 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
     def encode() -> Iterator[bytes]:
         try:
             yield pack(view.head)
+            if view.history_limits != DEFAULT_LIMITS:
+                yield pack((HISTORY_LIMITS, *view.history_limits))
             leases = view.leases
             for start in range(0, len(leases), SLICE_ITEMS):
                 batch = leases[start : start + SLICE_ITEMS]
@@ -100,8 +107,9 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
                     yield pack((OWNED_LEASES, [(lease.id, lease.ttl_ms, lease.granted, lease.owner) for lease in batch]))
                 else:
                     yield pack((LEASES, [field for lease in batch for field in (lease.id, lease.ttl_ms, lease.granted)]))
-            for segment in view.segments:
-                yield from _segment(segment, last=segment is view.segments[-1])
+            view.segments.reverse()
+            while view.segments:  # Segments that have been compacted in the meantime are freed one at a time.
+                yield from _segment(view.segments.pop(), last=not view.segments)
             yield from _keys(view)
             yield from _transactions(view)
             yield pack((END, view.count))
@@ -130,6 +138,8 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
             case [int(kind), list(items)] if kind == OWNED_LEASES:
                 for row in items:
                     store.leases.add(Lease(*row))
+            case [int(kind), int(changes_max), int(bytes_max)] if kind == HISTORY_LIMITS:
+                store.history.limit(HistoryLimits(changes_max, bytes_max))
             case [int(kind), list(items)] if kind == HISTORY:
                 segment += zip(*[iter(items)] * 4, strict=True)
             case [int(kind), bool(last)] if kind == HISTORY_END:

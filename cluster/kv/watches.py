@@ -31,8 +31,6 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api.commands import prefix, single
 from quorate.cluster.kv_api.limits import (
-    HISTORY_BYTES_MAX,
-    HISTORY_EVENTS_MAX,
     WATCH_BYTES_MAX,
     WATCH_EVENTS_MAX,
     WATCH_SCAN_MAX,
@@ -175,10 +173,11 @@ class WatchHub:
     @property
     def is_progress_urgent(self) -> bool:
         """True if the revision in the last progress report is about to be evicted from the history, or has already been compacted."""
+        history = self._machine.history
         return (
-            self._unreported_count * PROGRESS_PER_HISTORY >= HISTORY_EVENTS_MAX
-            or self._unreported_bytes * PROGRESS_PER_HISTORY >= HISTORY_BYTES_MAX
-            or self._progress_revision < min(self._machine.history.compacted, self._seen)
+            self._unreported_count * PROGRESS_PER_HISTORY >= history.limits.changes_max
+            or self._unreported_bytes * PROGRESS_PER_HISTORY >= history.limits.bytes_max
+            or self._progress_revision < min(history.compacted, self._seen)
         )
 
     def report_progress(self) -> None:

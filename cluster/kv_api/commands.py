@@ -296,6 +296,14 @@ def compact(revision: int) -> Operation:
     return codes.COMPACT, revision
 
 
+def limit_history(changes_max: int, bytes_max: int) -> Operation:
+    """Returns a command that sets how much history the group keeps, and discards any excess. The result is a CompactResult.
+
+    The leader proposes this command to make the limits equal to its `services.keyvalue` settings, so limits from a client do not last.
+    """
+    return codes.LIMIT_HISTORY, changes_max, bytes_max
+
+
 def stats() -> Operation:
     """Returns a query for the size and revisions of the store. The result is a `Stats` record."""
     return (codes.STATS,)

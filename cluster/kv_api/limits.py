@@ -84,12 +84,12 @@ this size is still returned.
 """
 
 HISTORY_EVENTS_MAX = 100_000
-"""The maximum number of events that are kept for historical reads and for resuming watches. This number corresponds to a few seconds of
-writes at full load, and to hours of writes in normal use.
+"""The maximum number of events that are kept for historical reads and for resuming watches, until a LIMIT_HISTORY command changes it. This
+number corresponds to a few seconds of writes at full load, and to hours of writes in normal use.
 """
 
 HISTORY_BYTES_MAX = 64 * 1_048_576
-"""The maximum size of the history, which is kept in memory and in every snapshot."""
+"""The maximum size of the history, which is kept in memory and in every snapshot, until a LIMIT_HISTORY command changes it."""
 
 WATCHERS_MAX = 100_000
 """The maximum number of watchers on one node. Each watcher uses about one kilobyte."""

@@ -166,6 +166,7 @@ class Node(WiredNode):
         self.opened.addresses.watch(replica)
         self.readiness.add(replica)
         for service in self.services:
+            service.on_hosted(replica)
             if type(service).lead is not Service.lead:
                 LeaderTask(self, service, replica).begin()
         if replica.group in self.service_groups:

@@ -282,6 +282,13 @@ class Service:
         """
         raise NotImplementedError(f"service {self.name!r} has a listen address, so it must override open_port")
 
+    def on_hosted(self, replica: "Replica") -> None:
+        """Is called once for each group when the node starts to host it, whichever state machine the group has.
+
+        Args:
+            replica: The replica of the group.
+        """
+
     def methods(self) -> Mapping[str, Method]:
         """Returns the RPC methods that clients can call on the node's client port, keyed by name.
 

@@ -146,12 +146,13 @@ async def test_a_directory_that_an_older_release_prepared_begins_at_the_index_th
 def test_renumbering_the_bytes_gives_the_state_that_begins_anew() -> None:
     machine, copy = KeyValueMachine(), KeyValueMachine()
     operations = [commands.lease_grant(9_000), commands.put("k", "v", lease=1), commands.prepare("branch", 1, [], [], [(b"w", b"v", 0)])]
-    for index, operation in enumerate(operations, 1):
+    for index, operation in enumerate([*operations, commands.limit_history(500_000, 1 << 30)], 1):
         assert decoding.error_of(machine.apply(Entry(index, 1, 0, Kind.COMMAND, commands.encode(operation)))) is None
     list(copy.restore(renumbered(machine.freeze()(), STEP)))
     machine.begin_anew(STEP)
 
     assert digest(machine) == digest(copy)
+    assert (500_000, 1 << 30) == copy.history.limits
 
 
 def test_a_damaged_backup_leaves_the_directory_empty(tmp_path: Path) -> None:

@@ -47,6 +47,7 @@ FROZEN: list[tuple[Operation, str]] = [
     (commands.lease_revoke(7), "920707"),
     (commands.lease_expire(7, 5, 2), "9408070502"),
     (commands.compact(9), "920909"),
+    (commands.limit_history(9, 8), "93170908"),
     (commands.get(b"k"), "9210c4016b"),
     (commands.get(b"k", revision=4), "9310c4016b04"),
     (commands.range(b"a", b"", limit=2, keys_only=True, descending=True), "9611c40161c400020005"),

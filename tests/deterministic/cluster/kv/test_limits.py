@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 import pytest
-from msgpack import packb
+from msgpack import packb, unpackb
 
 from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands, decoding, limits
@@ -146,3 +146,28 @@ def test_history_is_bounded_in_bytes(world: World) -> None:
     # Each event has the record and the one before it, of 1.5 MiB each.
     assert world.machine.history.byte_count <= limits.HISTORY_BYTES_MAX + 3 * VALUE_BYTES_MAX
     assert world.machine.history.compacted >= 60
+
+
+def test_a_history_above_the_default_limits_is_kept_whole_and_survives_a_snapshot(world: World) -> None:
+    count = limits.HISTORY_EVENTS_MAX + 3_000
+    world.apply(commands.limit_history(2 * count, limits.HISTORY_BYTES_MAX))
+    world.machine.store.put_each([(codes.PUT, b"k", b"v")] * count)
+
+    copy = copied(world.machine).history
+    assert (count, 0, world.machine.history.limits) == (copy.event_count, copy.compacted, copy.limits)
+
+
+def test_a_snapshot_has_the_limits_of_the_history_only_while_they_are_not_the_defaults(world: World) -> None:
+    before = digest(world.machine)
+    world.apply(commands.limit_history(20_000, limits.HISTORY_BYTES_MAX))
+    assert before != digest(world.machine)
+
+    world.apply(commands.limit_history(limits.HISTORY_EVENTS_MAX, limits.HISTORY_BYTES_MAX))
+
+    assert [[1, 0, 0], [3, True], [5, 0]] == [unpackb(part) for part in world.machine.freeze()()]
+
+
+@pytest.mark.parametrize("arguments", [(-1, 1), (1, "many"), (1,), (1, 1, 1)])
+def test_malformed_limits_of_the_history_change_nothing(world: World, arguments: tuple[object, ...]) -> None:
+    assert isinstance(decoding.error_of(world.apply((codes.LIMIT_HISTORY, *arguments))), BadRequest)
+    assert (limits.HISTORY_EVENTS_MAX, limits.HISTORY_BYTES_MAX) == world.machine.history.limits

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -10,12 +10,14 @@ import pytest
 from quorate.cluster.client import Client
 from quorate.cluster.config.settings import Listener
 from quorate.cluster.node.services import installed_services
+from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.errors import ChangeRefused
-from quorate.protocols.core import NodeId
+from quorate.protocols.core import Kind, NodeId
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
+from quorate.testkit.node_simulator.settings import RunSettings
 from tests.support.packages import install
 
 GROUP = "_words"
@@ -90,3 +92,23 @@ def opened(host: Host) -> DataDirectory:
 
 def versions(cluster: SimulatedCluster) -> set[tuple[str, int]]:
     return {(group, replica.applier.machine.version) for group in cluster.groups for replica in cluster.replicas(group)}
+
+
+@contextmanager
+def unfinished_cluster(settings: RunSettings, version: int = FIRST_COMMANDS_VERSION) -> Iterator[SimulatedCluster]:
+    """Starts a cluster on the directories that a release with this command version leaves when it has formed a cluster."""
+    with SimulatedCluster(1, settings) as cluster:
+        with ExitStack() as stack:
+            first = {name: stack.enter_context(opened(host)) for name, host in cluster.hosts.items() if not host.config.join}
+            for directory in first.values():
+                directory.record_commands_version(version)
+                directory.record_bootstrap(cluster.hosts["n1"].config.configuration({name: its.storage for name, its in first.items()}))
+        cluster.start()
+        older = {(group, version) for group in (DEFAULT_GROUP, *FIRST_OWN_GROUPS)}
+        assert cluster.run_until(lambda: older <= versions(cluster), LIMIT)
+        yield cluster
+
+
+def logged(cluster: SimulatedCluster, group: str) -> list[bytes]:
+    """Returns the commands in the logs of the group's replicas."""
+    return [entry.data for replica in cluster.replicas(group) for entry in replica.core.state.log.entries if entry.kind == Kind.COMMAND]

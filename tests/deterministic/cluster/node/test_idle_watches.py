@@ -7,7 +7,8 @@ import pytest
 
 from quorate.cluster.client import Client
 from quorate.cluster.client.watches import Watch
-from quorate.cluster.kv import history, watches
+from quorate.cluster.kv.history import HistoryLimits
+from quorate.cluster.kv.settings import KeyValueSettings
 from quorate.errors import Compacted
 from quorate.protocols.core import ForcePrimary
 from quorate.testkit.engine_simulator.world.schedule import SECOND
@@ -21,14 +22,13 @@ def short_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """A history of 40 changes or 400 kB."""
     monkeypatch.setattr("quorate.cluster.kv.store.SEGMENT_EVENTS", 4)
     monkeypatch.setattr("quorate.cluster.kv.store.SEGMENT_BYTES", 40_000)
-    for module in (history, watches):
-        monkeypatch.setattr(module, "HISTORY_EVENTS_MAX", 40)
-        monkeypatch.setattr(module, "HISTORY_BYTES_MAX", 400_000)
+    monkeypatch.setattr(KeyValueSettings, "history_limits", lambda settings, group: HistoryLimits(40, 400_000))
 
 
 @contextmanager
 def watching(nodes: int) -> Iterator[tuple[SimulatedCluster, Client, Watch]]:
     with quiet_cluster(1, RunSettings(nodes=nodes, timeout_ms=20_000)) as cluster:
+        assert cluster.run_until(lambda: all(40 == replica.machine.history.limits.changes_max for replica in cluster.replicas()), SECOND)
         client = do(cluster, cluster.client("c1")[0].start())
         yield cluster, client, do(cluster, client.watch("quiet").__aenter__())
 

@@ -1,8 +1,6 @@
 """The end of an upgrade, and the cluster id, on whole nodes in virtual time. The older code itself runs in tests/full."""
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -13,31 +11,22 @@ from quorate.cluster.replica.group_machine import VERSION, version_mark
 from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS, OLDER_COMMANDS_VERSION
 from quorate.cluster.wire.batches import BATCH
 from quorate.errors import ChangeRefused, TooLarge, Unavailable
-from quorate.protocols.core import Kind
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
-from tests.deterministic.cluster.node.steps import GROUP, LIMIT, do, install_words, is_quiet, opened, removed, restart, versions  # noqa: F401
-
-
-@contextmanager
-def unfinished_cluster(settings: RunSettings, version: int = FIRST_COMMANDS_VERSION) -> Iterator[SimulatedCluster]:
-    """Starts a cluster on the directories that a release with this command version leaves when it has formed a cluster."""
-    with SimulatedCluster(1, settings) as cluster:
-        with ExitStack() as stack:
-            first = {name: stack.enter_context(opened(host)) for name, host in cluster.hosts.items() if not host.config.join}
-            for directory in first.values():
-                directory.record_commands_version(version)
-                directory.record_bootstrap(cluster.hosts["n1"].config.configuration({name: its.storage for name, its in first.items()}))
-        cluster.start()
-        older = {(group, version) for group in (DEFAULT_GROUP, *FIRST_OWN_GROUPS)}
-        assert cluster.run_until(lambda: older <= versions(cluster), LIMIT)
-        yield cluster
-
-
-def logged(cluster: SimulatedCluster, group: str) -> list[bytes]:
-    """Returns the commands in the logs of the group's replicas."""
-    return [entry.data for replica in cluster.replicas(group) for entry in replica.core.state.log.entries if entry.kind == Kind.COMMAND]
+from tests.deterministic.cluster.node.steps import (
+    GROUP,
+    LIMIT,
+    do,
+    install_words,  # noqa: F401
+    is_quiet,
+    logged,
+    opened,
+    removed,
+    restart,
+    unfinished_cluster,
+    versions,
+)
 
 
 def told(cluster: SimulatedCluster, field: str) -> set[object]:

@@ -118,6 +118,7 @@ TABLE = [
     (NONE, write(c.transaction([c.absent("secret")], [c.put("app/x", "")]))),
     (NONE, write(c.transaction([], [c.put("app/x", "")], [c.get("secret")]))),
     (OPERATOR, write(c.compact(1))),
+    (OPERATOR, write(c.limit_history(100_000, 64 << 20))),
     (PARTICIPANT, write(c.finish("b", 1, commit=False))),
     (NONE, write(c.prepare("b", 1, [], [], [(b"app/x", b"", 0)]))),
     (NONE, write(c.prepare("b", 1, [(b"app/x", 0)], [], []))),
