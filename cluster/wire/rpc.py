@@ -18,7 +18,7 @@ import msgpack
 from quorate.cluster.wire.meters import RequestMeters, Timing
 from quorate.cluster.wire.permissions import RequiredPermissions
 from quorate.cluster.wire.request_limits import too_large
-from quorate.cluster.wire.tcp import descriptor, join_address, set_keepalive
+from quorate.cluster.wire.tcp import descriptor, peer_name, set_keepalive
 from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, Unavailable, to_wire
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
@@ -180,8 +180,7 @@ class Stream(asyncio.Protocol):
 
     @property
     def peer_name(self) -> str:
-        name = self._transport.get_extra_info("peername") if self._transport else None
-        return join_address(name[0], name[1]) if isinstance(name, tuple) else "unknown"
+        return peer_name(self._transport)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Use a cast instead of a check, because uvloop's TCP transports do not subclass asyncio's.

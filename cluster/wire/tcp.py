@@ -202,6 +202,12 @@ def descriptor(transport: asyncio.BaseTransport) -> int:
     return -1 if connection is None else int(connection.fileno())
 
 
+def peer_name(transport: asyncio.BaseTransport | None) -> str:
+    """Returns the address of the other end of a connection, or "unknown" if it has none."""
+    name = transport.get_extra_info("peername") if transport else None
+    return join_address(name[0], name[1]) if isinstance(name, tuple) else "unknown"
+
+
 def set_keepalive(transport: asyncio.BaseTransport, after_s: int) -> None:
     """Makes the kernel close the connection once the peer has acknowledged nothing for about `after_s` seconds."""
     connection = transport.get_extra_info("socket")

@@ -2,7 +2,7 @@
 
 A command is a msgpack array [Change, name, ...]. Its result is empty on success, and otherwise contains the error message. Sessions store
 results in snapshots, so these messages must stay the same across releases (see wire/stored_messages.py). There is only one query. It
-returns all users and roles, without the digests of the users' secrets.
+returns all users and roles, without the digests of the users' secrets and without the keys that sign tokens (signed_tokens.py).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -14,6 +14,7 @@ from msgpack.exceptions import UnpackException
 from quorate.cluster.security.access.changes import NAME, Change, grant_of
 from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
+from quorate.cluster.security.access.signed_tokens import KEY_BYTES, KEYS_MAX, SigningKey
 from quorate.cluster.wire.permissions import Permission
 from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.errors import BadRequest
@@ -25,7 +26,11 @@ GRANTS_MAX = 256
 """The maximum number of grants in one role. Whenever a role changes, the permissions of all connected users with that role are
 recomputed.
 """
-SNAPSHOT_VERSION = 1
+SNAPSHOT_VERSION, SNAPSHOT_WITH_KEYS_VERSION = 1, 2
+"""The snapshot formats. The second has the signing keys as an additional last row, and is used only if there are such keys."""
+SIGNING_KEYS_VERSION = 1
+"""The version of this state machine that introduced `Change.ADD_SIGNING_KEY`. It takes effect with command version 3."""
+_ADDS_SIGNING_KEY = packb(Change.ADD_SIGNING_KEY)
 MALFORMED = (ValueError, TypeError, UnpackException)
 
 
@@ -43,11 +48,23 @@ class User(NamedTuple):
 class Accounts(StateMachine):
     """The state machine that stores the users and roles. `on_changed` is called after each change."""
 
+    newest_version, older_version = SIGNING_KEYS_VERSION, 0
+    version: int | None = None
+
     def __init__(self) -> None:
         self.users: dict[str, User] = {}
         self.roles: dict[str, tuple[Grant, ...]] = {}
         self.users_by_token: dict[bytes, str] = {}
+        self.signing_keys: tuple[SigningKey, ...] = ()
+        """The keys that sign tokens, with the older one first."""
         self.on_changed: Callable[[], object] = lambda: None
+
+    def version_of(self, command: bytes) -> int:
+        return SIGNING_KEYS_VERSION if command.startswith(_ADDS_SIGNING_KEY, 1) else 0
+
+    def begin_anew(self, index: int) -> None:
+        """Drops the signing keys, so that a restored cluster and the original do not accept each other's tokens."""
+        self.signing_keys = ()
 
     def grants_of(self, user: User) -> list[Grant]:
         return [grant for role in user.roles for grant in self.roles[role]]
@@ -95,6 +112,10 @@ class Accounts(StateMachine):
                 if holders := [holder for holder, user in self.users.items() if name in user.roles]:
                     raise BadRequest(StoredMessage.ROLE_IN_USE.format(user=holders[0], role=name))
                 del self.roles[name]
+            case [Change.ADD_SIGNING_KEY, "", bytes(secret), int(ends), int(replaced)] if len(secret) == KEY_BYTES and self.version != 0:
+                # Several nodes may notice at the same time that a new key is due. Only the first of their keys is stored.
+                if replaced == (self.signing_keys[-1].ends_unix_s if self.signing_keys else 0):
+                    self.signing_keys = (*self.signing_keys, SigningKey(secret, ends))[-KEYS_MAX:]
             case _:
                 raise ValueError
 
@@ -138,7 +159,8 @@ class Accounts(StateMachine):
         return packb((users, self.roles))
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
-        rows = [(SNAPSHOT_VERSION, len(self.roles), len(self.users)), *self.roles.items(), *self.users.items()]
+        version, keys = (SNAPSHOT_WITH_KEYS_VERSION, [self.signing_keys]) if self.signing_keys else (SNAPSHOT_VERSION, [])
+        rows = [(version, len(self.roles), len(self.users)), *self.roles.items(), *self.users.items(), *keys]
         return lambda: map(packb, rows)
 
     def restore(self, chunks: Iterable[bytes]) -> Iterator[None]:
@@ -148,10 +170,12 @@ class Accounts(StateMachine):
             rows += list(unpacker)
             yield
         (version, role_count, user_count), *rows = rows
-        if version != SNAPSHOT_VERSION:
-            raise ValueError(f"the snapshot of users and roles has version {version}, expected {SNAPSHOT_VERSION}")
-        if len(rows) != role_count + user_count:
-            raise ValueError(f"the snapshot of users and roles is incomplete: it has {len(rows)} rows, expected {role_count + user_count}")
+        if version not in (SNAPSHOT_VERSION, SNAPSHOT_WITH_KEYS_VERSION):
+            raise ValueError(f"the snapshot of users and roles has version {version}, expected at most {SNAPSHOT_WITH_KEYS_VERSION}")
+        has_keys = version == SNAPSHOT_WITH_KEYS_VERSION
+        if len(rows) != (row_count := role_count + user_count + has_keys):
+            raise ValueError(f"the snapshot of users and roles is incomplete: it has {len(rows)} rows, expected {row_count}")
+        self.signing_keys = tuple(SigningKey(*key) for key in rows.pop()) if has_keys else ()
         self.roles = {name: tuple(map(grant_of, grants)) for name, grants in rows[:role_count]}
         self.users = {name: User(*fields) for name, fields in rows[role_count:]}
         self.users_by_token = {token: name for name, user in self.users.items() for token in user.tokens}
@@ -162,6 +186,8 @@ def describe(command: bytes) -> str:
     """Describes a command for the audit log. The digests of tokens and passwords are omitted."""
     try:
         change, name, *rest = unpackb(command)
+        if change == Change.ADD_SIGNING_KEY:
+            return str(change)
         details = map(grant_of, rest[0]) if change in (Change.ALLOW, Change.REVOKE) else [each for each in rest if type(each) is not bytes]
         return f"{Change(change)} {name} {', '.join(map(str, details))}".rstrip()
     except (*MALFORMED, IndexError):

@@ -25,6 +25,9 @@ class Change(StrEnum):
     ALLOW = "role allow"  # A list of grants.
     REVOKE = "role revoke"  # A list of grants.
     REMOVE_ROLE = "role remove"
+    ADD_SIGNING_KEY = (
+        "signing key add"  # The name is empty. The key, its end in Unix seconds, and the end of the key that it replaces or 0.
+    )
 
 
 def grant_of(row: object) -> Grant:

@@ -14,9 +14,11 @@
 
 import asyncio
 import weakref
-from collections.abc import Callable, Collection, Iterable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
+from quorate.cluster.security.access import signed_tokens
 from quorate.cluster.security.access.accounts import Accounts, User
 from quorate.cluster.security.access.audit import Audit, Request, redact_key_names
 from quorate.cluster.security.access.grants import Grant, PermissionSet
@@ -114,7 +116,7 @@ class AccessControl:
         self._is_node = is_node
         self._accounts: Accounts | None = None
         self._principals: dict[str, Principal] = {}
-        self._callers: dict[ConnectedCaller, None] = {}
+        self._callers: dict[BoundCaller, None] = {}
         """The connected clients, as an ordered set, so that a simulation closes connections in the same order in every run."""
         self._passwords = PasswordChecker()
 
@@ -133,8 +135,22 @@ class AccessControl:
     def guard(self, connection: ServerConnection) -> None:
         """Enforces access control on all requests of a new connection."""
         caller = connection.caller = ConnectedCaller(self, connection)
+        self.track(caller)
+        connection.at_end.append(lambda: self.forget(caller))
+
+    def track(self, caller: "BoundCaller") -> None:
+        """Arranges for `caller.end` to be called when the caller's user loses a permission or the secret that was used to log in."""
         self._callers[caller] = None
-        connection.at_end.append(lambda: self._callers.pop(caller, None))
+
+    def forget(self, caller: "BoundCaller") -> None:
+        """Stops tracking a caller whose connection has ended, and logs the caller out."""
+        self._callers.pop(caller, None)
+        caller.log_out()
+
+    @property
+    def signing_keys(self) -> Sequence[signed_tokens.SigningKey]:
+        """The keys that sign tokens. Raises Unavailable if the users have not been loaded yet."""
+        return self._caught_up().signing_keys
 
     # Authentication
 
@@ -156,6 +172,12 @@ class AccessControl:
             if self.is_required:
                 raise
             return known
+        return self.accept(request, known, authenticated)
+
+    def accept(self, request: Request, known: Login, authenticated: Login) -> Login:
+        """Returns the identity of a caller whose secret has been checked. If the secret was wrong or belongs to another user than `known`,
+        records a denial, and raises Forbidden unless the mode is `observe`.
+        """
         if not authenticated.user:
             self._refuse(request, INVALID_CREDENTIALS)
         elif known.user not in ("", authenticated.user):
@@ -170,17 +192,33 @@ class AccessControl:
         """Authenticates by password, or by token if `user` is empty. Returns an empty Login if the secret is wrong. Raises Unavailable if
         the users have not been loaded yet, and Overloaded if too many password checks are queued.
         """
-        accounts = self._caught_up()
-        if len(secret) > SECRET_LENGTH_MAX:
+        return await self.login_by_password(user, secret) if user else self.login_by_token(secret)
+
+    async def login_by_password(self, user: str, password: str) -> Login:
+        """Returns the user's identity, or an empty Login if the password is wrong. Raises Unavailable if the users have not been loaded
+        yet, and Overloaded if too many password checks are queued.
+        """
+        login = self._with_password(user)
+        if len(password) > SECRET_LENGTH_MAX or not await self._passwords.matches(password, login.secret):
             return Login()
-        if not user:
-            digest = token_digest(secret)
-            login = Login(accounts.users_by_token.get(digest, ""), digest)
-        else:
-            login = Login(user, accounts.users[user].password if user in accounts.users else b"")
-            if not await self._passwords.matches(secret, login.secret):
-                return Login()
         return login if self._has_secret(login) else Login()  # The password may have changed during the check.
+
+    def login_by_token(self, token: str, *, now_s: int | None = None) -> Login:
+        """Returns the identity of a token's user, or an empty Login if the token is invalid. A signed token is accepted only if the current
+        Unix time `now_s` is given. Raises Unavailable if the users have not been loaded yet.
+        """
+        accounts = self._caught_up()
+        if len(token) > SECRET_LENGTH_MAX:
+            return Login()
+        if now_s is not None and (user := signed_tokens.claimed_user(token)):
+            login = self._with_password(user)
+            return login if signed_tokens.is_valid(token, accounts.signing_keys, login.secret, now_s) else Login()
+        digest = token_digest(token)
+        return Login(accounts.users_by_token[digest], digest) if digest in accounts.users_by_token else Login()
+
+    def _with_password(self, name: str) -> Login:
+        user = self._caught_up().users.get(name)
+        return Login(name, b"" if user is None else user.password)
 
     def principal(self, name: str) -> Principal | None:
         """Returns the state of a user, or None if the user does not exist. Raises Unavailable if the users have not been loaded yet."""
@@ -245,25 +283,74 @@ class AccessControl:
                 caller.end("tokens or passwords have changed: log in again")
 
 
-class ConnectedCaller:
-    """The authentication state of one connection to the client port. It implements the `Caller` protocol."""
+class BoundCaller(ABC):
+    """A login on a long-lived connection, which counts towards the user's connection limit. Register it with `AccessControl.track`."""
 
-    def __init__(self, control: AccessControl, connection: ServerConnection) -> None:
+    def __init__(self, control: AccessControl, address: str, login: Login) -> None:
         self._control = control
-        self._connection: ServerConnection = weakref.proxy(connection)
-        """A weak reference to the connection. A strong reference would create a cycle, and a node rarely runs the cyclic
-        garbage collector.
-        """
-        self._address = connection.peer_name
-        self.login = control.login_by_certificate(certificate_of(connection.transport))
+        self._address = address
+        self.login = login
         self.principal: Principal | None = None
         """The connection's user. It is set once the connection has been counted against that user's connection limit."""
         self.owner = b""
         self.has_unknown_secret = False
         """True if the caller sent an invalid secret in `observe` mode and continues anonymously."""
+
+    @abstractmethod
+    def end(self, because: str) -> None:
+        """Logs the user out and closes the connection."""
+
+    def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
+        need = Permission(Verb.READ, group, start, start + b"\0" if end is None else end)
+        return not self._control.is_required or (self.principal is not None and self.principal.permissions.allow(need))
+
+    def _authorize(self, method: str, needs: Sequence[Permission]) -> None:
+        """Authorizes and audits a request. It is faster than `AccessControl.authorize` for a request that is allowed and not audited."""
+        control, principal = self._control, self.principal
+        for need in needs:
+            if principal is None or not principal.permissions.allow(need) or need.action or control.audits_writes:
+                control.authorize(self._request(method), needs)
+                return
+
+    def _bind_user(self, method: str) -> Principal | None:
+        """Associates the connection with its user. This check runs before all others, so an unauthenticated caller learns nothing, not even
+        which groups exist.
+        """
+        control = self._control
+        if control.is_required:
+            principal = control.authorize(self._request(method), ANY_USER)
+        else:
+            principal = control.principal(self.login.user) if control.knows_users else None
+        if principal is not None:
+            limit = principal.user.connections_max or control.connections_max
+            if principal.connection_count >= limit:
+                raise Overloaded(f"user {principal.name} has reached the limit of {limit} connections to this node")
+            principal.connection_count += 1
+            self.principal, self.owner = principal, principal.owner
+        return principal
+
+    def log_out(self) -> None:
+        """Stops counting the connection towards the limit of its user, and makes the caller anonymous."""
+        if self.principal is not None:
+            self.principal.connection_count -= 1
+        self.principal, self.login = None, Login()
+
+    def _request(self, method: str) -> Request:
+        return Request(self.login.user, self._address, method)
+
+
+class ConnectedCaller(BoundCaller):
+    """The authentication state of one connection to the client port. It implements the `Caller` protocol."""
+
+    def __init__(self, control: AccessControl, connection: ServerConnection) -> None:
+        super().__init__(control, connection.peer_name, control.login_by_certificate(certificate_of(connection.transport)))
+        self._connection: ServerConnection = weakref.proxy(connection)
+        """A weak reference to the connection. A strong reference would create a cycle, and a node rarely runs the cyclic
+        garbage collector.
+        """
         self._is_logging_in = False
         self._timer = asyncio.get_running_loop().call_later(LOGIN_S_MAX, self._end_without_user)
-        connection.at_end.append(self._on_closed)
+        connection.at_end.append(self._timer.cancel)
 
     def admit(self, name: str, method: Method, params: list[object]) -> list[object]:
         """Authorizes and rate-limits a request. This method runs for every request."""
@@ -275,19 +362,13 @@ class ConnectedCaller:
         principal = self.principal or self._bind_user(name)
         written = method.written_key(self.owner, *params) if method.written_key and not control.audits_writes else None
         if not (written and principal and principal.permissions.allow_writing(*written)):
-            params = self._authorize_params(name, method, required if isinstance(required, tuple) else tuple(required(*params)), params)
+            self._authorize(name, required if isinstance(required, tuple) else tuple(required(*params)))
+            if principal is not None and method.claim is not None:
+                params = method.claim(self.owner, *params)
         # ANY_USER methods are exempt from the rate limit, so that a throttled client can still find the leader.
         if principal and principal.user.rate_max and required is not ANY_USER:
             principal.count_request(control.now_ms(), name)
         return params
-
-    def _authorize_params(self, name: str, method: Method, needs: tuple[Permission, ...], params: list[object]) -> list[object]:
-        control, principal = self._control, self.principal
-        for need in needs:
-            if principal is None or not principal.permissions.allow(need) or need.action or control.audits_writes:
-                control.authorize(self._request(name), needs)
-                break
-        return params if principal is None or method.claim is None else method.claim(self.owner, *params)
 
     def may_write_unchecked(self, group: str, keys: Iterable[bytes | None]) -> bool:
         principal = self.principal
@@ -295,10 +376,6 @@ class ConnectedCaller:
             return False
         allow_writing = principal.permissions.allow_writing
         return all(key is not None and allow_writing(group, key) for key in keys)
-
-    def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
-        need = Permission(Verb.READ, group, start, start + b"\0" if end is None else end)
-        return not self._control.is_required or (self.principal is not None and self.principal.permissions.allow(need))
 
     async def log_in(self, user: str, secret: str) -> str:
         """Logs in and returns the user name. If `secret` is empty, only the certificate is used."""
@@ -317,43 +394,17 @@ class ConnectedCaller:
 
     def end(self, because: str) -> None:
         """Logs the user out and closes the connection. Requests that have already arrived are treated as anonymous."""
-        self._unbind_user()
+        self.log_out()
         self._connection.close(because)
 
     def _bind_user(self, method: str) -> Principal | None:
-        """Associates the connection with its user. This check runs before all others, so an unauthenticated caller learns nothing, not even
-        which groups exist.
-        """
         if not self._connection.is_open:
             raise Unavailable(self._connection.closed_because)
-        control = self._control
-        if control.is_required:
-            principal = control.authorize(self._request(method), ANY_USER)
-        else:
-            principal = control.principal(self.login.user) if control.knows_users else None
-        if principal is not None:
-            limit = principal.user.connections_max or control.connections_max
-            if principal.connection_count >= limit:
-                raise Overloaded(f"user {principal.name} has reached the limit of {limit} connections to this node")
-            principal.connection_count += 1
-            self.principal, self.owner = principal, principal.owner
-        return principal
-
-    def _unbind_user(self) -> None:
-        if self.principal is not None:
-            self.principal.connection_count -= 1
-        self.principal, self.login = None, Login()
-
-    def _request(self, method: str) -> Request:
-        return Request(self.login.user, self._address, method)
+        return super()._bind_user(method)
 
     def _end_without_user(self) -> None:
         if self.principal is None and self._control.is_required:
             self._connection.close(f"the client did not log in within {LOGIN_S_MAX:g} s")
-
-    def _on_closed(self) -> None:
-        self._timer.cancel()
-        self._unbind_user()
 
 
 def _reason(user: str, principal: Principal | None, need: Permission) -> str:

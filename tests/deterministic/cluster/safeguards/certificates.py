@@ -32,7 +32,7 @@ class _SimulatedTls(NodeTls):
         self.is_required, self.problem, self._users_authorities = True, "", {}
 
     def contexts(self):
-        return Contexts(None, None, None, Certificate.decode(_fields(self._uri)), frozenset(), {"certificate": 2**32})
+        return Contexts(None, None, None, {}, Certificate.decode(_fields(self._uri)), frozenset(), {"certificate": 2**32})
 
     async def connect(self, peer, make_protocol, addresses):
         return await connect(make_protocol, addresses)

@@ -54,6 +54,8 @@ def test_no_command_breaks_the_accounts_a_refused_one_changes_nothing_and_a_snap
     values = [*grants, [], ["a"], ["b"], [1], [[]], [b"a"], None, 3, -1, b"", b"x" * 32, b"y" * 32, b"z" * 32, b"p" * 48, {}, "a"]
     for _ in range(8_000):
         command = [rng.choice(list(Change)), rng.choice(["a", "b", "node:n1", 1]), *rng.sample(values, rng.choice([0, 1, 1, 1, 1, 2]))]
+        if command[0] == Change.ADD_SIGNING_KEY and rng.random() < 0.5:
+            command[1:] = "", rng.choice([b"x" * 32, b"x", None]), rng.choice([1, 2, None]), rng.choice([0, 1, 2, "a"])
         before, copy = image(accounts), Accounts()
         assert "xxxx" not in describe(packb(command))
         if apply(accounts, command):
@@ -62,6 +64,7 @@ def test_no_command_breaks_the_accounts_a_refused_one_changes_nothing_and_a_snap
         done.add(command[0])
         list(copy.restore([image(accounts)[:5], image(accounts)[5:]]))
         assert (accounts.users, accounts.roles, accounts.users_by_token) == (copy.users, copy.roles, copy.users_by_token)
+        assert accounts.signing_keys == copy.signing_keys
         assert all(name != "node:n1" and set(user.roles) <= accounts.roles.keys() for name, user in accounts.users.items())
         assert b"xxxx" not in accounts.query(b"")
 
