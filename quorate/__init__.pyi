@@ -27,6 +27,7 @@ from .cluster.kv_api.results import (
     FutureRevision as FutureRevision,
     GetResult as GetResult,
     KeyLocked as KeyLocked,
+    KeyNotFound as KeyNotFound,
     KeyValue as KeyValue,
     LeaseExists as LeaseExists,
     LeaseInfo as LeaseInfo,

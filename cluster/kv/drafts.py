@@ -7,12 +7,12 @@ discarded.
 from collections.abc import Callable, Sequence
 from itertools import islice
 
+from quorate.cluster.kv.comparisons import checked_condition
 from quorate.cluster.kv.encoding import PartialResult, get_result, pack_pair, pack_pairs, range_result, result_of
 from quorate.cluster.kv.queues import Queues
 from quorate.cluster.kv.store import Overlay, Store, fields, make_record, pack
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.codes import LEASE_NOT_FOUND, LIMIT_REACHED, TOO_LARGE
-from quorate.cluster.kv_api.commands import Relation, Target
 from quorate.cluster.kv_api.limits import (
     DELETED_KEYS_MAX,
     LEASE_KEYS_MAX,
@@ -116,13 +116,14 @@ class Draft:
         return self._delete(keys, flags, more=len(keys) < total)
 
     def _delete(self, keys: list[bytes], flags: int, *, more: bool = False) -> PartialResult:
-        found: list[bytes] = []
+        found: list[tuple[bytes, bytes]] = []
         deleted = 0
         for key in keys:
             if flags & codes.PREVIOUS and (old := self.record(key)) is not None:
-                found.append(pack_pair(key, old))
+                found.append((key, old))
             deleted += self.delete(key)
-        return self._count_result((5, pack(deleted) + pack(more) + pack_pairs(found)))
+        self._check_result_size(sum([len(record) for _, record in found]))  # Refuse before the records are copied.
+        return self._count_result((5, pack(deleted) + pack(more) + pack_pairs([pack_pair(key, old) for key, old in found])))
 
     def _within(self, start: bytes, end: bytes) -> Overlay:
         if not self.changes:
@@ -141,14 +142,16 @@ class Draft:
             raise Refusal(LIMIT_REACHED, StoredMessage.LEASE_FULL.format(id=id, limit=LEASE_KEYS_MAX), LEASE_KEYS_MAX)
 
     def _count_result(self, partial: PartialResult) -> PartialResult:
-        """Adds a result to the size of a transaction's response, and checks that the response is still within the size limit. The first
-        result is accepted regardless of its size.
-        """
+        """Adds a result to the size of a transaction's response."""
         size = len(partial[1])
-        if self._result_bytes and self._result_bytes + size > RANGE_BYTES_MAX:
-            raise Refusal(TOO_LARGE, StoredMessage.RESULTS_TOO_LARGE.format(limit=RANGE_BYTES_MAX), RANGE_BYTES_MAX)
+        self._check_result_size(size)
         self._result_bytes += size
         return partial
+
+    def _check_result_size(self, size: int) -> None:
+        """Checks that the response has room for another result. The first result is accepted regardless of its size."""
+        if self._result_bytes and self._result_bytes + size > RANGE_BYTES_MAX:
+            raise Refusal(TOO_LARGE, StoredMessage.RESULTS_TOO_LARGE.format(limit=RANGE_BYTES_MAX), RANGE_BYTES_MAX)
 
 
 _STEPS: dict[tuple[object, int], Callable[..., PartialResult]] = {
@@ -176,9 +179,10 @@ def transact(store: Store, queues: Queues | None, comparisons: object, then: obj
     count = len(comparisons) + len(then) + len(otherwise)
     if count > TXN_OPERATIONS_MAX:
         raise Refusal(TOO_LARGE, StoredMessage.TOO_MANY_OPERATIONS.format(count=count, limit=TXN_OPERATIONS_MAX), TXN_OPERATIONS_MAX)
-    # Evaluate every comparison, so that a malformed one is an error regardless of the results of the others.
-    outcomes = [_evaluate(store, comparison) for comparison in comparisons]
-    succeeded = all(outcomes)
+    # Validate every comparison first, so that a malformed one is an error regardless of the results of the others.
+    succeeded = True
+    for condition in [checked_condition(comparison, allows_range=False) for comparison in comparisons]:
+        succeeded = succeeded and condition.holds(store.records.get(condition.start))
     draft = Draft(store, queues)
     operations = then if succeeded else otherwise
     partials = [(operation[0], draft.run(operation)) for operation in operations if _is_operation(operation)]
@@ -216,35 +220,3 @@ def _is_operation(operation: object) -> bool:
     if type(operation) is not list or not operation or type(operation[0]) is not int:
         raise bad_request(StoredMessage.OPERATION_NOT_AN_ARRAY.format())
     return True
-
-
-def _evaluate(store: Store, comparison: object) -> bool:
-    match comparison:
-        case [int(target), key, int(relation), (bytes() | int()) as operand] if target in _TARGETS and relation in _RELATIONS:
-            record = store.records.get(checked_key(key))
-        case _:
-            raise bad_request(StoredMessage.INVALID_COMPARISON.format())
-    if (target == Target.VALUE) != isinstance(operand, bytes):
-        raise bad_request(StoredMessage.INVALID_OPERAND.format())
-    if target == Target.VALUE and record is None:
-        return relation == Relation.NOT_EQUAL
-    held = _target(record, target)
-    match relation:
-        case Relation.EQUAL:
-            return held == operand
-        case Relation.NOT_EQUAL:
-            return held != operand
-        case Relation.LESS:
-            return held < operand  # type: ignore[operator]
-        case _:
-            return held > operand  # type: ignore[operator]
-
-
-def _target(record: bytes | None, target: int) -> bytes | int:
-    """Returns the attribute of a key that a comparison tests, such as the key's version. Returns a zero value if the key does not exist."""
-    value, created, modified, version, lease = (b"", 0, 0, 0, 0) if record is None else fields(record)
-    return (value, version, created, modified, lease)[target]
-
-
-_TARGETS = frozenset(Target)
-_RELATIONS = frozenset(Relation)

@@ -3,7 +3,7 @@
 from itertools import islice
 
 from quorate.cluster.kv.records import SHARD_MASK
-from quorate.cluster.kv.store import HAS_LEASE, Overlay, Store, fields, pack, packer
+from quorate.cluster.kv.store import Overlay, Store, pack, packer, without_value
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.codes import OK
 from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
@@ -61,15 +61,9 @@ def range_result(store: Store, start: bytes, end: bytes, limit: int, flags: int,
     for key in islice(store.keys(start, end, overlay, descending=bool(flags & codes.DESCENDING)), count_max):
         record = overlay[key] if overlay and key in overlay else shards[hash(key) & SHARD_MASK][key]
         assert record is not None, key
-        part = _PAIR + pack(key) + (_without_value(record) if keys_only else record)
+        part = _PAIR + pack(key) + (without_value(record) if keys_only else record)
         size += len(part)
         if size > RANGE_BYTES_MAX and parts:
             break
         parts.append(part)
     return 5, pack(total) + pack(len(parts) < total) + pack_pairs(parts)
-
-
-def _without_value(record: bytes) -> bytes:
-    _, *rest = fields(record)
-    stripped: bytes = pack((b"", *rest) if record[0] == HAS_LEASE else (b"", *rest[:3]))
-    return stripped

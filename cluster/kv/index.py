@@ -37,6 +37,10 @@ class KeyIndex:
     def __len__(self) -> int:
         return self._count
 
+    def __contains__(self, key: bytes) -> bool:
+        at, position = self._find(key)
+        return at < len(self._chunks) and self._chunks[at][position] == key
+
     def add(self, key: bytes) -> None:
         """Adds a key, which must not be in the index."""
         at = bisect_left(self._lasts, key)
@@ -104,6 +108,13 @@ class KeyIndex:
         """Returns an immutable view of the current chunks. It copies only one pointer per chunk."""
         self._shared = bytearray(b"\1") * len(self._chunks)
         return self._chunks.copy()
+
+    def frozen(self) -> "KeyIndex":
+        """Returns a copy of the index that shares the current chunks."""
+        copy = KeyIndex()
+        copy._chunks, copy._lasts, copy._count = self.freeze(), self._lasts.copy(), self._count
+        copy._shared = self._shared.copy()
+        return copy
 
     def free(self) -> Iterator[None]:
         """Frees the chunks one at a time, yielding after each. The index cannot be used afterwards."""

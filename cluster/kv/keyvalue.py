@@ -15,6 +15,7 @@ from msgpack import unpackb
 from quorate.cluster.kv import queues
 from quorate.cluster.kv.drafts import Draft, swap, transact
 from quorate.cluster.kv.encoding import get_result, range_result, result_of
+from quorate.cluster.kv.extended import select, transact_extended
 from quorate.cluster.kv.history import History, HistoryLimits, Segment
 from quorate.cluster.kv.leases import Deadlines, Lease, Leases
 from quorate.cluster.kv.locks import Rules
@@ -23,8 +24,8 @@ from quorate.cluster.kv.records import SHARD_MASK
 from quorate.cluster.kv.snapshot import encoder, renumbered, restored, revision_in
 from quorate.cluster.kv.store import Store, pack
 from quorate.cluster.kv_api import codes
-from quorate.cluster.kv_api.codes import COMPACTED, FUTURE_REVISION, LEASE_EXISTS, LEASE_NOT_FOUND, LIMIT_REACHED, OK
-from quorate.cluster.kv_api.commands import encode, limit_history
+from quorate.cluster.kv_api.codes import LEASE_EXISTS, LEASE_NOT_FOUND, LIMIT_REACHED, OK
+from quorate.cluster.kv_api.commands import encode, is_transaction, limit_history, transactions_in
 from quorate.cluster.kv_api.limits import (
     CHOSEN_LEASE_ID_MAX,
     CHOSEN_LEASE_ID_MIN,
@@ -39,6 +40,7 @@ from quorate.cluster.kv_api.limits import (
     VALUE_BYTES_MAX,
     Refusal,
     bad_request,
+    check_readable,
     checked_bound,
     checked_key,
     checked_number,
@@ -55,6 +57,8 @@ _BATCHED_HEADS = frozenset(bytes((header, code)) for header in range(0x91, 0xA0)
 """The first two bytes of the commands that can share a log entry: an array header and an operation code. A lease grant is not among them,
 because the index of its entry identifies the lease.
 """
+_EXTENDED_BATCHED_HEADS = _BATCHED_HEADS | {bytes((0x94, codes.EXTENDED_TXN))}
+"""The same for a log whose command version allows extended transactions."""
 _BRANCH_HEADS = frozenset((bytes((0x96, codes.PREPARE)), bytes((0x94, codes.FINISH))))
 """The first two bytes of the PREPARE and FINISH commands that have the right number of arguments."""
 
@@ -145,7 +149,8 @@ class KeyValueMachine:
             return refusal.result
 
     def can_batch(self, commands: list[bytes]) -> bool:
-        return _BATCHED_HEADS.issuperset([command[:2] for command in commands])
+        is_extended = self.version is None or self.version >= codes.VERSIONS[codes.EXTENDED_TXN]
+        return (_EXTENDED_BATCHED_HEADS if is_extended else _BATCHED_HEADS).issuperset([command[:2] for command in commands])
 
     def apply_at_once(self, commands: list[bytes]) -> list[bytes] | None:
         """Applies the commands if all of them are plain puts that cannot fail, or if all of them prepare or finish branches.
@@ -193,6 +198,8 @@ class KeyValueMachine:
         match operation:
             case [codes.TXN, _, list(then), list(otherwise)]:
                 return any(map(_adds_data, then + otherwise))
+            case [codes.EXTENDED_TXN, *_]:
+                return any(map(_adds_data, _steps_in(operation)))
             case _:
                 return _adds_data(operation)
 
@@ -263,6 +270,8 @@ class KeyValueMachine:
             case [codes.TXN, comparisons, then, otherwise]:
                 has_queues = active_version is None or active_version >= queues.VERSION
                 return transact(self.store, self._queues if has_queues else None, comparisons, then, otherwise)
+            case [codes.EXTENDED_TXN, _, _, _] if introduced_in:  # See LEASE_GRANT_TO for the condition.
+                return transact_extended(self.store, self._queues, command)
             case [codes.PREPARE, id, began, reads, ranges, writes]:
                 result = prepare(self.store, id, began, reads, ranges, writes)
                 if self.on_prepared is not None:
@@ -309,6 +318,8 @@ class KeyValueMachine:
                 start, end = checked_bound(start), checked_bound(end)
                 overlay = store.overlay_at(start, end, self._readable_revision(revision))
                 return result_of(range_result(store, start, end, checked_number(limit, "a limit"), flags, overlay), store.revision)
+            case [codes.SELECT, *_]:
+                return select(store, query)
             case [codes.LEASE, id, with_keys]:
                 lease = self._lease(id)
                 keys = sorted(lease.keys) if with_keys else []
@@ -365,13 +376,14 @@ class KeyValueMachine:
     def _readable_revision(self, revision: object) -> int:
         """Validates that a revision can be read. Revision 0 means the current revision."""
         revision = checked_number(revision, "a revision")
-        store = self.store
-        if revision > store.revision:
-            raise Refusal(FUTURE_REVISION, StoredMessage.FUTURE_REVISION.format(revision=revision, current=store.revision), store.revision)
-        if 0 < revision < store.history.compacted:
-            oldest = store.history.compacted
-            raise Refusal(COMPACTED, StoredMessage.COMPACTED.format(revision=revision, oldest=oldest), oldest)
+        check_readable(revision, self.store.revision, self.store.history.compacted)
         return revision
+
+
+def _steps_in(transaction: object) -> Iterator[object]:
+    """Yields the operations in all branches of an extended transaction, except for the nested transactions themselves."""
+    for _, _, then, otherwise in transactions_in(transaction):
+        yield from (step for step in (*then, *otherwise) if not is_transaction(step))
 
 
 def _adds_data(operation: object) -> bool:
@@ -402,6 +414,8 @@ def is_coordination(command: bytes) -> bool:
             return True
         case [codes.TXN, _, list(then), list(otherwise)]:
             return any(map(_is_transient, then + otherwise))
+        case [codes.EXTENDED_TXN, *_]:
+            return any(map(_is_transient, _steps_in(operation)))
     return False
 
 

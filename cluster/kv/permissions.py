@@ -139,6 +139,8 @@ def _operation_permissions(replica: "Replica", operation: object) -> Iterator[Pe
                 yield Permission.of_key(READ, group, key)
             for step in then + otherwise:
                 yield from _step_permissions(replica, step)
+        case [codes.EXTENDED_TXN, list(), list(), list()]:
+            yield from _extended_permissions(replica, operation)
         case [codes.SWAP, bytes(key), _, _, int(lease)]:
             yield from _write_permissions(group, commands.single(key), codes.PREVIOUS)
             yield from permissions_to_use_lease(replica, lease)
@@ -171,13 +173,37 @@ def _operation_permissions(replica: "Replica", operation: object) -> Iterator[Pe
             yield from _step_permissions(replica, operation)
 
 
+def _extended_permissions(replica: "Replica", transaction: object) -> Iterator[Permission]:
+    """Yields the permissions for every comparison and operation of an extended transaction, at every level."""
+    comparisons: list[object] = []
+    steps: list[object] = []
+    for _, compared, then, otherwise in commands.transactions_in(transaction):
+        comparisons += compared
+        steps += (*then, *otherwise)
+        _check_count(comparisons, steps)
+    steps = [step for step in steps if not commands.is_transaction(step)]
+    if not (comparisons or steps):
+        yield Permission(READ, replica.group, None)
+    for comparison in comparisons:
+        match comparison:
+            case [_, bytes(key), _, _]:
+                yield Permission.of_key(READ, replica.group, key)
+            case [_, bytes(start), bytes(end), _, _]:
+                yield Permission(READ, replica.group, start, end)
+            case _:
+                # The comparison might be in a branch that does not run, so the other permissions must still be checked.
+                yield Permission(READ, replica.group)
+    for step in steps:
+        yield from _step_permissions(replica, step)
+
+
 def _step_permissions(replica: "Replica", step: object) -> Iterator[Permission]:
     """Yields the permissions for an operation that can be used on its own or inside a transaction."""
     group = replica.group
     match step:
         case [codes.GET, bytes(key), *_]:
             yield Permission.of_key(READ, group, key)
-        case [codes.RANGE, bytes(start), bytes(end), *_]:
+        case [codes.RANGE | codes.SELECT, bytes(start), bytes(end), *_]:
             yield Permission(READ, group, start, end)
         case [codes.PUT, bytes(key), _] | [codes.DELETE, bytes(key)]:
             yield Permission.of_key(WRITE, group, key)

@@ -27,6 +27,13 @@ HAS_LEASE = 0x95
 Fields = tuple[bytes, int, int, int, int]
 """An unpacked record: (value, create revision, mod revision, version, lease ID)."""
 
+COPIED_BYTES_MAX = 4_096
+"""The size of a record above which skipping its value is faster than copying it."""
+
+_BIN_8 = 0xC4
+"""The msgpack header of a byte string whose length takes one byte. The next two headers are for lengths of two and four bytes."""
+_EMPTY_VALUE = bytes((_BIN_8, 0))
+
 KEYS_FREED_PER_STEP = 2_000
 """The number of keys that `Store.free` frees in one step. A step takes about 0.3 ms."""
 
@@ -38,6 +45,23 @@ def fields(record: bytes) -> Fields:
     """Unpacks a record."""
     unpacked: Fields = unpackb(record, use_list=False)
     return unpacked if record[0] == HAS_LEASE else (*unpacked[:4], 0)
+
+
+def value_span(record: bytes) -> tuple[int, int]:
+    """Returns the positions in a record at which its value starts and ends."""
+    start = 2 + (1 << (record[1] - _BIN_8))
+    return start, start + int.from_bytes(record[2:start])
+
+
+def without_value(record: bytes) -> bytes:
+    """Returns a copy of a record with an empty value."""
+    _, stop = value_span(record)
+    return record[:1] + _EMPTY_VALUE + record[stop:]
+
+
+def metadata(record: bytes) -> Fields:
+    """Unpacks a record for a caller that does not use the value. A large value is not copied."""
+    return fields(record if len(record) <= COPIED_BYTES_MAX else without_value(record))
 
 
 def lease_of(record: bytes) -> int:

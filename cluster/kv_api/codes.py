@@ -57,11 +57,16 @@ LIMIT_REACHED = 7
 LOCKED = 8
 CHANGED = 9
 ROLLED_BACK = 10
+KEY_NOT_FOUND = 11
 
 PREVIOUS = 1
 """Put and delete flag: include the previous key-value pairs in the result."""
 KEEP_LEASE = 2
 """Put flag: keep the key's current lease."""
+KEEP_VALUE = 4
+"""Put flag in an EXTENDED_TXN: keep the key's current value. The value of the put is used only if the key does not exist."""
+MUST_EXIST = 8
+"""Put flag in an EXTENDED_TXN: refuse the whole transaction with KEY_NOT_FOUND if the key does not exist."""
 
 KEYS_ONLY = 1
 """Range flag: return empty values."""
@@ -75,6 +80,10 @@ precedes all writes in a transaction.
 
 Only the keys that have a lease and a value are considered. The result contains the oldest and the newest of those keys, and `total` is the
 number of such keys. The node is allowed to return a plain range result instead, and always does so before command version 2.
+"""
+AFTER_COMPACTED = 16
+"""SELECT flag: also refuse the oldest readable revision. A compaction at revision R through etcd's API is a compaction at R - 1 here,
+because a watch from R must still work.
 """
 
 

@@ -7,7 +7,7 @@ Ranges are half-open: [start, end). An empty `end` means no upper bound, so ("",
 `prefix(p)` returns the range of all keys that start with p. In a query, revision 0 means the current revision.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 
 from msgpack import Packer
@@ -126,6 +126,16 @@ def get(key: Text, *, revision: int = 0) -> Operation:
     return (GET, to_bytes(key), revision) if revision else (GET, to_bytes(key))
 
 
+class SortTarget(IntEnum):
+    """The attribute by which a SELECT sorts its keys."""
+
+    KEY = 0
+    VERSION = 1
+    CREATE_REVISION = 2
+    MOD_REVISION = 3
+    VALUE = 4
+
+
 def range(
     start: Text = "",
     end: Text = "",
@@ -208,6 +218,31 @@ def transaction(comparisons: list[Comparison], then: list[Operation], otherwise:
     and all changes share one revision.
     """
     return codes.TXN, comparisons, then, otherwise or []
+
+
+def transactions_in(operation: object) -> Iterator[tuple[int, Sequence[object], Sequence[object], Sequence[object]]]:
+    """Yields a transaction and all transactions that are nested in it, each as (depth, comparisons, then, otherwise).
+
+    The outermost transaction has depth 1. Anything that does not have the form of a transaction is skipped.
+    """
+    pending = [(1, operation)]
+    while pending:
+        match pending.pop():
+            case depth, [
+                codes.EXTENDED_TXN | codes.TXN,
+                list() | tuple() as comparisons,
+                list() | tuple() as then,
+                list() | tuple() as otherwise,
+            ]:
+                yield depth, comparisons, then, otherwise
+                pending += [(depth + 1, step) for step in (*then, *otherwise) if is_transaction(step)]
+
+
+def is_transaction(operation: object) -> bool:
+    match operation:
+        case [codes.EXTENDED_TXN | codes.TXN, list() | tuple(), list() | tuple(), list() | tuple()]:
+            return True
+    return False
 
 
 # Leases

@@ -17,6 +17,7 @@ _ERRORS: dict[int, type[QuorateError]] = {
     codes.LEASE_NOT_FOUND: LeaseNotFound,
     codes.LEASE_EXISTS: results.LeaseExists,
     codes.LIMIT_REACHED: results.LimitReached,
+    codes.KEY_NOT_FOUND: results.KeyNotFound,
     codes.CHANGED: results.KeyChanged,
 }
 
@@ -112,16 +113,21 @@ def decode_swap(data: bytes) -> results.SwapResult:
 
 
 def decode_transaction(data: bytes) -> TxnResult:
-    _, succeeded, revision, nested, *_ = _array(data)
+    return _transaction(*_array(data))
+
+
+def _transaction(_: int, succeeded: bool, revision: int, nested: tuple[Any, ...], *__: object) -> TxnResult:
     return TxnResult(succeeded, revision, tuple([_NESTED[each[0]](*each[1]) for each in nested]))
 
 
-_NESTED: dict[int, Callable[..., PutResult | DeleteResult | GetResult | RangeResult]] = {
+_NESTED: dict[int, Callable[..., PutResult | DeleteResult | GetResult | RangeResult | TxnResult]] = {
     codes.PUT: _put,
     codes.DELETE: _delete,
     codes.DELETE_RANGE: _delete,
     codes.GET: _get,
     codes.RANGE: _range,
+    codes.SELECT: _range,
+    codes.EXTENDED_TXN: _transaction,
 }
 
 

@@ -11,7 +11,7 @@ these results in snapshots, so the messages of rejected commands must also stay 
 from msgpack import unpackb
 from msgpack.exceptions import UnpackException
 
-from quorate.cluster.kv_api.codes import BAD_REQUEST, TOO_LARGE, refusal
+from quorate.cluster.kv_api.codes import BAD_REQUEST, COMPACTED, FUTURE_REVISION, TOO_LARGE, refusal
 from quorate.cluster.wire.stored_messages import StoredMessage
 
 KEY_BYTES_MAX = 4_096
@@ -30,6 +30,35 @@ LARGE_VALUES_VERSION = 3
 TXN_OPERATIONS_MAX = 512
 """The maximum total number of comparisons and operations in a transaction, including both the `then` and the `otherwise` operations. It is
 limited because a transaction blocks every replica while it runs.
+"""
+
+TXN_DEPTH_MAX = 32
+"""The maximum number of levels of nested transactions, including the outermost one. They are executed and decoded recursively."""
+
+SCANNED_KEYS_MAX = 10_000
+"""The maximum total number of keys that the range comparisons and selections of an extended transaction, or one SELECT query, can examine.
+Examining this many keys takes about 20 ms. A comparison, a filter and a sort examine the whole range, regardless of a limit.
+"""
+
+SORTED_BYTES_PER_KEY = 16_384
+"""Sorting by value copies the values, so this many bytes of a value count as one more key against SCANNED_KEYS_MAX."""
+
+SCANNED_CHANGES_MAX = 100_000
+"""The maximum number of changes since the oldest revision that an extended transaction or a SELECT query reads. The history is scanned once
+for the whole request, which takes 15 to 40 ms at this limit.
+"""
+
+EXTENDED_RESULT_BYTES_MAX = 7 * 524_288
+"""The maximum total size of the results of an extended transaction or a SELECT query. Two of the largest values fit, and the response still
+fits in a client's frame of 4 MiB.
+"""
+
+PAIR_OVERHEAD_BYTES = 48
+"""The size that each selected key counts in addition to its key and record. It covers the encoding, and the metadata without a value."""
+
+KEPT_BYTES_MAX = 16 * 1_048_576
+"""The maximum total size of the values that the puts of one transaction keep. Each is copied into a new record, although it is not part of
+the command, so the size of the command does not limit them.
 """
 
 DELETED_KEYS_MAX = 10_000
@@ -165,3 +194,11 @@ def checked_number(number: object, name: str) -> int:
     if type(number) is not int or not 0 <= number <= INTEGER_MAX:
         raise bad_request(StoredMessage.INVALID_NUMBER.format(name=name))
     return number
+
+
+def check_readable(revision: int, current: int, oldest: int) -> None:
+    """Rejects a read at a revision outside [oldest, current]. Revision 0 means the current revision."""
+    if revision > current:
+        raise Refusal(FUTURE_REVISION, StoredMessage.FUTURE_REVISION.format(revision=revision, current=current), current)
+    if 0 < revision < oldest:
+        raise Refusal(COMPACTED, StoredMessage.COMPACTED.format(revision=revision, oldest=oldest), oldest)

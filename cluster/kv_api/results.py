@@ -14,6 +14,10 @@ class LeaseExists(QuorateError):
     """A lease with this ID already exists. Choose another ID, or let the cluster assign one."""
 
 
+class KeyNotFound(QuorateError):
+    """A put with `must_exist` found that its key does not exist. Nothing was written."""
+
+
 class LimitReached(QuorateError):
     """The store has reached its limit for this kind of object. Remove some existing objects before adding more."""
 
@@ -116,7 +120,7 @@ class TxnResult(NamedTuple):
     """True if the `then` operations ran, and false if the `otherwise` operations ran."""
     revision: int
     """The store revision after the transaction."""
-    results: tuple[PutResult | DeleteResult | GetResult | RangeResult, ...]
+    results: tuple["PutResult | DeleteResult | GetResult | RangeResult | TxnResult", ...]
     """The result of each operation that ran, in order."""
 
 

@@ -119,6 +119,17 @@ class StoredMessage(Enum):
         "the expected state in a compare-and-swap must be a value, a mod revision, or nil for a key that does not exist",
     )
 
+    # Extended transactions and selections
+    KEY_NOT_FOUND = "the key {key!r:.80} does not exist, but a put requires it to exist; nothing was written"
+    NESTED_TOO_DEEPLY = "transactions can be nested at most {limit} levels deep"
+    INVALID_SELECTION = "a selection must consist of a range, a limit, a revision, flags, a sort target from 0 to 4, and four filters"
+    SELECTION_TOO_LARGE = "the results exceed {limit} bytes; set a limit, or read less data in one request"
+    SCAN_TOO_LARGE = (
+        "one request can compare, filter, sort or return at most {keys} keys, and can look back at most {changes} changes; "
+        "use smaller ranges or a newer revision"
+    )
+    KEPT_VALUES_TOO_LARGE = "the puts of one transaction can keep at most {limit} bytes of values; use several transactions"
+
     # Branches of distributed transactions
     INVALID_BRANCH_ID = ("the id of a branch is text of 1 to {limit} characters", "a branch ID must be a string of 1 to {limit} characters")
     INVALID_BRANCH = (

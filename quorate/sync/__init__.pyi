@@ -63,6 +63,7 @@ from quorate import (
     JobLost as JobLost,
     Ketama as Ketama,
     KeyLocked as KeyLocked,
+    KeyNotFound as KeyNotFound,
     KeyValue as KeyValue,
     Leadership as Leadership,
     LeadershipEnded as LeadershipEnded,
