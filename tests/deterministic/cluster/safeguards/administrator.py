@@ -46,7 +46,8 @@ class Administrator:
         rng, now = self._rng, self.versions[-1]
         await asyncio.sleep(rng.uniform(0, 0.2))
         user, role = rng.choice(USERS), rng.choice(ROLES)
-        match change := rng.choice([each for each in Change if each not in (Change.SET_PASSWORD, Change.LIMIT, Change.REMOVE_ROLE)]):
+        not_modelled = Change.SET_PASSWORD, Change.LIMIT, Change.REMOVE_ROLE, Change.ADD_SIGNING_KEY
+        match change := rng.choice([each for each in Change if each not in not_modelled]):
             case _ if user not in now.roles:
                 await self._add(user)
             case Change.REMOVE_USER | Change.RETIRE_TOKEN:
