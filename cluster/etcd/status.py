@@ -6,6 +6,9 @@ gets the nearest code.
 
 from enum import IntEnum
 
+from quorate import errors
+from quorate.cluster.kv_api import results
+
 
 class Code(IntEnum):
     """A gRPC status code."""
@@ -67,13 +70,40 @@ AUTH_FAILED = Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid
 INVALID_TOKEN = Code.UNAUTHENTICATED, "etcdserver: invalid auth token"
 PERMISSION_DENIED = Code.PERMISSION_DENIED, "etcdserver: permission denied"
 
-_MEMBERS, _USERS, _ROLES = "use `quorate member`", "use `quorate user`", "use `quorate role`"
+_RECOGNIZED: dict[type[errors.QuorateError], tuple[Code, str]] = {
+    errors.Compacted: COMPACTED,
+    errors.Forbidden: PERMISSION_DENIED,
+    errors.LeaseNotFound: LEASE_NOT_FOUND,
+    errors.NotLeader: NO_LEADER,
+    errors.Overloaded: TOO_MANY_REQUESTS,
+    errors.Superseded: NO_LEADER,
+    errors.Unavailable: NO_LEADER,
+    results.FutureRevision: FUTURE_REVISION,
+    results.KeyNotFound: KEY_NOT_FOUND,
+    results.LeaseExists: LEASE_EXISTS,
+    results.LimitReached: TOO_MANY_REQUESTS,
+}
+
+
+def from_error(error: errors.QuorateError) -> RpcError:
+    """Returns the status that an etcd client expects for one of Quorate's errors."""
+    if not error.definite:
+        return RpcError(*TIMED_OUT)
+    if isinstance(error, errors.Overloaded) and (error.is_over_quota or "low_on_disk" in error.details):
+        return RpcError(*NO_SPACE)
+    for kind, status in _RECOGNIZED.items():
+        if isinstance(error, kind):
+            return RpcError(*status)
+    # A limit that etcd does not have keeps its own message, which names the limit.
+    return RpcError(Code.ABORTED if isinstance(error, errors.Refused) else Code.INVALID_ARGUMENT, error.message)
+
+
 _ALTERNATIVES = {
     "snapshot": "use `quorate backup`",
-    "hash": "use `quorate digest`",
-    "member": _MEMBERS,
-    "user": _USERS,
-    "role": _ROLES,
+    "hash": "use `quorate backup create` and `quorate backup verify`",
+    "member": "use `quorate member`",
+    "user": "use `quorate user`",
+    "role": "use `quorate role`",
     "auth": "set access.mode in the configuration of the nodes",
 }
 """What to use instead of an unsupported method, keyed by a word in the method's path. The first match applies."""

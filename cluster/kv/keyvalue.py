@@ -62,6 +62,9 @@ _EXTENDED_BATCHED_HEADS = _BATCHED_HEADS | {bytes((0x94, codes.EXTENDED_TXN))}
 _BRANCH_HEADS = frozenset((bytes((0x96, codes.PREPARE)), bytes((0x94, codes.FINISH))))
 """The first two bytes of the PREPARE and FINISH commands that have the right number of arguments."""
 
+LEASE_ID_STEP = 1 << 40
+"""The distance to the next candidate if an automatic lease ID is taken. The log never grows this far, so the ID is not assigned again."""
+
 KEY_OVERHEAD_BYTES, LEASE_OVERHEAD_BYTES, LEASED_KEY_OVERHEAD_BYTES = 150, 600, 70
 """Memory overheads in bytes: per key (in addition to the key and its record), per lease, and per key that is attached to a lease."""
 
@@ -291,6 +294,12 @@ class KeyValueMachine:
             # such a command with an error result, so this release must reject it too.
             case [codes.LEASE_GRANT_TO, ttl_ms, id, bytes(owner)] if introduced_in:
                 return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner)
+            case [codes.LEASE_GRANT_WITH_ID, ttl_ms, int(id), bytes(owner)] if introduced_in and id > 0:
+                return self._grant(entry.index, checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id"), owner, id_min=1)
+            case [codes.EMPTY_REVISION] if introduced_in:
+                if self.store.revision == self.store.history.compacted:
+                    self.store.revision += 1
+                return _packed(OK, self.store.revision)
             case [codes.LEASE_REVOKE, id]:
                 return self._end(self._lease(id))
             case [codes.LEASE_EXPIRE, id, granted, term]:
@@ -338,18 +347,21 @@ class KeyValueMachine:
             case _:
                 raise bad_request("invalid query: unknown operation, or the wrong number or types of arguments")
 
-    def _grant(self, index: int, ttl_ms: int, id: int, owner: bytes = b"") -> bytes:
+    def _grant(self, index: int, ttl_ms: int, id: int, owner: bytes = b"", *, id_min: int = CHOSEN_LEASE_ID_MIN) -> bytes:
         leases = self.store.leases
         if not LEASE_TTL_MS_MIN <= ttl_ms <= LEASE_TTL_MS_MAX:
             raise bad_request(StoredMessage.INVALID_TTL.format(low=LEASE_TTL_MS_MIN, high=LEASE_TTL_MS_MAX))
-        if id and not CHOSEN_LEASE_ID_MIN <= id <= CHOSEN_LEASE_ID_MAX:
+        if id and not id_min <= id <= CHOSEN_LEASE_ID_MAX:
             raise bad_request(StoredMessage.INVALID_LEASE_ID.format(low=CHOSEN_LEASE_ID_MIN))
         if leases.get(id) is not None:
             raise Refusal(LEASE_EXISTS, StoredMessage.LEASE_EXISTS.format(id=id), id)
         if len(leases) >= LEASES_MAX:
             raise Refusal(LIMIT_REACHED, StoredMessage.LIMIT_REACHED.format(limit=LEASES_MAX, kind="lease"), LEASES_MAX)
         assert id or index < CHOSEN_LEASE_ID_MIN, index
-        lease = Lease(id or index, ttl_ms, index, owner)
+        id = id or index
+        while leases.get(id) is not None:  # An etcd client has chosen this log index as the ID of its lease.
+            id += LEASE_ID_STEP
+        lease = Lease(id, ttl_ms, index, owner)
         leases.add(lease)
         return _packed(OK, lease.id, ttl_ms)
 
@@ -393,7 +405,7 @@ def _adds_data(operation: object) -> bool:
         case [codes.PREPARE, _, _, _, _, list(writes)]:
             return any(type(write) is not list or write[1:2] != [None] for write in writes)
         case [number, *_]:
-            return number in (codes.PUT, codes.LEASE_GRANT, codes.LEASE_GRANT_TO, codes.PREPARE)
+            return number in (codes.PUT, codes.LEASE_GRANT, codes.LEASE_GRANT_TO, codes.LEASE_GRANT_WITH_ID, codes.PREPARE)
         case _:
             return True
 
@@ -410,7 +422,7 @@ def is_coordination(command: bytes) -> bool:
     except MALFORMED:
         return False
     match operation:
-        case [codes.LEASE_GRANT | codes.LEASE_GRANT_TO, *_]:
+        case [codes.LEASE_GRANT | codes.LEASE_GRANT_TO | codes.LEASE_GRANT_WITH_ID, *_]:
             return True
         case [codes.TXN, _, list(then), list(otherwise)]:
             return any(map(_is_transient, then + otherwise))

@@ -19,6 +19,7 @@ from quorate.cluster.kv.leases import Renewal
 from quorate.cluster.kv.permissions import claim, permissions_to_use_lease, redacted, required_permissions, restricted, written_key
 from quorate.cluster.kv.settings import MIB, KeyValueSettings
 from quorate.cluster.kv.watch_rpc import PROGRESS_S, GroupWatches, machine_of, parse_watch_request
+from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import compact, encode
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replicated_log import Consistency
@@ -75,6 +76,7 @@ class KeyValueService(Service):
     def methods(self) -> Mapping[str, Method]:
         return {
             "keep_alive": Method(self._keep_alive, (str, int), lambda group, id: permissions_to_use_lease(self.node.replica(group), id)),
+            "lease_remaining": Method(self._lease_remaining, (str, int), self._needs_to_read_lease),
             "watch": Method(
                 self._watch,
                 (str, int, bytes),
@@ -148,10 +150,19 @@ class KeyValueService(Service):
             self.node.start(_free(segments))
 
     def _keep_alive(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
+        self._keep_alives_of(group).keep_alive(connection, id, lease)
+
+    def _lease_remaining(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
+        self._keep_alives_of(group).remaining(connection, id, lease)
+
+    def _needs_to_read_lease(self, group: str, lease: int) -> Iterable[Permission]:
+        return required_permissions(self.node.replica(group), encode(commands.lease(lease)))
+
+    def _keep_alives_of(self, group: str) -> "KeepAlives":
         keep_alives = self._keep_alives.get(group)
         if keep_alives is None:
             keep_alives = self._keep_alives[group] = KeepAlives(self.node.replica(group), self.node.clock)
-        keep_alives.keep_alive(connection, id, lease)
+        return keep_alives
 
     def _watch(self, connection: ServerConnection, id: int, group: str, watch_id: int, request: bytes) -> None:
         self._watches(group).watch(connection, id, watch_id, request)
@@ -214,6 +225,18 @@ class KeepAlives:
                 raise replica.not_leader()
             case Renewal.RENEWED | Renewal.NOT_FOUND:
                 replica.read_for(connection, id, lambda: self._ttl_ms(lease), Consistency.LINEARIZABLE)
+
+    def remaining(self, connection: ServerConnection, id: int, lease: int) -> None:
+        """Responds with the time in ms until a lease expires. Only the leader knows it."""
+        replica = self._replica
+
+        def remaining_ms() -> int:
+            if not replica.serving:
+                raise replica.not_leader()
+            self._ttl_ms(lease)
+            return self._machine.deadlines.remaining_ms(lease, self._clock.now_ms(), replica.applier.term)
+
+        replica.read_for(connection, id, remaining_ms, Consistency.LINEARIZABLE)
 
     def _ttl_ms(self, lease: int) -> int:
         found = self._machine.leases.get(lease)

@@ -137,8 +137,9 @@ class Deadlines:
         self._known[id] = (lease.granted, now_ms + lease.ttl_ms)
         return Renewal.RENEWED
 
-    def remaining_ms(self, id: int, now_ms: int) -> int:
-        """Returns the approximate remaining lifetime of a lease, for display. Returns 0 if this node does not track its deadline."""
+    def remaining_ms(self, id: int, now_ms: int, term: int) -> int:
+        """Returns the remaining lifetime of a lease on the leader of `term`, or 0 if the lease does not exist."""
+        self._observe(now_ms, max(term, self._term))
         lease, known = self._leases.get(id), self._known.get(id)
         if lease is None or known is None or known[0] != lease.granted:
             return 0

@@ -66,10 +66,15 @@ def claim(replica: "Replica", encoded: bytes, owner: bytes) -> bytes | None:
     with suppress(*MALFORMED):
         match unpackb(encoded):
             case [codes.LEASE_GRANT, ttl_ms, id] if (machine.version or 0) >= codes.VERSIONS[codes.LEASE_GRANT_TO]:
-                if machine.leases.counts[owner] >= LEASES_PER_USER_MAX:
-                    raise Overloaded(f"this user has reached the limit of {LEASES_PER_USER_MAX} leases per group")
+                check_lease_count(machine, owner)
                 return commands.encode(commands.lease_grant_to(owner, ttl_ms, id=id))
     return None
+
+
+def check_lease_count(machine: KeyValueMachine, owner: bytes) -> None:
+    """Raises Overloaded if the user may not have another lease."""
+    if machine.leases.counts[owner] >= LEASES_PER_USER_MAX:
+        raise Overloaded(f"this user has reached the limit of {LEASES_PER_USER_MAX} leases per group")
 
 
 def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Callable[[], bytes]:
@@ -146,7 +151,7 @@ def _operation_permissions(replica: "Replica", operation: object) -> Iterator[Pe
             yield from permissions_to_use_lease(replica, lease)
         case [codes.LEASE_GRANT, *_]:
             yield Permission(WRITE, group, None)
-        case [codes.LEASE_GRANT_TO, *_]:
+        case [codes.LEASE_GRANT_TO | codes.LEASE_GRANT_WITH_ID | codes.EMPTY_REVISION, *_]:
             yield Permission(Verb.ADMINISTER)
         case [codes.LEASE_REVOKE | codes.LEASE_EXPIRE | codes.LEASE as number, int(id), *_]:
             yield from _lease_key_permissions(_lease(replica, id), READ if number == codes.LEASE else WRITE, group)

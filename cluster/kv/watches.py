@@ -188,8 +188,12 @@ class WatchHub:
         """
         self._progress_revision = revision = self._seen
         self._unreported_count = self._unreported_bytes = 0
-        self._searches.clear()
+        self.release_searches()
         self._idle.update((watcher, None) for watcher in self._watchers if watcher.synced and watcher.reported < revision)
+
+    def release_searches(self) -> None:
+        """Frees the search indexes, which keep evicted history in memory. A caller that never reports progress must call it regularly."""
+        self._searches.clear()
 
     def _fan_out(self) -> None:
         """Delivers new changes to the watchers that have caught up."""

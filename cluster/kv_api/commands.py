@@ -263,6 +263,11 @@ def lease_grant_to(owner: bytes, ttl_ms: int, *, id: int) -> Operation:
     return codes.LEASE_GRANT_TO, ttl_ms, id, owner
 
 
+def lease_grant_with_id(ttl_ms: int, id: int, owner: bytes = b"") -> Operation:
+    """Returns a command that grants a lease with any positive ID, as etcd does. Only administrators may propose it."""
+    return codes.LEASE_GRANT_WITH_ID, ttl_ms, id, owner
+
+
 def lease_revoke(id: int) -> Operation:
     """Returns a command that revokes a lease and deletes its keys in one revision. The result is a LeaseRevoked."""
     return codes.LEASE_REVOKE, id
@@ -337,6 +342,15 @@ def limit_history(changes_max: int, bytes_max: int) -> Operation:
     The leader proposes this command to make the limits equal to its `services.keyvalue` settings, so limits from a client do not last.
     """
     return codes.LIMIT_HISTORY, changes_max, bytes_max
+
+
+def empty_revision() -> Operation:
+    """Returns a command that creates a revision without changes if the store has no revision after the compacted one.
+
+    That is the case in a new store, in a restored one, and after a compaction at the current revision. etcd's clients cannot work with such
+    a store, because they expect to be able to watch from the revision that they have read. The result is a PutResult.
+    """
+    return (codes.EMPTY_REVISION,)
 
 
 def stats() -> Operation:

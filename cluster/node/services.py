@@ -36,6 +36,7 @@ MACHINES = "quorate.machines"
 """The entry point group for standalone state machines. Each entry point is a function that creates a new state machine."""
 KEYVALUE = EntryPoint("keyvalue", "quorate.cluster.kv.keyvalue_rpc:KeyValueService", ENTRY_POINTS)
 ACCESS = EntryPoint("access", "quorate.cluster.node.access_service:AccessService", ENTRY_POINTS)
+ETCD = EntryPoint("etcd", "quorate.cluster.etcd.service:EtcdService", ENTRY_POINTS)
 """The built-in entry points, as declared in pyproject.toml.
 
 They are repeated here because the package metadata of an older editable installation might not list them.
@@ -92,6 +93,16 @@ class HostingNode(ABC):
     def credentials(self) -> Credentials:
         """The credentials that this node uses as a client of the other nodes. These credentials have all permissions."""
         return Credentials()
+
+    @property
+    def cluster_id(self) -> str:
+        """The ID that distinguishes this cluster from others with the same name. It is empty until the node has joined a cluster."""
+        return ""
+
+    @property
+    def election_timeout_ms(self) -> int:
+        """The setting `timing.election_timeout_ms`."""
+        return 1000
 
     @property
     def uses_tls(self) -> bool:
@@ -441,7 +452,7 @@ class Service:
 @cache
 def installed_services() -> Mapping[str, type[Service]]:
     """Returns all installed services, keyed by name."""
-    points = {point.name: point for point in (KEYVALUE, ACCESS, *entry_points(group=ENTRY_POINTS))}
+    points = {point.name: point for point in (KEYVALUE, ACCESS, ETCD, *entry_points(group=ENTRY_POINTS))}
     return {name: _load(point) for name, point in points.items()}
 
 

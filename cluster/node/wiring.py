@@ -177,10 +177,11 @@ class WiredNode(ServingNode):
 
     @property
     def cluster_id(self) -> str:
-        """The id that distinguishes this cluster from other clusters with the same name, or an empty string if this node has not learned
-        the id yet.
-        """
         return self.opened.directory.cluster_id
+
+    @property
+    def election_timeout_ms(self) -> int:
+        return self.config.timing.election_timeout_ms
 
     @property
     def clock(self) -> SkewedClock:

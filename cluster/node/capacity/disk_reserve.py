@@ -129,5 +129,6 @@ class DiskReserve:
 def _refuse_new_data(replica: Replica, low: str, envelope: bytes) -> None:
     if replica.command_that_adds_data(envelope) is not None:
         raise Overloaded(
-            f"these nodes are low on disk: {low}. New data is refused until space is freed, but deletes still work. See `quorate status`"
+            f"these nodes are low on disk: {low}. New data is refused until space is freed, but deletes still work. See `quorate status`",
+            low_on_disk=low,
         )

@@ -87,7 +87,7 @@ def test_a_renewal_lets_the_ttl_run_anew(world: World) -> None:
         assert world.renew(id, now_ms) is Renewal.RENEWED
         assert world.due(now_ms + 99) == []
 
-    assert world.machine.deadlines.remaining_ms(id, 9_900) == 1_000
+    assert world.machine.deadlines.remaining_ms(id, 9_900, 1) == 1_000
     assert len(world.due(10_900)) == 1
 
 

@@ -1,0 +1,226 @@
+"""Checks what all calls of the etcd port have in common, and passes each call to the handler of its method."""
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from ipaddress import ip_address
+
+from quorate.cluster.etcd import status
+from quorate.cluster.etcd.access import Guard
+from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.group import Group
+from quorate.cluster.etcd.keys import Keys
+from quorate.cluster.etcd.leases import Leases
+from quorate.cluster.etcd.locks import Locks
+from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Members
+from quorate.cluster.etcd.messages import METHODS, Message, pb
+from quorate.cluster.etcd.port import EtcdPort
+from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
+from quorate.cluster.etcd.watches import Watches
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.kv.watch_rpc import machine_of
+from quorate.cluster.kv_api import codes
+from quorate.cluster.node.services import HostingNode, ServicePort
+from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
+from quorate.cluster.wire.tcp import split_address
+from quorate.errors import QuorateError
+from quorate.logs import logger
+
+Handler = Callable[[Call, Message], Work | None]
+"""A function that serves a call. It ends the call, raises an exception, or returns a coroutine that does one of the two."""
+
+CHECK_S = 0.25
+"""The interval at which the port checks whether the group has a leader."""
+LEADERLESS_TIMEOUTS = 3
+"""The number of election timeouts without a leader after which the streams that require a leader are ended, as in etcd."""
+START_S = 10.0
+"""How long a starting node may be unable to serve the port before it logs the reason."""
+ALPN = "http/1.1", "h2"
+"""gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway, which needs HTTP/1.1."""
+PLAINTEXT_RESPONSE = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port requires TLS; use an https:// URL\n"
+
+_COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
+_WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
+_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader"}
+"""The methods that must work without a quorum, and therefore do not wait for the store's first revision."""
+
+
+class EtcdApi:
+    """Serves one key-value group through etcd's API. `address` is the address to advertise, and its host may be a wildcard."""
+
+    def __init__(self, node: HostingNode, group: str, address: str, progress_interval_s: float) -> None:
+        self._node = node
+        self._group_name = group
+        self._address = address
+        self._progress_interval_s = progress_interval_s
+        self._guard = Guard(node, group) if node.access is not None else None
+        self._tasks = Tasks()
+        self._port = EtcdPort(self, is_known_host=self._is_known_host)
+        self._group: Group | None = None
+        self._watches: Watches | None = None
+        self._handlers: Mapping[str, Handler] = {}
+        self._call_counts = dict.fromkeys(METHODS, 0)
+        self._streams: dict[Call, None] = {}
+        """The calls that can last indefinitely. Ended calls are removed at the next check."""
+        self._tasks.start(self._keep_checking())
+
+    def service_port(self) -> ServicePort:
+        return ServicePort(self._port.make_protocol, lambda: self._port.connection_count, self._close, ALPN, PLAINTEXT_RESPONSE)
+
+    async def _close(self) -> None:
+        await self._port.close()
+        await self._tasks.close()
+        if self._group is not None:
+            await self._group.close()
+
+    def url(self) -> str:
+        """Returns the URL at which clients reach this port. A wildcard host is replaced by the host of the node's client address."""
+        host, port = split_address(self._address)
+        if _is_wildcard(host):
+            member = self._node.replica(self._group_name).core.configuration.get(self._node.name)
+            host = split_address(member.client_address)[0] if member is not None and member.client_address else host
+        return f"{'https' if self._node.uses_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
+
+    def _is_known_host(self, header: str) -> bool:
+        host = split_address(self._address)[0].lower()
+        return header.lower().rsplit(":", 1)[0] == host or self._node.is_known_host(header)
+
+    def version(self) -> Mapping[str, str]:
+        return {"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}
+
+    def health(self) -> tuple[bool, str]:
+        is_ready, reason = self._node.ready()
+        problem = self._problem() if is_ready else reason
+        return not problem, problem
+
+    def samples(self) -> Iterator[Sample]:
+        yield Sample("quorate_etcd_connections", "gauge", "number of connections to the etcd port", {}, self._port.connection_count)
+        watch_count = self._watches.count if self._watches is not None else 0
+        yield Sample("quorate_etcd_watches", "gauge", "number of open watches on the etcd port", {}, watch_count)
+        for name, count in self._call_counts.items():
+            yield Sample("quorate_etcd_calls", "counter", "number of calls that the etcd port has received", {"method": name}, count)
+
+    def serve(self, call: Call, request: Message) -> None:
+        name = call.method.name
+        self._call_counts[name] += 1
+        try:
+            group = self._group
+            if group is None or group.replica.failure:
+                group = self._usable_group()
+            if call.headers.get(b"hasleader") == b"true" and group.replica.core.leader is None:
+                raise RpcError(*status.NO_LEADER)
+            if self._guard is not None and name not in _WITHOUT_USER:
+                self._guard.identify(call)
+            if call.method.streams_responses:
+                self._streams[call] = None
+            store = group.machine.store
+            if store.revision == store.history.compacted and name not in _WITHOUT_REVISION:
+                self._tasks.serve(call, self._serve_after_first_revision(group, call, request))
+            elif (work := self._handlers[name](call, request)) is not None:
+                self._tasks.serve(call, work)
+        except Exception as error:
+            fail(call, error)
+
+    async def _serve_after_first_revision(self, group: Group, call: Call, request: Message) -> None:
+        await group.ensure_revision()
+        if (work := self._handlers[call.method.name](call, request)) is not None:
+            await work
+
+    def _usable_group(self) -> Group:
+        """Returns the group, and sets up the handlers on first use. Raises an RpcError that explains why the group cannot be served."""
+        try:
+            replica = self._node.replica(self._group_name)
+            version = machine_of(replica).version or 0
+        except QuorateError as error:
+            raise RpcError(Code.UNAVAILABLE, f"services.etcd.group: {error.message}") from None
+        if replica.failure:
+            raise RpcError(Code.UNAVAILABLE, f"{self._node.name} stopped: {replica.failure}; fix the cause and restart the node")
+        if not version and replica.core.leader is None:
+            raise RpcError(*status.NO_LEADER)
+        if version < _COMMANDS_VERSION:
+            reason = UNFINISHED_UPGRADE if version else f"{self._node.name} is still starting"
+            raise RpcError(Code.UNAVAILABLE, f"etcd's API cannot be used yet, because {reason}")
+        if self._group is None:
+            self._group = Group(self._node, replica, self._tasks)
+            self._set_up_handlers(self._group)
+        return self._group
+
+    def _problem(self) -> str:
+        try:
+            self._usable_group()
+        except RpcError as error:
+            return error.message
+        return ""
+
+    def _set_up_handlers(self, group: Group) -> None:
+        keys, watches, members = Keys(group), Watches(group), Members(group, self.url)
+        leases = Leases(group, keys)
+        locks = Locks(group, watches, leases)
+        self._handlers = {
+            "Range": keys.range,
+            "Put": keys.put,
+            "DeleteRange": keys.delete_range,
+            "Txn": keys.txn,
+            "Compact": keys.compact,
+            "Watch": watches.watch,
+            "LeaseGrant": leases.grant,
+            "LeaseRevoke": leases.revoke,
+            "LeaseKeepAlive": leases.keep_alive,
+            "LeaseTimeToLive": leases.time_to_live,
+            "LeaseLeases": leases.leases,
+            "MemberList": members.member_list,
+            "Status": members.status,
+            "Alarm": members.alarm,
+            "Defragment": members.defragment,
+            "MoveLeader": members.move_leader,
+            "Authenticate": self._authenticate,
+            "AuthStatus": self._auth_status,
+            "Lock": locks.lock,
+            "Unlock": locks.unlock,
+            "Campaign": locks.campaign,
+            "Proclaim": locks.proclaim,
+            "Leader": locks.leader,
+            "Observe": locks.observe,
+            "Resign": locks.resign,
+        }
+        self._watches = watches
+        self._tasks.start(self._keep_notifying(watches))
+
+    async def _authenticate(self, call: Call, request: Message) -> None:
+        if self._guard is None:
+            raise RpcError(*status.AUTH_NOT_ENABLED)
+        token = await self._guard.authenticate(call, request.name, request.password)
+        call.finish(pb.AuthenticateResponse(header=self._usable_group().header(), token=token))
+
+    def _auth_status(self, call: Call, request: Message) -> None:
+        call.finish(pb.AuthStatusResponse(header=self._usable_group().header(), enabled=self._guard is not None))
+
+    async def _keep_notifying(self, watches: Watches) -> None:
+        while True:
+            await asyncio.sleep(self._progress_interval_s)
+            await watches.notify_progress()
+
+    async def _keep_checking(self) -> None:
+        """Logs why the port cannot serve, and ends the streams that would otherwise stay silent on a stopped or cut-off node."""
+        clock, logged = self._node.clock, ""
+        started_ms = led_ms = clock.now_ms()
+        while True:
+            await asyncio.sleep(CHECK_S)
+            problem = self._problem()
+            if problem and problem != logged and (UNFINISHED_UPGRADE in problem or clock.now_ms() - started_ms > START_S * 1000):
+                logger().warning("the etcd port refuses calls", reason=problem)
+                logged = problem
+            self._streams = {call: None for call in self._streams if call.is_open}
+            if self._group is not None and self._group.replica.core.leader is not None:
+                led_ms = clock.now_ms()
+            is_leaderless = clock.now_ms() - led_ms >= LEADERLESS_TIMEOUTS * self._node.election_timeout_ms
+            for call in list(self._streams) if problem or is_leaderless else ():
+                if problem or call.headers.get(b"hasleader") == b"true":
+                    abort(call, RpcError(Code.UNAVAILABLE, problem) if problem else RpcError(*status.NO_LEADER))
+
+
+def _is_wildcard(host: str) -> bool:
+    try:
+        return ip_address(host).is_unspecified
+    except ValueError:
+        return False

@@ -1,0 +1,291 @@
+"""Linearizable reads and writes on the served group, from any of its members.
+
+A read waits for a read barrier and then uses this node's own store. The leader proposes a write directly. Any other node forwards the write
+through a client of its own, which applies it exactly once, and responds only when it has applied the write too. A serializable read on the
+same node therefore sees every write that the node has acknowledged.
+
+The common cases, a read while there is a leader and a write on the leader, need no task.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from heapq import heappop, heappush
+from itertools import count
+from typing import Any
+
+import xxhash
+from msgpack import unpackb
+
+from quorate.backoff import Backoff
+from quorate.cluster.client.client import Client
+from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
+from quorate.cluster.etcd import status
+from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.messages import Message, pb
+from quorate.cluster.etcd.status import RpcError
+from quorate.cluster.etcd.tasks import Tasks, fail, room
+from quorate.cluster.kv.permissions import required_permissions
+from quorate.cluster.kv.watch_rpc import machine_of
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.codes import LOCKED, OK
+from quorate.cluster.kv_api.commands import Operation
+from quorate.cluster.kv_api.decoding import error_of
+from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.permissions import Permission
+from quorate.errors import NotLeader, QuorateError, Superseded, Unavailable, Uncertain
+from quorate.protocols.core import HearsPrimary
+from quorate.protocols.shared.sessions import plain
+
+REQUEST_S = 7.0
+"""How long a request waits for a leader and for its result. etcd has the same limit by default."""
+REQUEST_BYTES_MAX = 3 << 19
+"""The maximum size of a write, 1.5 MiB as in etcd."""
+LEADER_BACKOFF_MS = Backoff(10, 100)
+"""The delays between attempts to pass a read barrier while there is no leader."""
+
+Result = tuple[Any, ...]
+"""The decoded result of a successful command (see kv_api/codes.py)."""
+Respond = Callable[[Call, Message, Result], None]
+"""A function that ends a call, given the call's request and the result of its command."""
+
+_LINEARIZABLE = Consistency.LINEARIZABLE
+
+
+@lru_cache(maxsize=512)
+def numeric_id(*names: str) -> int:
+    """Returns a stable ID that is positive even in a language without unsigned integers."""
+    return xxhash.xxh3_64_intdigest("/".join(names).encode()) >> 1 or 1
+
+
+def require(call: Call, needs: Iterable[Permission]) -> None:
+    """Checks the caller's permissions if access control is on."""
+    if call.caller is not None:
+        call.caller.require(list(needs))
+
+
+class Group:
+    """The key-value group that the etcd port serves."""
+
+    def __init__(self, node: HostingNode, replica: Replica, tasks: Tasks) -> None:
+        self.node = node
+        self.replica = replica
+        self.machine = machine_of(replica)
+        self.tasks = tasks
+        self._client: Client | None = None
+        self._header = pb.ResponseHeader()
+        self._cluster_id: str | None = None
+        self._term = 0
+        self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
+        """A heap of the forwarded writes that wait for this node to apply their revision."""
+        self._waiter_numbers = count()
+        self._on_applied()
+        replica.on_applied.append(self._on_applied)
+
+    @property
+    def client(self) -> Client:
+        """This node's client of the group. It has all permissions, so a request must be authorized before it is forwarded."""
+        if self._client is None:
+            addresses = [member.client_address for member in self.replica.core.configuration.members if member.client_address]
+            if not addresses:
+                raise Unavailable(f"{self.node.name} does not know the members of the cluster yet")
+            self._client = Client(addresses, group=self.replica.group, timeout=REQUEST_S, credentials=self.node.credentials)
+        return self._client
+
+    async def close(self) -> None:
+        if self._client is not None:
+            self._client.abort()  # The node has already left the cluster, so an orderly close could wait for a quorum that is gone.
+            await self._client.close()
+
+    def header(self, revision: int = 0) -> Message:
+        """Returns a response header with the given or the current revision. The next call reuses the object, so the caller must copy it."""
+        self._header.revision = revision or self.machine.store.revision or 1
+        return self._header
+
+    def member_id(self, name: str) -> int:
+        return numeric_id(self.node.cluster_id, name)
+
+    def authorize(self, call: Call, operation: Operation) -> None:
+        """Checks that the caller may run a command or query, if access control is on."""
+        if call.caller is not None:
+            require(call, required_permissions(self.replica, commands.encode(operation)))
+
+    def _on_applied(self) -> None:
+        # The term of the applied entries never falls, and is the same on all nodes that are up to date. A candidate's term is neither.
+        term, header = self.replica.applier.term, self._header
+        if term > self._term or self._cluster_id != self.node.cluster_id:
+            self._term, self._cluster_id = max(term, self._term), self.node.cluster_id
+            header.cluster_id, header.member_id = numeric_id(self._cluster_id), self.member_id(self.node.name)
+            header.raft_term = self._term or 1
+        waiters = self._waiters
+        while waiters and waiters[0][0] <= self.machine.store.revision:
+            if not (applied := heappop(waiters)[2]).done():
+                applied.set_result(None)
+
+    # Reads
+
+    def read(self, call: Call, work: Callable[[], None], *, is_serializable: bool) -> None:
+        """Runs `work`, which must end the call, once this node's store is recent enough and the client has room for the response."""
+        if is_serializable:
+            _Read(self, call, work).reply(0, None)
+        else:
+            self.replica.read_for(_Read(self, call, work), 0, _nothing, _LINEARIZABLE)
+
+    async def barrier(self) -> None:
+        """Waits until this node has applied all writes that were acknowledged before the call. It outlasts an election."""
+        clock, pause_ms = self.node.clock, LEADER_BACKOFF_MS.first
+        deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
+        while True:
+            try:
+                return await self.replica.barrier(timeout=max(1, deadline_ms - clock.now_ms()) / 1000)
+            except NotLeader:
+                if isinstance(self.replica.core, HearsPrimary):  # With log shipping, only the primary serves barriers.
+                    return await self._reach((await self.client.stats()).revision)
+                if clock.now_ms() + pause_ms >= deadline_ms:
+                    raise
+            await asyncio.sleep(pause_ms / 1000)
+            pause_ms = LEADER_BACKOFF_MS.after(pause_ms)
+
+    async def ensure_revision(self) -> None:
+        """Waits until the store has a revision that can be both read and watched."""
+        if self.machine.revision == self.machine.history.compacted:
+            try:
+                await self.write_keys(commands.encode(commands.empty_revision()))
+            except Uncertain as error:  # The caller's own request has not been started.
+                raise Unavailable(error.message) from None
+
+    async def _reach(self, revision: int) -> None:
+        if self.machine.store.revision >= revision:
+            return
+        applied: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiter = revision, next(self._waiter_numbers), applied
+        heappush(self._waiters, waiter)
+        try:
+            async with asyncio.timeout(REQUEST_S):
+                await applied
+        except TimeoutError:
+            self._waiters = sorted(each for each in self._waiters if not each[2].done())
+            raise Uncertain(f"{self.node.name} has not applied revision {revision} within {REQUEST_S:g} s") from None
+
+    # Writes
+
+    def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
+        """Authorizes and applies a command whose result has a revision, and then calls `respond`."""
+        command = commands.encode(operation)
+        if len(command) > REQUEST_BYTES_MAX:
+            raise RpcError(*status.REQUEST_TOO_LARGE)
+        self.authorize(call, operation)
+        write = _Write(self, call, request, command, respond)
+        if self.replica.is_leader:
+            self.replica.propose_for(write, 0, plain(command))
+        else:
+            write.forward()
+
+    async def write(self, operation: Operation) -> Result:
+        """Applies an authorized command, and waits until this node has applied it too."""
+        result = await self._forward(commands.encode(operation))
+        try:
+            await self.barrier()
+        except QuorateError as error:
+            raise Uncertain(f"the write was applied, but {self.node.name} could not catch up with it: {error}") from None
+        return result
+
+    async def write_keys(self, command: bytes) -> Result:
+        """Does the same as `write` for a put, a delete or a transaction, whose revision makes a read barrier unnecessary."""
+        result = await self._forward(command)
+        await self._reach(result[2] if type(result[1]) is bool else result[1])
+        return result
+
+    async def _forward(self, command: bytes) -> Result:
+        # The client would retry this refusal until its timeout.
+        if self.replica.is_restricted and self.machine.adds_data(command):
+            raise RpcError(*status.NO_SPACE)
+        clock, pause_ms = self.node.clock, LOCKED_BACKOFF_MS.first
+        deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
+        encoded = await self.client.propose(command, timeout=REQUEST_S)
+        while encoded[1] == LOCKED and clock.now_ms() + pause_ms < deadline_ms:
+            await asyncio.sleep(pause_ms / 1000)
+            pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)
+            encoded = await self.client.propose(command, timeout=REQUEST_S)
+        return _decoded(encoded)
+
+
+def _decoded(encoded: bytes) -> Result:
+    result: Result = unpackb(encoded, use_list=False)
+    if result[0] != OK and (error := error_of(encoded)) is not None:
+        raise error
+    return result
+
+
+def _nothing() -> None:
+    """The query of a read that needs only its barrier."""
+
+
+class _Read:
+    """The `Responder` of a read barrier."""
+
+    __slots__ = ("_call", "_group", "_work")
+
+    takes_more = True
+
+    def __init__(self, group: Group, call: Call, work: Callable[[], None]) -> None:
+        self._group, self._call, self._work = group, call, work
+
+    def defer(self, work: Callable[[], None]) -> None:
+        work()
+
+    def reply(self, request_id: int = 0, result: object = None) -> None:
+        call = self._call
+        if not call.is_open:
+            call.finish()
+        elif not call.has_room:
+            call.when_room(self.reply)
+        else:
+            try:
+                self._work()
+            except Exception as error:
+                fail(call, error)
+
+    def fail(self, request_id: int, error: QuorateError) -> None:
+        if isinstance(error, NotLeader):
+            self._group.tasks.serve(self._call, self._retry())
+        else:
+            fail(self._call, error)
+
+    async def _retry(self) -> None:
+        await self._group.barrier()
+        await room(self._call)
+        self.reply()
+
+
+class _Write:
+    """The `WriteResponder` of a write. If the leader's own proposal had no effect but could succeed later, the write is forwarded."""
+
+    __slots__ = ("_call", "_command", "_group", "_request", "_respond")
+
+    def __init__(self, group: Group, call: Call, request: Message, command: bytes, respond: Respond) -> None:
+        self._group, self._call, self._request, self._command, self._respond = group, call, request, command, respond
+
+    def reply(self, request_id: int, result: object) -> None:
+        assert type(result) is bytes, result
+        try:  # The replica would stop if an exception escaped from here.
+            if result[2] == LOCKED:  # The session status and the array header precede the status of the result.
+                self.forward()
+            else:
+                self._respond(self._call, self._request, _decoded(result[1:]))
+        except Exception as error:
+            fail(self._call, error)
+
+    def fail(self, request_id: int, error: QuorateError) -> None:
+        if isinstance(error, NotLeader | Superseded):
+            self.forward()
+        else:
+            fail(self._call, error)
+
+    def forward(self) -> None:
+        self._group.tasks.serve(self._call, self._forwarded())
+
+    async def _forwarded(self) -> None:
+        self._respond(self._call, self._request, await self._group.write_keys(self._command))

@@ -1,0 +1,108 @@
+"""etcd's Lease service. The leases are those of the key-value service, with TTLs in whole seconds."""
+
+import asyncio
+import secrets
+
+from quorate.cluster.etcd import status
+from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.group import Group, require
+from quorate.cluster.etcd.keys import LARGE_COUNT, Keys, Steps
+from quorate.cluster.etcd.messages import Message, pb
+from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.tasks import room, stop_with
+from quorate.cluster.kv.permissions import check_lease_count, permissions_to_use_lease
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MAX, CHOSEN_LEASE_ID_MIN, LEASE_TTL_MS_MAX
+from quorate.errors import LeaseNotFound
+
+TTL_S_MIN = 2
+"""The TTL that a shorter one is raised to, as in etcd with its default election timeout."""
+EXPIRED_TTL = -1
+"""The TTL that LeaseTimeToLive reports for a lease that does not exist."""
+
+
+class Leases:
+    """Serves the Lease service."""
+
+    def __init__(self, group: Group, keys: Keys) -> None:
+        self._group = group
+        self._keys = keys
+
+    async def grant(self, call: Call, request: Message) -> None:
+        if request.TTL * 1000 > LEASE_TTL_MS_MAX:
+            raise RpcError(*status.TTL_TOO_LARGE)
+        if request.ID < 0:
+            raise RpcError(Code.INVALID_ARGUMENT, f"a lease ID must be positive, or 0 for a random one, got {request.ID}")
+        ttl_s = max(request.TTL, TTL_S_MIN)
+        id = await self.create(call, ttl_s, request.ID)
+        call.finish(pb.LeaseGrantResponse(header=self._group.header(), ID=id, TTL=ttl_s))
+
+    async def create(self, call: Call, ttl_s: int, id: int = 0) -> int:
+        """Grants a lease to the caller, and returns its ID."""
+        group = self._group
+        group.authorize(call, commands.lease_grant(ttl_s * 1000))
+        owner = call.caller.owner if call.caller is not None else b""
+        if owner:
+            check_lease_count(group.machine, owner)
+        id = id or CHOSEN_LEASE_ID_MIN + secrets.randbelow(CHOSEN_LEASE_ID_MAX - CHOSEN_LEASE_ID_MIN)
+        await group.write(commands.lease_grant_with_id(ttl_s * 1000, id, owner))
+        return id
+
+    async def revoke(self, call: Call, request: Message) -> None:
+        operation = commands.lease_revoke(max(0, request.ID))
+        self._group.authorize(call, operation)
+        result = await self._group.write_keys(commands.encode(operation))
+        call.finish(pb.LeaseRevokeResponse(header=self._group.header(result[1])))
+
+    async def keep_alive(self, call: Call, request: None) -> None:
+        stop_with(call)
+        while requests := await call.receive():
+            for each in requests:
+                require(call, permissions_to_use_lease(self._group.replica, each.ID) if call.caller is not None else ())
+            outcomes = await asyncio.gather(*(self._renew(each.ID) for each in requests), return_exceptions=True)
+            for each, outcome in zip(requests, outcomes, strict=True):
+                if isinstance(outcome, BaseException):
+                    raise outcome
+                call.send(pb.LeaseKeepAliveResponse(header=self._group.header(), ID=each.ID, TTL=outcome))
+            await room(call)
+        call.finish()
+
+    async def _renew(self, id: int) -> int:
+        """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""
+        try:
+            return _seconds(await self._group.client.keep_alive(id))
+        except LeaseNotFound:
+            return 0
+
+    async def time_to_live(self, call: Call, request: Message) -> None:
+        group, id = self._group, max(0, request.ID)
+        await group.barrier()
+        group.authorize(call, commands.lease(id))
+        try:
+            remaining_ms = await group.client.call("lease_remaining", group.replica.group, id, repeatable=True)
+        except LeaseNotFound:
+            remaining_ms = None
+        await room(call)
+        response = pb.LeaseTimeToLiveResponse(header=group.header(), ID=request.ID, TTL=EXPIRED_TTL)
+        if isinstance(remaining_ms, int) and (lease := group.machine.leases.get(id)) is not None:
+            response.TTL, response.grantedTTL = remaining_ms // 1000, _seconds(lease.ttl_ms)
+            keys = sorted(lease.keys) if request.keys else ()
+            response.keys.extend(key for key in keys if call.caller is None or call.caller.may_read(group.replica.group, key))
+        call.finish(response, is_large=len(response.keys) > LARGE_COUNT)
+
+    def leases(self, call: Call, request: Message) -> None:
+        self._group.authorize(call, commands.leases())
+        self._group.read(call, lambda: self._keys.respond_in_slices(call, self._listing), is_serializable=False)
+
+    def _listing(self) -> Steps[Message]:
+        response = pb.LeaseLeasesResponse(header=self._group.header())
+        for number, lease in enumerate(list(self._group.machine.leases), 1):
+            response.leases.add(ID=lease.id)
+            if number % LARGE_COUNT == 0:
+                yield
+        return response
+
+
+def _seconds(ttl_ms: int) -> int:
+    """Converts a TTL. A native lease can last less than a second, but 0 would tell the client that the lease does not exist."""
+    return max(1, ttl_ms // 1000)

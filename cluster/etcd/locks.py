@@ -1,0 +1,169 @@
+"""etcd's Lock and Election services.
+
+Both use the same keys as the `concurrency` package of etcd's Go client. A contender creates the key NAME/LEASE-IN-HEX on its lease, and
+holds the lock or leads once no key with that prefix is older. Each contender waits only for the key before its own.
+"""
+
+from contextlib import suppress
+
+from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.group import Group, require
+from quorate.cluster.etcd.keys import RESPONSE_BYTES_MAX, run_steps, set_pair
+from quorate.cluster.etcd.leases import Leases
+from quorate.cluster.etcd.messages import Message, pb
+from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.tasks import room, stop_with
+from quorate.cluster.etcd.translation import Bounds, delete, put, select
+from quorate.cluster.etcd.watches import Watches
+from quorate.cluster.kv.reads import Selected, read_in_slices
+from quorate.cluster.kv.store import fields
+from quorate.cluster.kv_api import codes, commands
+from quorate.cluster.kv_api.commands import Operation, Relation, Target, compare
+from quorate.cluster.wire.permissions import Permission, Verb
+from quorate.errors import Compacted, QuorateError
+
+DEFAULT_TTL_S = 60
+"""The TTL of the lease that a contender gets if it names none, as in etcd."""
+SESSION_EXPIRED = Code.UNKNOWN, "mutex: session is expired"
+NOT_LEADER = Code.UNKNOWN, "election: not leader"
+NO_LEADER = Code.UNKNOWN, "election: no leader"
+MISSING_LEADER = Code.UNKNOWN, '"leader" field must be provided'
+
+Pair = tuple[bytes, bytes]
+
+
+class Locks:
+    """Serves the Lock and Election services."""
+
+    def __init__(self, group: Group, watches: Watches, leases: Leases) -> None:
+        self._group = group
+        self._watches = watches
+        self._leases = leases
+
+    async def lock(self, call: Call, request: Message) -> None:
+        holder = await self._acquire(call, request.name, request.lease, b"")
+        call.finish(pb.LockResponse(header=self._group.header(), key=holder.key))
+
+    def unlock(self, call: Call, request: Message) -> None:
+        operation = delete(pb.DeleteRangeRequest(key=request.key))
+        self._group.write_for(call, request, operation, lambda call, _, result: self._finish(call, result[1]))
+
+    async def campaign(self, call: Call, request: Message) -> None:
+        leader = await self._acquire(call, request.name, request.lease, request.value)
+        call.finish(pb.CampaignResponse(header=self._group.header(), leader=leader))
+
+    def proclaim(self, call: Call, request: Message) -> None:
+        leader = _leader_key(request)
+        operation = _if_leading(leader, put(pb.PutRequest(key=leader.key, value=request.value, lease=leader.lease)))
+        self._group.write_for(call, request, operation, lambda call, _, result: self._finish(call, result[2], is_leading=result[1]))
+
+    def resign(self, call: Call, request: Message) -> None:
+        leader = _leader_key(request)
+        operation = _if_leading(leader, delete(pb.DeleteRangeRequest(key=leader.key)))
+        self._group.write_for(call, request, operation, lambda call, _, result: self._finish(call, result[2]))
+
+    async def leader(self, call: Call, request: Message) -> None:
+        contenders = self._readable(call, request.name)
+        await self._group.barrier()
+        await room(call)
+        revision = self._group.machine.revision
+        if (first := await self._find(contenders, sort_order="ASCEND")) is None:
+            raise RpcError(*NO_LEADER)
+        call.finish(self._leader_response(first, revision))
+
+    async def observe(self, call: Call, request: Message) -> None:
+        contenders = self._readable(call, request.name)
+        stop_with(call)
+        await self._group.barrier()
+        revision, reported = self._group.machine.revision, None
+        while True:
+            try:
+                first = await self._find(contenders, sort_order="ASCEND", revision=revision)
+                if first is not None and first != reported:
+                    call.send(self._leader_response(first, revision))
+                    reported = first
+                    await room(call)
+                revision = await self._watches.next_change([contenders], revision)
+            except Compacted:
+                await self._group.ensure_revision()
+                revision = self._group.machine.revision
+
+    async def _acquire(self, call: Call, name: bytes, lease: int, value: bytes) -> Message:
+        """Joins the queue of a lock or election, waits for the caller's turn, and returns its LeaderKey."""
+        group, contenders = self._group, self._readable(call, name)
+        lease = lease or await self._leases.create(call, DEFAULT_TTL_S)
+        key = b"%s/%x" % (name, lease)
+        # The key is written even if it exists, so that the cleanup of an earlier, cancelled call cannot delete it from under this one.
+        operation = codes.EXTENDED_TXN, [], [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], []
+        group.authorize(call, operation)
+        _, (_, (_, _, (_, (_, created, modified, *_)))) = (await group.write_keys(commands.encode(operation)))[3]
+        is_holding = created != modified and await self._predecessor(contenders, created) is None
+        try:
+            stop_with(call)
+            await self._wait_for_turn(contenders, key, created)
+            is_holding = True
+        finally:
+            if not is_holding:
+                group.tasks.start(self._withdraw(key, modified))
+        return pb.LeaderKey(name=name, key=key, rev=created, lease=lease)
+
+    async def _wait_for_turn(self, contenders: Bounds, key: bytes, created: int) -> None:
+        """Waits until no contender is older than `key`. A stale store can only show too many of them, so one final barrier suffices."""
+        machine = self._group.machine
+
+        def check_key() -> None:
+            record = machine.store.records.get(key)
+            if record is None or fields(record)[1] != created:
+                raise RpcError(*SESSION_EXPIRED)
+
+        while True:
+            check_key()
+            revision = machine.revision
+            if (before := await self._predecessor(contenders, created)) is None:
+                break
+            with suppress(Compacted):
+                await self._watches.next_change([commands.single(before[0]), commands.single(key)], revision)
+        await self._group.barrier()
+        check_key()
+
+    async def _withdraw(self, key: bytes, modified: int) -> None:
+        """Deletes the key of a contender that gave up. If this fails, the key still ends with its lease."""
+        operation = commands.transaction([compare(key, Target.MOD_REVISION, Relation.EQUAL, modified)], [commands.delete(key)])
+        with suppress(QuorateError):
+            await self._group.write_keys(commands.encode(operation))
+
+    async def _predecessor(self, contenders: Bounds, created: int) -> Pair | None:
+        return await self._find(contenders, sort_order="DESCEND", max_create_revision=created - 1)
+
+    async def _find(self, contenders: Bounds, **options: object) -> Pair | None:
+        """Returns the first contender in the order of creation, with the given options of a RangeRequest."""
+        request = pb.RangeRequest(key=contenders[0], range_end=contenders[1], limit=1, sort_target="CREATE", **options)
+        found = await run_steps(read_in_slices(self._group.machine.store, select(request), RESPONSE_BYTES_MAX))
+        assert isinstance(found, Selected), found
+        return found.pairs[0] if found.pairs else None
+
+    def _readable(self, call: Call, name: bytes) -> Bounds:
+        """Returns the range of the contenders for a name, if the caller may read it."""
+        contenders = commands.prefix(name + b"/")
+        require(call, [Permission(Verb.READ, self._group.replica.group, *contenders)])
+        return contenders
+
+    def _finish(self, call: Call, revision: int, *, is_leading: bool = True) -> None:
+        if not is_leading:
+            raise RpcError(*NOT_LEADER)
+        call.finish(call.method.response(header=self._group.header(revision)))
+
+    def _leader_response(self, first: Pair, revision: int) -> Message:
+        response = pb.LeaderResponse(header=self._group.header(revision))
+        set_pair(response.kv, first[0], fields(first[1]))
+        return response
+
+
+def _leader_key(request: Message) -> Message:
+    if not request.HasField("leader"):
+        raise RpcError(*MISSING_LEADER)
+    return request.leader
+
+
+def _if_leading(leader: Message, operation: Operation) -> Operation:
+    return commands.transaction([compare(leader.key, Target.CREATE_REVISION, Relation.EQUAL, leader.rev)], [operation])

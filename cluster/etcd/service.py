@@ -1,0 +1,93 @@
+"""The `etcd` service: its settings, and the hooks through which a node opens the port."""
+
+from collections.abc import Iterable, Mapping
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from pydantic import BaseModel, ConfigDict, Field, field_validator
+
+from quorate.cluster.http.samples import Sample
+from quorate.cluster.node.services import HostingNode, Service, ServicePort
+from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
+from quorate.cluster.wire.permissions import ANY_USER
+from quorate.cluster.wire.rpc import Method, ServerConnection
+from quorate.cluster.wire.tcp import split_address
+
+if TYPE_CHECKING:
+    from quorate.cluster.etcd.api import EtcdApi
+
+MISSING_EXTRA = "etcd's API needs the packages h2 and protobuf; run `pip install 'quorate[etcd]'`"
+
+
+def has_extra() -> bool:
+    """Returns True if the packages of the `etcd` extra are installed, without importing them."""
+    return all(find_spec(name) is not None for name in ("h2", "google", "google.protobuf"))
+
+
+class EtcdSettings(BaseModel):
+    """The `[services.etcd]` section of a node's configuration."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, str_strip_whitespace=True)
+
+    listen: str = Field(default="", description="the host:port on which to serve etcd's v3 API; the port is off if this is empty")
+    advertise: str = Field(default="", description="the host:port at which etcd clients reach this node")
+    group: str = Field(default=DEFAULT_GROUP, min_length=1, description="the key-value group that etcd clients use")
+    progress_interval_s: float = Field(default=5.0, ge=0.1, le=3_600, description="the interval of watch progress notifications")
+
+    @field_validator("listen")
+    @classmethod
+    def _check_listen(cls, address: str) -> str:
+        if address:
+            split_address(address)
+            if not has_extra():
+                raise ValueError(MISSING_EXTRA)
+        return address
+
+    @field_validator("advertise")
+    @classmethod
+    def _check_advertise(cls, address: str) -> str:
+        from quorate.cluster.config.settings import checked_dialable  # The `quorate` command imports this module at startup.
+
+        return address and checked_dialable(address)
+
+    @field_validator("group")
+    @classmethod
+    def _check_group(cls, group: str) -> str:
+        if group.startswith(OWN_GROUP):
+            raise ValueError(f"groups whose names begin with {OWN_GROUP!r} belong to services, got {group!r}")
+        return group
+
+
+class EtcdService(Service):
+    """Serves etcd's v3 API on a port of its own, if `services.etcd.listen` is set."""
+
+    name = "etcd"
+    Settings = EtcdSettings
+
+    @classmethod
+    def listen_address(cls, settings: BaseModel) -> str:
+        assert isinstance(settings, EtcdSettings), settings
+        return settings.listen
+
+    def __init__(self, node: HostingNode, settings: BaseModel) -> None:
+        super().__init__(node, settings)
+        assert isinstance(settings, EtcdSettings), settings
+        self._settings = settings
+        self._api: EtcdApi | None = None
+
+    def open_port(self) -> ServicePort:
+        from quorate.cluster.etcd.api import EtcdApi  # It needs the `etcd` extra.
+
+        settings = self._settings
+        self._api = EtcdApi(self.node, settings.group, settings.advertise or settings.listen, settings.progress_interval_s)
+        return self._api.service_port()
+
+    def methods(self) -> Mapping[str, Method]:
+        return {"etcd_url": Method(self._url, (), ANY_USER)}
+
+    def samples(self) -> Iterable[Sample]:
+        return self._api.samples() if self._api is not None else ()
+
+    def _url(self, connection: ServerConnection, id: int) -> None:
+        """Responds with the URL at which etcd clients reach this node, or an empty string if the port is off."""
+        connection.reply(id, self._api.url() if self._api is not None else "")

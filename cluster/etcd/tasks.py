@@ -1,0 +1,87 @@
+"""Runs the work of calls, and turns its exceptions into the status of the call."""
+
+import asyncio
+from collections.abc import Coroutine
+
+from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.status import Code, RpcError, from_error
+from quorate.cluster.kv_api.decoding import error_of
+from quorate.cluster.kv_api.limits import Refusal
+from quorate.errors import QuorateError
+from quorate.logs import logger
+
+Work = Coroutine[object, object, None]
+
+
+def fail(call: Call, error: Exception) -> None:
+    """Ends a call with the status that corresponds to an exception."""
+    if isinstance(error, Refusal):
+        error = error_of(error.result) or error
+    if isinstance(error, QuorateError):
+        call.fail(from_error(error))
+    elif isinstance(error, RpcError):
+        call.fail(error)
+    else:
+        logger().error("an etcd call failed", method=call.method.name, reason=f"{type(error).__name__}: {error}", exc_info=error)
+        call.fail(RpcError(Code.INTERNAL, "an internal error occurred; the node's log has the details"))
+
+
+def stop_with(call: Call) -> None:
+    """Makes the cancellation of a call cancel the current task. Work that ends by itself within seconds does not need this."""
+    task = asyncio.current_task()
+    assert task is not None, call
+    call.on_cancel = task.cancel
+    if not call.is_open:
+        task.cancel()
+
+
+def abort(call: Call, error: RpcError) -> None:
+    """Ends a call that is being served by a task, and cancels the task."""
+    stop = call.on_cancel
+    call.fail(error)
+    if stop is not None:
+        stop()
+
+
+async def room(call: Call) -> None:
+    """Waits until the client has read enough of its responses."""
+    while not call.has_room:
+        has_room = asyncio.Event()
+        call.when_room(has_room.set)
+        await has_room.wait()
+
+
+class Tasks:
+    """Owns the tasks of the etcd port."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self, work: Work) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def serve(self, call: Call, work: Work) -> None:
+        """Runs work that ends a call. If the work raises an exception or is cancelled, the call fails."""
+        self.start(_ending(call, work))
+
+    async def close(self) -> None:
+        await asyncio.sleep(0)  # A task that is cancelled before its first step would leave its work unawaited.
+        while self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
+
+
+async def _ending(call: Call, work: Work) -> None:
+    try:
+        await work
+    except Exception as error:
+        fail(call, error)
+    except asyncio.CancelledError:
+        call.fail(RpcError(Code.UNAVAILABLE, "etcdserver: server stopped"))
+        raise
+    finally:
+        call.on_cancel = None
