@@ -14,6 +14,15 @@ from quorate.cluster.etcd.status import RpcError
 if TYPE_CHECKING:
     from quorate.cluster.wire.permissions import Permission
 
+_MS_PER_UNIT = {b"H": 3_600_000, b"M": 60_000, b"S": 1_000, b"m": 1, b"u": 1e-3, b"n": 1e-6}
+_TIMEOUT_DIGITS_MAX = 8
+
+
+def timeout_ms(value: bytes) -> float | None:
+    """Parses the value of the grpc-timeout header, such as b"5S". Returns None if it is malformed."""
+    digits, ms_per_unit = value[:-1], _MS_PER_UNIT.get(value[-1:])
+    return int(digits) * ms_per_unit if ms_per_unit and digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS_MAX else None
+
 
 class Peer(ABC):
     """One client connection."""

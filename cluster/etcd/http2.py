@@ -24,19 +24,22 @@ from h2.stream import H2Stream
 
 from quorate.clock import Cancellable, perf_counter
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call, Peer
+from quorate.cluster.etcd.calls import Call, Peer, timeout_ms
 from quorate.cluster.etcd.encoding import protobuf_slices
 from quorate.cluster.etcd.framing import FRAME_BYTES_MAX, STREAM_WINDOW_BYTES, ServerConnection, literal_field
 from quorate.cluster.etcd.messages import METHODS, Message, Method
 from quorate.cluster.etcd.resources import (
+    CLOSE_TIMEOUT_MS,
     MESSAGE_BYTES_MAX,
     MESSAGES_PER_RECEIVE_MAX,
     MIB,
     REQUEST_TIMEOUT_MS,
     ROOM_BYTES,
     STALL_TIMEOUT_MS,
+    UNPARSED_BYTES_MAX,
     Account,
     Resources,
+    deadline_exceeded,
     message_too_large,
     response_dropped,
 )
@@ -48,8 +51,6 @@ CALL_BYTES = 1_536
 """The memory that is charged for a call in addition to its headers and requests."""
 LARGE_REQUEST_BYTES_MAX = 16 * MIB
 """The total size of the requests of a connection that may exceed the initial window. Further large requests wait by flow control."""
-UNPARSED_BYTES_MAX = 128 * 1024
-"""A connection stops reading from its socket while it has more unparsed bytes than this."""
 OUTPUT_BYTES_MAX = 512 * 1024
 """A connection writes about this much to its socket in one turn at most."""
 CONNECTION_ROOM_BYTES = 16 * MIB
@@ -62,8 +63,6 @@ SETTINGS_WASTE = 100
 """The weight of a SETTINGS frame, which can affect every stream."""
 SWEEP_MS_MIN, SWEEP_MS_MAX = 25, 5_000
 """The bounds on the interval at which a connection checks its deadlines and timeouts. One timer serves all calls of the connection."""
-CLOSE_TIMEOUT_MS = 500
-"""The time that a client has to read the last frames of a connection that is closing."""
 STATUS_MESSAGE_LENGTH_MAX = 1_000
 """The number of characters at which an error message is truncated, so that the trailers fit into one frame."""
 
@@ -71,8 +70,6 @@ _PREFIX = struct.Struct(">BI")
 """The start of a gRPC message: whether it is compressed, and its length."""
 _PREFIX_BYTES = _PREFIX.size
 _METHODS = {method.path: method for method in METHODS.values()}
-_MS_PER_UNIT = {ord("H"): 3_600_000, ord("M"): 60_000, ord("S"): 1_000, ord("m"): 1, ord("u"): 1e-3, ord("n"): 1e-6}
-_TIMEOUT_DIGITS_MAX = 8
 _NEVER = float("inf")
 _UNESCAPED = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _RESPONSE_HEADERS = b"\x88\x0f\x10\x10application/grpc"
@@ -274,10 +271,10 @@ class Http2Connection(asyncio.Protocol, Peer):
 
         Nothing is handled while the client does not read from its socket, so the answers to pings and settings cannot accumulate.
         """
-        if not self._is_serving or self._blocked_since_ms is not None:
+        if self._blocked_since_ms is not None:
             return False
         h2, turn_end_s, has_more = self._h2, self._scheduler.turn_end_s, False
-        while not has_more and (found := h2.next_events()) is not None:
+        while self._is_serving and not has_more and (found := h2.next_events()) is not None:
             self._last_frame_ms = self._now_ms
             event: Any = found[0] if found else None
             if type(event) is events.DataReceived:
@@ -289,9 +286,9 @@ class Http2Connection(asyncio.Protocol, Peer):
                 self._on_request(h2.streams[event.stream_id], event.stream_ended is not None)
             else:
                 self._on_other_event(event)
-            if not self._is_serving:
-                return False
             has_more = perf_counter() > turn_end_s
+        if not self._is_serving:
+            return False
         h2.replenish_window()
         if not self._is_reading and h2.unparsed_bytes <= UNPARSED_BYTES_MAX // 2:
             self._is_reading = True
@@ -324,7 +321,7 @@ class Http2Connection(asyncio.Protocol, Peer):
 
     def _on_request(self, stream: H2Stream, has_ended: bool) -> None:
         headers, timeout = self._h2.decoder.headers, self._h2.decoder.timeout
-        fields = headers.fields
+        fields, within_ms = headers.fields, None if timeout is None else timeout_ms(timeout)
         method = _METHODS.get(fields.get(b":path", b""))
         if self._state is not _State.OPEN:
             raise ProtocolError("a connection must begin with a SETTINGS frame")
@@ -336,16 +333,14 @@ class Http2Connection(asyncio.Protocol, Peer):
             self._refuse(stream, has_ended, error, literal_field(b":status", b"415"))
         elif method is None:
             self._refuse(stream, has_ended, status.unimplemented(fields[b":path"].decode(errors="replace")))
-        elif timeout is not None and not (
-            timeout[:-1].isdigit() and len(timeout) <= _TIMEOUT_DIGITS_MAX + 1 and timeout[-1] in _MS_PER_UNIT
-        ):
+        elif timeout is not None and within_ms is None:
             self._refuse(stream, has_ended, RpcError(Code.INTERNAL, f"malformed grpc-timeout: {timeout!r:.40}"))
         elif not self._received.take(CALL_BYTES + headers.size_bytes):
             self._refuse(stream, has_ended, RpcError(*status.TOO_MANY_REQUESTS))
         else:
             call = self._calls[stream.stream_id] = _GrpcCall(self, method, fields, stream, CALL_BYTES + headers.size_bytes)
-            if timeout is not None:
-                call.deadline_ms = self._now_ms + int(timeout[:-1]) * _MS_PER_UNIT[timeout[-1]]
+            if within_ms is not None:
+                call.deadline_ms = self._now_ms + within_ms
                 if call.deadline_ms < self._next_sweep_ms - SWEEP_MS_MIN:
                     self._sweep_at(call.deadline_ms)
             if method.streams_requests:
@@ -772,7 +767,7 @@ class _GrpcCall(Call):
     def expire(self) -> None:
         """Ends the call if its deadline has passed or its client has stalled."""
         if self.deadline_ms <= self._connection._now_ms:
-            self._abort(RpcError(Code.DEADLINE_EXCEEDED, "context deadline exceeded"))
+            self._abort(deadline_exceeded())
         elif self.stalled_at_ms <= self._connection._now_ms:
             self._abort(RpcError(Code.DEADLINE_EXCEEDED, f"the request was not finished within {REQUEST_TIMEOUT_MS // 1000} s"))
 

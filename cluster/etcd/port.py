@@ -9,6 +9,7 @@ from typing import cast
 
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.etcd.calls import Api, Peer
+from quorate.cluster.etcd.gateway import Gateway, JsonConnection
 from quorate.cluster.etcd.http2 import Http2Connection
 from quorate.cluster.etcd.resources import REQUEST_TIMEOUT_MS, Resources
 
@@ -24,6 +25,7 @@ class EtcdPort:
 
     def __init__(self, api: Api, *, is_known_host: Callable[[str], bool], timing: Timing | None = None) -> None:
         self._resources = Resources(api, timing or LoopTiming())
+        self._gateway = Gateway(self._resources, is_known_host)
         self._peers: set[Peer] = set()
         self._is_closed = False
         self._is_empty = asyncio.Event()
@@ -55,7 +57,7 @@ class EtcdPort:
             self._is_empty.set()
 
     def _hand_over(self, transport: asyncio.Transport, received: bytes) -> None:
-        connection = Http2Connection(self._resources)
+        connection = Http2Connection(self._resources) if received.startswith(HTTP2_START) else JsonConnection(self._gateway)
         self._add(connection)
         transport.set_protocol(connection)
         connection.connection_made(transport)

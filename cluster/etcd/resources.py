@@ -31,6 +31,14 @@ REQUEST_TIMEOUT_MS = 30_000
 """The time that a client has to finish a preface, a frame or a request that it has begun."""
 STALL_TIMEOUT_MS = 60_000
 """A client that reads nothing from its socket, or nothing of an ended call's response, for this long is disconnected."""
+CLOSE_TIMEOUT_MS = 500
+"""The time that a client has to read the last bytes of a connection that is closing."""
+UNPARSED_BYTES_MAX = 128 * 1024
+"""A connection stops reading from its socket while it has more unparsed bytes than this."""
+
+
+def deadline_exceeded() -> RpcError:
+    return RpcError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
 def message_too_large(size_bytes: int) -> RpcError:
@@ -60,16 +68,16 @@ class Scheduler:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
 
-    def wake(self, waiter: "asyncio.Future[None]") -> None:
+    def wake(self, waiter: "asyncio.Future[None]", work_s: float = 0.0) -> None:
         """Wakes the task that awaits `waiter`, and charges the present turn for the task's work."""
         if not waiter.done():
             waiter.set_result(None)
-            self.turn_end_s -= WAKE_S
+            self.turn_end_s -= WAKE_S + work_s
 
-    async def turn(self) -> None:
-        """Waits until the calling task may do one slice of work."""
+    async def turn(self, work_s: float = 0.0) -> None:
+        """Waits until the calling task may do one slice of work, which it expects to take at most `work_s`."""
         waiter: asyncio.Future[None] = self._loop.create_future()
-        self.add(lambda: self.wake(waiter))
+        self.add(lambda: self.wake(waiter, work_s))
         await waiter
 
     def _run(self) -> None:
