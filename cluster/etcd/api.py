@@ -81,9 +81,9 @@ class EtcdApi:
             host = split_address(member.client_address)[0] if member is not None and member.client_address else host
         return f"{'https' if self._node.uses_tls else 'http'}://{f'[{host}]' if ':' in host else host}:{port}"
 
-    def _is_known_host(self, header: str) -> bool:
+    def _is_known_host(self, header: str, transport: asyncio.BaseTransport) -> bool:
         host = split_address(self._address)[0].lower()
-        return header.lower().rsplit(":", 1)[0] == host or self._node.is_known_host(header)
+        return header.lower().rsplit(":", 1)[0] == host or self._node.is_known_host(header, transport)
 
     def version(self) -> Mapping[str, str]:
         return {"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}

@@ -47,6 +47,9 @@ FEED_BYTES = 8_192
 SLICE_S, DECODE_S_PER_BYTE = 0.001, 0.000_001
 """Upper estimates of the time to encode one slice and to decode JSON, which the port's turn is charged in advance."""
 
+HostCheck = Callable[[str, asyncio.BaseTransport], bool]
+"""Takes a Host header and the connection on which it arrived, and returns False if the request must be refused."""
+
 _METHODS = {prefix + path: method for method in METHODS.values() for path in method.json_paths for prefix in PREFIXES}
 _PARTLY_SERVED = tuple(prefix + service for prefix in PREFIXES for service in ("auth/", "cluster/", "maintenance/"))
 """The paths under which etcd has methods that are not served."""
@@ -96,7 +99,7 @@ def _metadata(request: web.BaseRequest) -> dict[bytes, bytes]:
 class Gateway:
     """What the JSON connections of one port share."""
 
-    def __init__(self, resources: Resources, is_known_host: Callable[[str], bool]) -> None:
+    def __init__(self, resources: Resources, is_known_host: HostCheck) -> None:
         self.resources = resources
         self.is_known_host = is_known_host
         self.call_count = 0
@@ -289,7 +292,7 @@ class JsonConnection(asyncio.Protocol, Peer):
         """Refuses requests that a web page may have made a browser send. See `quorate.cluster.http.guard`."""
         if (origin := request.headers.get("Origin")) is not None:
             reason = f"web pages are not allowed to use the etcd port, got the header Origin: {origin!r:.100}"
-        elif request.path != "/health" and not self._gateway.is_known_host(host := request.headers.get("Host", "")):
+        elif request.path != "/health" and not self._gateway.is_known_host(host := request.headers.get("Host", ""), self.transport):
             reason = f"the host name {host!r:.100} is not known to this node; to allow it, add it to http.hosts"
         else:
             return None

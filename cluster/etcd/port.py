@@ -2,14 +2,13 @@
 
 import asyncio
 import socket
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import cast
 
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.etcd.calls import Api, Peer
-from quorate.cluster.etcd.gateway import Gateway, JsonConnection
+from quorate.cluster.etcd.gateway import Gateway, HostCheck, JsonConnection
 from quorate.cluster.etcd.http2 import Http2Connection
 from quorate.cluster.etcd.resources import REQUEST_TIMEOUT_MS, Resources
 
@@ -18,12 +17,9 @@ STOPPING = "the node is stopping"
 
 
 class EtcdPort:
-    """Serves `api` on the connections that a listener accepts. It must be created in the running event loop.
+    """Serves `api` on the connections that a listener accepts. It must be created in the running event loop."""
 
-    `is_known_host` takes the Host header of a JSON request, and returns False if the request must be refused.
-    """
-
-    def __init__(self, api: Api, *, is_known_host: Callable[[str], bool], timing: Timing | None = None) -> None:
+    def __init__(self, api: Api, *, is_known_host: HostCheck, timing: Timing | None = None) -> None:
         self._resources = Resources(api, timing or LoopTiming())
         self._gateway = Gateway(self._resources, is_known_host)
         self._peers: set[Peer] = set()
