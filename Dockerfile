@@ -8,10 +8,12 @@ RUN useradd --system --uid 10001 --home-dir /data --shell /usr/sbin/nologin quor
  && python -m venv /opt/quorate
 ENV PATH=/opt/quorate/bin:$PATH PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 
-# The dependencies have their own layer, which stays cached when only the source changes.
+# The dependencies have their own layer, which stays cached when only the source changes. They include the `etcd` extra, but
+# etcd's API is off until QUORATE_SERVICES__ETCD__LISTEN is set.
 WORKDIR /build
 COPY pyproject.toml ./
-RUN python -c "import tomllib; print(*tomllib.load(open('pyproject.toml', 'rb'))['project']['dependencies'], sep='\n')" >requirements.txt \
+RUN python -c "import tomllib; project = tomllib.load(open('pyproject.toml', 'rb'))['project']; \
+print(*project['dependencies'], *project['optional-dependencies']['etcd'], sep='\n')" >requirements.txt \
  && pip install -r requirements.txt
 
 COPY . ./

@@ -2,6 +2,7 @@
 #   docker-compose up --build --detach     (or: docker compose up ...)
 #   quorate --endpoints 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003 status
 # The data survives `down` and `up`. `down --volumes` deletes it.
+# To serve etcd's API too, add the options --file docker-compose.yml --file docker-compose.etcd.yml.
 version: "3.8"
 
 x-node: &node

@@ -11,6 +11,8 @@ data:
     http.listen = "0.0.0.0:7201"
     tls = { mode = "required", authority = "/etc/quorate/tls/authority.pem" }
     access = { mode = "required", administrators = ["admin"] }
+    # Uncomment the next line to serve etcd's v3 API too, with the same certificates and users.
+    # services.etcd.listen = "0.0.0.0:2379"
 
     [members]
     quorate-0 = { number = 1, peer = "quorate-0.nodes.quorate.svc:7101", client = "quorate-0.nodes.quorate.svc:7001" }

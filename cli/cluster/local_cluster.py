@@ -85,6 +85,7 @@ def up(
         bool, typer.Option("--tls", help="Create certificates, and require TLS and authentication. Commands run as the user `admin`.")
     ] = False,
     faults: Annotated[bool, typer.Option("--faults", help="Allow `quorate chaos` to inject disk and clock faults.")] = False,
+    etcd: Annotated[bool, typer.Option("--etcd", help="Serve etcd's v3 API on a port of each node. Requires the `etcd` extra.")] = False,
 ) -> None:
     """Start a cluster on this machine and show its live status.
 
@@ -97,16 +98,19 @@ def up(
     - `quorate up --nodes 5 --data ./cluster`
     - `quorate up --detach && quorate put greeting hello`
     - `quorate up --tls`
+    - `quorate up --etcd`
     - `quorate up --groups orders,users`
     - `quorate up --proxy --faults`, and then `quorate chaos --help`
     """
     if invocation.json and not detach:
         raise UsageError("--json requires --detach; use `quorate status --watch --json` to monitor a running cluster")
+    if etcd:
+        _require_etcd_extra()
     path = invocation.directory()
     chosen = _converted(parse_settings([*(FAULT_SETTINGS if faults else ()), *(settings or [])]))
     if groups is not None:
         chosen["groups"] = {**_groups(groups), **_mapping(chosen.get("groups"))}
-    cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls)
+    cluster = _open_or_create(path, nodes, engine, chosen, attached=not detach, proxied=proxy, tls=tls, etcd=etcd)
     if detach and cluster.directory.is_up_lock_held():
         cluster.directory.acquire_up_lock()  # This raises an error that names the process holding the lock.
     if not detach:
@@ -120,6 +124,13 @@ def up(
         output.line(_next_steps(path, cluster, invocation))
     else:
         _run(cluster, _next_steps(path, cluster, invocation))
+
+
+def _require_etcd_extra() -> None:
+    from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
+
+    if not has_extra():
+        raise UsageError(f"--etcd: {MISSING_EXTRA}")
 
 
 def _converted(settings: Mapping[str, object]) -> dict[str, object]:
@@ -148,7 +159,15 @@ def _mapping(value: object) -> Mapping[str, object]:
 
 
 def _open_or_create(
-    path: Path, nodes: int | None, engine: str | None, settings: Mapping[str, object], *, attached: bool, proxied: bool, tls: bool
+    path: Path,
+    nodes: int | None,
+    engine: str | None,
+    settings: Mapping[str, object],
+    *,
+    attached: bool,
+    proxied: bool,
+    tls: bool,
+    etcd: bool,
 ) -> "LocalCluster":
     from quorate.cluster.local import LocalCluster, NoLocalCluster
     from quorate.cluster.local.directory import checked_settings
@@ -174,13 +193,18 @@ def _open_or_create(
         raise UsageError(
             f"the cluster in {path} was created without a proxy; to create one with a proxy, specify another directory with --data"
         )
+    is_running = any(node.running for node in record.nodes.values())
+    if etcd and not cluster.etcd_endpoints and is_running:
+        raise UsageError(f"the cluster in {path} is running without etcd's API; to enable it, first stop the cluster with `quorate down`")
     if tls and record.certificates is None:
-        if any(node.running for node in record.nodes.values()):
+        if is_running:
             raise UsageError(f"the cluster in {path} is running without TLS; to enable TLS, first stop the cluster with `quorate down`")
         cluster.secure()
     if wanted:
         _check(merged(cluster.record.settings, wanted), record.engine)
         cluster.configure_all(wanted)
+    if etcd:
+        cluster.enable_etcd()
     return cluster
 
 
@@ -226,6 +250,8 @@ def _started_json(cluster: "LocalCluster") -> dict[str, Json]:
         "directory": str(cluster.directory.path),
         "endpoints": cluster.endpoints,
         "proxy": cluster.record.proxy.control if cluster.record.proxy is not None else None,
+        "etcd_endpoints": _etcd_urls(cluster) or None,
+        "etcdctl": _etcdctl(cluster) if cluster.etcd_endpoints else None,
         "started": started,
         **overview.as_json(view_started(cluster.record)),
     }
@@ -248,8 +274,26 @@ def _next_steps(path: Path, cluster: "LocalCluster", invocation: Invocation) -> 
     if cluster.credentials.authority:
         page += " (requires a password; see docs/operations/security.md#http)"
     steps = f"Try this in another terminal: quorate put greeting hello{where}\n{elsewhere}\n{page}"
+    if cluster.etcd_endpoints:
+        steps += f"\netcd endpoints: {_etcd_urls(cluster)}\nTry them with etcdctl: {_etcdctl(cluster)} put greeting hello"
     proxy = cluster.record.proxy
     return f"{steps}\nFault proxy between the nodes: http://{proxy.control} (docs/testing/fault-proxy.md)" if proxy is not None else steps
+
+
+def _etcd_urls(cluster: "LocalCluster") -> str:
+    scheme = "https" if cluster.credentials.authority else "http"
+    return ",".join(f"{scheme}://{address}" for address in cluster.etcd_endpoints)
+
+
+def _etcdctl(cluster: "LocalCluster") -> str:
+    """Returns the start of an etcdctl command that reaches the cluster as its administrator."""
+    from quorate.cluster.security.tls.credentials import files_of
+
+    words = ["etcdctl", f"--endpoints={_etcd_urls(cluster)}"]
+    if (files := files_of(cluster.credentials)) is not None:
+        paths = {"cacert": files.authority, "cert": files.certificate, "key": files.key}
+        words += [f"--{flag}={path}" for flag, path in paths.items() if path]
+    return shlex.join(words)
 
 
 def _short(path: Path) -> str:

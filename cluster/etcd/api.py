@@ -48,11 +48,12 @@ _WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragmen
 class EtcdApi:
     """Serves one key-value group through etcd's API. `address` is the address to advertise, and its host may be a wildcard."""
 
-    def __init__(self, node: HostingNode, group: str, address: str, progress_interval_s: float) -> None:
+    def __init__(self, node: HostingNode, group: str, address: str, progress_interval_s: float, routes: Mapping[str, str]) -> None:
         self._node = node
         self._group_name = group
         self._address = address
         self._progress_interval_s = progress_interval_s
+        self._routes = routes
         self._guard = Guard(node, group) if node.access is not None else None
         self._tasks = Tasks()
         self._port = EtcdPort(self, is_known_host=self._is_known_host)
@@ -141,7 +142,7 @@ class EtcdApi:
             reason = UNFINISHED_UPGRADE if version else f"{self._node.name} is still starting"
             raise RpcError(Code.UNAVAILABLE, f"etcd's API cannot be used yet, because {reason}")
         if self._group is None:
-            self._group = Group(self._node, replica, self._tasks)
+            self._group = Group(self._node, replica, self._tasks, self._routes)
             self._set_up_handlers(self._group)
         return self._group
 

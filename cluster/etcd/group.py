@@ -8,7 +8,7 @@ The common cases, a read while there is a leader and a write on the leader, need
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import count
@@ -35,6 +35,7 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import Permission
+from quorate.cluster.wire.tcp import Address, resolve, split_address
 from quorate.errors import NotLeader, QuorateError, Superseded, Unavailable, Uncertain
 from quorate.protocols.core import HearsPrimary
 from quorate.protocols.shared.sessions import plain
@@ -69,11 +70,12 @@ def require(call: Call, needs: Iterable[Permission]) -> None:
 class Group:
     """The key-value group that the etcd port serves."""
 
-    def __init__(self, node: HostingNode, replica: Replica, tasks: Tasks) -> None:
+    def __init__(self, node: HostingNode, replica: Replica, tasks: Tasks, routes: Mapping[str, str]) -> None:
         self.node = node
         self.replica = replica
         self.machine = machine_of(replica)
         self.tasks = tasks
+        self._routes = routes
         self._client: Client | None = None
         self._header = pb.ResponseHeader()
         self._cluster_id: str | None = None
@@ -91,8 +93,18 @@ class Group:
             addresses = [member.client_address for member in self.replica.core.configuration.members if member.client_address]
             if not addresses:
                 raise Unavailable(f"{self.node.name} does not know the members of the cluster yet")
-            self._client = Client(addresses, group=self.replica.group, timeout=REQUEST_S, credentials=self.node.credentials)
+            self._client = Client(
+                addresses, group=self.replica.group, timeout=REQUEST_S, credentials=self.node.credentials, resolve=self._resolve
+            )
         return self._client
+
+    async def _resolve(self, host: str, port: int) -> Sequence[Address]:
+        """Resolves a member's client address, or the address that replaces it in `services.etcd.routes`."""
+        for name, route in self._routes.items():
+            member = self.replica.core.configuration.get(name)
+            if member is not None and member.client_address and split_address(member.client_address) == (host, port):
+                return await resolve(*split_address(route))
+        return await resolve(host, port)
 
     async def close(self) -> None:
         if self._client is not None:

@@ -33,6 +33,7 @@ class EtcdSettings(BaseModel):
     advertise: str = Field(default="", description="the host:port at which etcd clients reach this node")
     group: str = Field(default=DEFAULT_GROUP, min_length=1, description="the key-value group that etcd clients use")
     progress_interval_s: float = Field(default=5.0, ge=0.1, le=3_600, description="the interval of watch progress notifications")
+    routes: dict[str, str] = Field(default={}, description="the host:port at which this node reaches the client port of each member")
 
     @field_validator("listen")
     @classmethod
@@ -49,6 +50,13 @@ class EtcdSettings(BaseModel):
         from quorate.cluster.config.settings import checked_dialable  # The `quorate` command imports this module at startup.
 
         return address and checked_dialable(address)
+
+    @field_validator("routes")
+    @classmethod
+    def _check_routes(cls, routes: dict[str, str]) -> dict[str, str]:
+        from quorate.cluster.config.settings import checked_dialable
+
+        return {name: checked_dialable(address) for name, address in routes.items()}
 
     @field_validator("group")
     @classmethod
@@ -79,7 +87,7 @@ class EtcdService(Service):
         from quorate.cluster.etcd.api import EtcdApi  # It needs the `etcd` extra.
 
         settings = self._settings
-        self._api = EtcdApi(self.node, settings.group, settings.advertise or settings.listen, settings.progress_interval_s)
+        self._api = EtcdApi(self.node, settings.group, settings.advertise or settings.listen, settings.progress_interval_s, settings.routes)
         return self._api.service_port()
 
     def methods(self) -> Mapping[str, Method]:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from benchmarks.checkouts import checkout_path
 from benchmarks.cluster import Durations
+from benchmarks.quorate_cluster import ETCD_API
 from quorate.protocols.engines import ENGINES
 
 PEERS = ("etcd", "zookeeper", "redis")
@@ -16,9 +17,9 @@ OPS = ("write", "separate-write", "read", "watch", "failover")
 QUORATE_OPS = ("held-handover", "task-handover")
 """Operations that are measured on Quorate only."""
 LOCK_OPS = ("lock", "handover", *QUORATE_OPS)
-LOCK_CLIENTS = ("etcd", "zookeeper-python", "redis-python")
+LOCK_CLIENTS = ("etcd", ETCD_API, "zookeeper-python", "redis-python")
 """The clients of other systems that are included in the lock benchmarks."""
-PEER_CLIENTS = {"separate-write": ("etcd", "zookeeper"), "watch": ("etcd",)} | dict.fromkeys(QUORATE_OPS, ())
+PEER_CLIENTS = {"separate-write": ("etcd", ETCD_API, "zookeeper"), "watch": ("etcd", ETCD_API)} | dict.fromkeys(QUORATE_OPS, ())
 """The clients of other systems that support an operation, for each operation that not all of them support."""
 WORKLOADS = ("quorate", "memory", "one-put", "local", "keys", "decisions", "puts", "update", "images", "at", "saga", "empty-saga")
 """The default workloads of --transactions. benchmarks/transactions.py describes them."""
@@ -38,7 +39,8 @@ run, never absolute figures from different runs.
 The load consists of closed loops with N requests in flight, over 10,000 random keys with 100-byte values. One process drives
 Quorate with ordinary `await client.put(...)` calls. The other systems use their native Go and Java clients ("etcd", "zookeeper")
 and Python clients from PyPI ("etcd-python", ...). At the end, every write that Quorate acknowledged is read back. The system
-"quorate" uses Raft, and --engines adds clusters with other engines.
+"quorate" uses Raft, and --engines adds clusters with other engines. --etcd-api adds the system "etcd-api", which is a Quorate
+cluster that etcd's Go client drives through the etcd port. As with etcd, the connections are spread evenly over the three members.
 
 In "write" and "read", the loops share one Quorate client, or up to eight clients of another system. In "separate-write", every
 loop has a client of its own, with its own connection and session, so no client can combine requests. "watch" writes one key
@@ -51,6 +53,7 @@ examples:
   scripts/bench --against etcd --clients native --ops write --in-flight 64,256 --rounds 3
   scripts/bench --against etcd --clients native --ops separate-write --in-flight 64,256     use 64 and 256 separate clients
   scripts/bench --against etcd --clients native --ops watch     deliver one event to 1,000 and to 10,000 watches
+  scripts/bench --against etcd --etcd-api --clients native --ops write,read --in-flight 64     compare the etcd port with etcd
   scripts/bench --engines zab,kraft,multipaxos --ops write --in-flight 64,256     compare other engines with Raft
   scripts/bench --quick --baseline ../baseline           compare this checkout with another one
   scripts/bench --transactions --in-flight 1,16,64       compare two-phase commit on PostgreSQL with its upper bound
@@ -69,6 +72,7 @@ class Options:
     against: list[str]
     engines: list[str]
     baseline: Path | None
+    etcd_api: bool
     clients: list[str]
     ops: list[str]
     in_flight: list[int]
@@ -141,6 +145,7 @@ def parse(words: list[str]) -> Options:
         help=f"Quorate engines to measure in addition to raft: {','.join(ENGINES)}",
     )
     add("--baseline", type=checkout_path, metavar="DIR", help="another checkout to compare with; its nodes and client are measured too")
+    add("--etcd-api", action="store_true", help="also measure Quorate's etcd port, with the Go client that measures etcd")
     add(
         "--clients",
         type=_names(KINDS),
@@ -195,15 +200,17 @@ def parse(words: list[str]) -> Options:
     add("--json", type=Path, metavar="FILE", help="write the results to this file, one JSON row per line")
     add("--data", type=Path, metavar="DIR", help="an existing directory for the data of all systems (default: a temporary one)")
     add("--spread-reads", action="store_true", help="send Quorate's reads to all nodes in turn instead of to the leader")
-    add("--only-peers", action="store_true", help="measure only the systems given with --against, and not Quorate")
+    add("--only-peers", action="store_true", help="measure only the systems given with --against and --etcd-api")
     add("--install-peers", action="store_true", help="install etcd, ZooKeeper and Redis from Debian packages and exit")
     given = parser.parse_args(words)
-    if given.only_peers and (not given.against or given.state or given.soak):
-        parser.error("--only-peers requires --against and cannot be combined with --state or --soak")
+    if given.only_peers and (not (given.against or given.etcd_api) or given.state or given.soak):
+        parser.error("--only-peers requires --against or --etcd-api, and cannot be combined with --state or --soak")
     if given.only_peers and given.engines != ["raft"]:
         parser.error("--only-peers cannot be combined with --engines")
     if given.baseline and (given.only_peers or given.transactions or given.local or given.state or given.soak):
         parser.error("--baseline cannot be combined with --only-peers, --transactions, --local, --state or --soak")
+    if given.etcd_api and (given.transactions or given.local):
+        parser.error("--etcd-api cannot be combined with --transactions or --local")
     if given.workloads and not given.transactions:
         parser.error("--workloads requires --transactions")
     if given.data is not None and not given.data.is_dir():
@@ -226,6 +233,7 @@ def parse(words: list[str]) -> Options:
         against=given.against,
         engines=[] if given.only_peers else list(dict.fromkeys(["raft", *given.engines])),
         baseline=given.baseline,
+        etcd_api=given.etcd_api,
         clients=given.clients,
         ops=ops,
         in_flight=given.in_flight,

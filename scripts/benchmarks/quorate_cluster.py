@@ -16,6 +16,8 @@ from quorate.testkit.comparison.engines import REFERENCE
 CLIENT = (sys.executable, Path(__file__).parent / "load" / "quorate_load.py")
 BASELINE = "baseline"
 """The name under which the results of the --baseline checkout are reported."""
+ETCD_API = "etcd-api"
+"""The name under which the results of etcd's Go client on Quorate's etcd port are reported."""
 SYNC_COUNTER = "quorate_log_sync_count_total"
 
 
@@ -84,3 +86,34 @@ class Quorate(Cluster):
 
     def fsync_counts(self) -> list[float]:
         return [samples(self.metrics(number), (SYNC_COUNTER,)) for number in range(MEMBERS)]
+
+
+class QuorateAsEtcd(Cluster):
+    """A Quorate cluster whose endpoints are its etcd ports. It is measured exactly like etcd, so it does not derive from `Quorate`."""
+
+    name = ETCD_API
+
+    def __init__(self, children: Children, data: Path) -> None:
+        super().__init__(children, data)
+        self._nodes = Quorate(children, data / "nodes")
+        self._nodes.log = self.log
+        self._endpoints = [f"127.0.0.1:{port}" for port in free_ports(MEMBERS, data)]
+        for number, endpoint in enumerate(self._endpoints):
+            with self._nodes.config(number).open("a") as config:
+                config.write(f'[services.etcd]\nlisten = "{endpoint}"\n')
+
+    @property
+    def endpoints(self) -> list[str]:
+        return self._endpoints
+
+    def start_member(self, number: int, *, restart: bool) -> subprocess.Popen[bytes]:
+        return self._nodes.start_member(number, restart=restart)
+
+    def leader(self) -> int | None:
+        return self._nodes.leader()
+
+    def all_up(self) -> bool:
+        return self._nodes.all_up()
+
+    def fsync_counts(self) -> list[float]:
+        return self._nodes.fsync_counts()

@@ -12,7 +12,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.cluster import WRITE_OPS, Row
-from benchmarks.quorate_cluster import BASELINE
+from benchmarks.quorate_cluster import BASELINE, ETCD_API
 from benchmarks.results import Results
 from benchmarks.targets import judge
 
@@ -83,6 +83,7 @@ class Report:
                 self._cells(results, op, title)
                 self._engines(results, op, title)
                 self._baseline(results, op, title)
+                self._etcd_api(results, op, title)
                 self._ratios(results, op, title)
                 self._costs(results, op, title)
         if results.systems("failover"):
@@ -164,12 +165,19 @@ class Report:
         self._console.print(table)
 
     def _baseline(self, results: Results, op: str, title: str) -> None:
-        if BASELINE not in results.systems(op):
+        self._pair(results, op, ("quorate", BASELINE), f"{title}: this checkout / baseline, in the same round")
+
+    def _etcd_api(self, results: Results, op: str, title: str) -> None:
+        self._pair(results, op, (ETCD_API, "etcd"), f"{title}: Quorate's etcd port / etcd, in the same round")
+
+    def _pair(self, results: Results, op: str, systems: tuple[str, str], title: str) -> None:
+        """Prints the results of the first system divided by those of the second, if both were measured."""
+        if not set(systems) <= set(results.systems(op)):
             return
         fields = {"rate": "ops_per_s", "p50 time": "p50_ms", "p99 time": "p99_ms", "CPU of nodes and client": "cpu_us_per_op"}
-        table = self._table(f"{title}: this checkout / baseline, in the same round", _level(op), *fields)
+        table = self._table(title, _level(op), *fields)
         for count in results.in_flight(op):
-            table.add_row(str(count), *(spread(results.ratios(field, op, BASELINE, count), 2) for field in fields.values()))
+            table.add_row(str(count), *(spread(results.quotients(field, op, systems, count), 2) for field in fields.values()))
         self._console.print(table)
 
     def _failovers(self, results: Results) -> None:

@@ -56,6 +56,8 @@ class Run:
         """Starts and warms up all clusters and clients. Returns notes about anything that is skipped."""
         options = self._options
         there, notes = peers.prepare(options.against, options.clients)
+        if options.etcd_api:
+            there.append(peers.etcd_api())
         for engine in options.engines:
             self._start_quorate(system_name(engine), engine)
         if options.baseline:

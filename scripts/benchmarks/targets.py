@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from operator import eq, ge, le, lt
 from statistics import median
 
+from benchmarks.quorate_cluster import ETCD_API
 from benchmarks.results import Results
 
 STALL_MS_MAX = 100.0
@@ -13,6 +14,8 @@ FAILOVER_MS_MAX = 300.0
 STRONG_ENGINES = ("zab", "multipaxos", "kraft")
 ENGINE_RATIO_MIN = 0.8
 """The minimum expected write throughput of an engine, as a fraction of Raft's throughput."""
+ETCD_API_RATIO_MIN = 0.5
+"""The minimum expected throughput of the etcd port, as a fraction of etcd's throughput with the same client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +30,7 @@ def judge(results: Results) -> Iterator[Target]:
     yield from _writes(results)
     yield from _engines(results)
     yield from _reads(results)
+    yield from _etcd_api(results)
     yield from _watches(results)
     yield from _locks(results)
     yield from _failover(results)
@@ -68,6 +72,15 @@ def _engines(results: Results) -> Iterator[Target]:
             if ratios:
                 text = f"writes at {in_flight}: {engine} at least {ENGINE_RATIO_MIN:.0%} of Raft"
                 yield _compare(text, median(ratios), ge, ENGINE_RATIO_MIN)
+
+
+def _etcd_api(results: Results) -> Iterator[Target]:
+    """Yields the throughput targets of the etcd port, if it was measured beside etcd."""
+    for op in ("write", "read"):
+        if ratios := results.quotients("ops_per_s", op, (ETCD_API, "etcd"), 64):
+            yield _compare(
+                f"{op}s at 64 through the etcd port: at least {ETCD_API_RATIO_MIN} x etcd", median(ratios), ge, ETCD_API_RATIO_MIN
+            )
 
 
 def _locks(results: Results) -> Iterator[Target]:

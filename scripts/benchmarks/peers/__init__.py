@@ -18,6 +18,7 @@ from benchmarks.peers.etcd import Etcd
 from benchmarks.peers.redis import Redis, RedisAlways
 from benchmarks.peers.zookeeper import ZooKeeper
 from benchmarks.processes import BenchError, Children
+from benchmarks.quorate_cluster import ETCD_API, QuorateAsEtcd
 
 LOAD = Path(__file__).parents[1] / "load"
 PACKAGES = {
@@ -117,6 +118,13 @@ def prepare(names: list[str], kinds: list[str]) -> tuple[list[Peer], list[str]]:
             peers.append(Peer(RedisAlways, always))
             notes.append(REDIS_NOTE)
     return peers, notes
+
+
+def etcd_api() -> Peer:
+    """Builds etcd's Go load generator for Quorate's etcd port. Raises `BenchError` if the build tools are missing."""
+    if (command := _native("etcd")) is None:
+        raise BenchError("--etcd-api needs etcd's Go client; run apt-get install golang-go golang-etcd-server-dev")
+    return Peer(QuorateAsEtcd, [(ETCD_API, command, True)])
 
 
 def _check_server(name: str) -> None:

@@ -3,14 +3,17 @@
 import os
 import re
 import subprocess
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Mapping
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 
 import httpx
 
+from quorate.cluster.local.ports import free_ports
 from tests.support.deploy.manifest import OBJECTS, SET
 from tests.support.documentation.pages import blocks, page
 from tests.support.documentation.tours import Tour
+from tests.support.etcd.servers import Etcdctl
 from tests.support.waiting import until
 
 POD = SET["template"]["spec"]
@@ -19,11 +22,12 @@ DOMAIN = "{name}.{namespace}.svc".format(**OBJECTS["Service"]["metadata"])
 ADDRESSES = {f"quorate-{number}": f"127.77.{os.getpid() % 256}.{number + 1}" for number in range(SET["replicas"])}
 
 
-def start_pod(name: str, tour: Tour) -> subprocess.Popen[bytes]:
+def start_pod(name: str, tour: Tour, edits: Mapping[str, str]) -> subprocess.Popen[bytes]:
     root = tour.folder / name
     volumes = {"data": root / "data", "config": root, "tls": tour.folder / "certificates"}
     here = {mount["mountPath"]: str(volumes[mount["name"]]) for mount in CONTAINER["volumeMounts"]}
     here |= {f"{pod}.{DOMAIN}": address for pod, address in ADDRESSES.items()} | {"0.0.0.0": ADDRESSES[name], "$(QUORATE_NODE)": name}
+    here |= edits
 
     def local(text: str) -> str:
         return re.sub("|".join(map(re.escape, here)), lambda found: here[found[0]], text)
@@ -45,15 +49,36 @@ def passes(pod: str, probe: str) -> bool:
         return False
 
 
-async def test_the_pods_form_a_cluster_and_stay_alive_without_a_quorum(tmp_path: Path) -> None:
-    tour = Tour(tmp_path)
+@asynccontextmanager
+async def ready_pods(tour: Tour, edits: Mapping[str, str]) -> AsyncIterator[list[subprocess.Popen[bytes]]]:
+    """Yields the processes of the pods. `edits` maps pieces of the manifest's text to their replacements."""
     [commands] = [block.body for block in blocks(page("docs/operations/deployment.md")) if "kubectl apply" in block.body]
     tour.run(commands.partition("kubectl")[0], codes=[0])
     with ExitStack() as running:
-        pods = [running.enter_context(start_pod(name, tour)) for name in ADDRESSES]
+        pods = [running.enter_context(start_pod(name, tour, edits)) for name in ADDRESSES]
         for pod in pods:
             running.callback(pod.kill)
         await until(lambda: all(passes(name, "readinessProbe") for name in ADDRESSES), "all are ready", blocking=True)
+        yield pods
+
+
+async def test_the_line_for_etcds_api_opens_a_port_that_requires_a_user(tmp_path: Path) -> None:
+    [port] = free_ports(1, tmp_path)
+    async with ready_pods(Tour(tmp_path), {"# services.etcd.listen": "services.etcd.listen", ":2379": f":{port}"}):
+        urls = [f"https://{address}:{port}" for address in ADDRESSES.values()]
+        files = tmp_path / "certificates"
+        trusting = f"--cacert={files}/authority.pem"
+
+        for url in urls:
+            admin = Etcdctl(url, trusting, f"--cert={files}/admin.pem", f"--key={files}/admin.key")
+            assert "OK\n" == admin("put", "greeting", "hello")
+        assert urls == sorted(url for member in admin.json("member", "list")["members"] for url in member["clientURLs"])
+        assert "user name is empty" in Etcdctl(urls, trusting).error("put", "greeting", "hello")
+
+
+async def test_the_pods_form_a_cluster_and_stay_alive_without_a_quorum(tmp_path: Path) -> None:
+    tour = Tour(tmp_path)
+    async with ready_pods(tour, {}) as pods:
         quorate = f"quorate --endpoints {ADDRESSES['quorate-0']}:7001 --authority certificates/authority.pem"
         tour.run(f"{quorate} put greeting hello", codes=[5])
         tour.run(f"{quorate} --certificate certificates/admin.pem put greeting hello", codes=[0])

@@ -55,22 +55,30 @@ def exit_code(container: str) -> object:
 class Compose:
     """The three nodes; `destroy` leaves neither container nor volume behind, whatever happened before."""
 
-    def __init__(self, file: str = "docker-compose.yml", services: tuple[str, ...] = NODES, *, image: str = "") -> None:
+    def __init__(self, file: str = "docker-compose.yml", services: tuple[str, ...] = NODES, *, image: str = "", override: str = "") -> None:
         self.project = f"quorate-test-{uuid4().hex[:8]}"
         self.services = services
         *ports, self.control = free_ports(len(NODES) + 1, Path(f"/proc/{os.getpid()}"))  # until this process ends
         self.ports = dict(zip(NODES, ports, strict=True))
+        self.etcd_ports = dict(zip(NODES, free_ports(len(NODES), Path(f"/proc/{os.getpid()}")), strict=True))
         command = compose_command()
         assert command is not None
         self._command = [*command, "--project-name", self.project, "--file", str(ROOT / file)]
+        self._command += ["--file", str(ROOT / override)] if override else []
         self.image = image or f"{self.project}:local"
         self._environment = os.environ | {f"QUORATE_PORT_{name[1:]}": str(port) for name, port in self.ports.items()}
+        self._environment |= {f"QUORATE_ETCD_PORT_{name[1:]}": str(port) for name, port in self.etcd_ports.items()}
         self._environment |= {"QUORATE_IMAGE": self.image, "QUORATE_CONTROL": str(self.control), "SHOP_PORT": str(self.control)}
 
     @property
     def endpoints(self) -> list[str]:
         """Where the host reaches the nodes."""
         return [f"127.0.0.1:{port}" for port in self.ports.values()]
+
+    @property
+    def etcd_endpoints(self) -> list[str]:
+        """Where the host reaches etcd's API, with docker-compose.etcd.yml as the override."""
+        return [f"127.0.0.1:{port}" for port in self.etcd_ports.values()]
 
     def run(self, *arguments: str, timeout_s: float = 180.0) -> str:
         """One compose command that must succeed."""

@@ -3,8 +3,14 @@
 import json
 import os
 from pathlib import Path
+from shutil import which
+
+import pytest
 
 from tests.support.bench import bench
+from tests.support.etcd.servers import require
+
+GO_CLIENT = Path("/usr/share/gocode/src/go.etcd.io/etcd/clientv3")
 
 
 def test_a_short_run_writes_a_row_for_each_cell_and_finds_every_write_again(tmp_path: Path) -> None:
@@ -44,6 +50,23 @@ def test_a_short_run_writes_a_row_for_each_cell_and_finds_every_write_again(tmp_
     assert 0 == rows[-1]["lost"]
     assert rows[-1]["acknowledged"] > rows[-1]["keys"] == 10_000
     assert [] == os.listdir(data)
+
+
+@pytest.mark.skipif(not (which("go") and GO_CLIENT.exists()), reason="apt-get install golang-go golang-etcd-server-dev")
+def test_the_go_client_measures_the_etcd_port_and_etcd_in_one_run(tmp_path: Path) -> None:
+    require("etcd")
+    file = tmp_path / "rows.json"
+    systems = ("--only-peers", "--against", "etcd", "--etcd-api", "--clients", "native")
+    done = bench("--quick", *systems, "--ops", "write,read", "--in-flight", "64", "--secs", "1", "--rounds", "1", "--json", file)
+    assert done.returncode == 0, done.stderr
+    rows = [json.loads(line) for line in file.read_text().splitlines()[1:]]
+
+    assert [(op, system, 0) for op in ("write", "read") for system in ("etcd", "etcd-api")] == [
+        (row["op"], row["system"], row["errors"]) for row in rows
+    ]
+    assert all(row["ops_per_s"] > 0 for row in rows)
+    assert "Writes: Quorate's etcd port / etcd" in done.stdout
+    assert "reads at 64 through the etcd port" in done.stdout
 
 
 def test_sagas_take_turns_with_dbos_workflows_and_lose_no_money(tmp_path: Path) -> None:
