@@ -13,12 +13,12 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from h2.config import H2Configuration
-from h2.connection import H2Connection
+from h2.connection import AllowedStreamIDs, ConnectionInputs, H2Connection, _decode_headers
 from h2.errors import ErrorCodes
 from h2.events import Event
 from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
 from h2.settings import SettingCodes, Settings
-from h2.stream import H2Stream
+from h2.stream import H2Stream, StreamInputs
 from h2.utilities import HeaderValidationFlags, validate_headers
 from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.hpack import encode_integer
@@ -39,6 +39,8 @@ CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
 
 _FRAME_HEADER = struct.Struct(">IBI")
 """The length and type of a frame in one word, its flags and its stream."""
+_FRAME_HEADER_BYTES = _FRAME_HEADER.size
+_STREAM_ID_MAX = H2Connection.HIGHEST_ALLOWED_STREAM_ID
 _DATA, _HEADERS = 0, 1
 _END_STREAM, _END_HEADERS = 1, 4
 _NO_DYNAMIC_TABLE = b"\x20"
@@ -142,6 +144,11 @@ class ServerConnection(H2Connection):
             },
         )
         self.incoming_buffer.max_frame_size = FRAME_BYTES_MAX
+        self._reused_frames: dict[tuple[int, int], Frame] = {
+            (_HEADERS, _END_HEADERS): HeadersFrame(1, flags=["END_HEADERS"]),
+            (_DATA, _END_STREAM): DataFrame(1, flags=["END_STREAM"]),
+            (_DATA, 0): DataFrame(1),
+        }
         self._table_instruction = _NO_DYNAMIC_TABLE
         self.output = self._data_to_send
         self.initiate_connection()
@@ -168,7 +175,7 @@ class ServerConnection(H2Connection):
     def next_events(self) -> list[Event] | None:
         """Handles one frame and returns its events, or None if no frame is complete. Raises ProtocolError if the connection has to end."""
         try:
-            frame = next(self.incoming_buffer, None)
+            frame = self._next_frame()
         except HyperframeError as error:
             raise ProtocolError(f"received an invalid frame: {error}") from None
         if frame is None:
@@ -176,13 +183,38 @@ class ServerConnection(H2Connection):
             return None
         # h2's general path formats each frame for a log. These two cases need none of its error handling, and produce no frames.
         if type(frame) is HeadersFrame and frame.stream_id > self.highest_inbound_stream_id:
-            return self._receive_headers_frame(frame)[1]
+            return self._receive_request(frame)
         if type(frame) is DataFrame:
             frames, events = self._receive_data_frame(frame)
             if frames:
                 self._prepare_for_sending(frames)
             return events
         return self._receive_other(frame)
+
+    def _next_frame(self) -> Frame | None:
+        """Parses the next frame. The two frames of a typical request are parsed into reused objects, which are expensive to construct."""
+        buffer = self.incoming_buffer
+        data = buffer._data
+        if len(data) >= _FRAME_HEADER_BYTES and not buffer._headers_buffer:
+            length_and_type, flags, stream_id = _FRAME_HEADER.unpack_from(data)
+            frame, end = self._reused_frames.get((length_and_type & 0xFF, flags)), _FRAME_HEADER_BYTES + (length_and_type >> 8)
+            if frame is not None and end <= len(data) and end <= _FRAME_HEADER_BYTES + FRAME_BYTES_MAX and 0 < stream_id <= _STREAM_ID_MAX:
+                frame.stream_id = stream_id
+                frame.parse_body(memoryview(data[_FRAME_HEADER_BYTES:end]))
+                del data[:end]
+                return frame
+        return next(buffer, None)
+
+    def _receive_request(self, frame: HeadersFrame) -> list[Event]:
+        """Opens a stream. For a typical request, it passes h2's state machines without the header processing that is turned off."""
+        if frame is not self._reused_frames[_HEADERS, _END_HEADERS]:
+            return self._receive_headers_frame(frame)[1]
+        for_h2: Any = _decode_headers(self.decoder, frame.data)
+        self.state_machine.process_input(ConnectionInputs.RECV_HEADERS)
+        stream = self._begin_new_stream(frame.stream_id, AllowedStreamIDs.ODD)
+        if for_h2:
+            return stream.receive_headers(for_h2, False, None)[1]
+        return stream.state_machine.process_input(StreamInputs.RECV_HEADERS)
 
     def _receive_other(self, frame: Frame) -> list[Event]:
         if type(frame) is SettingsFrame:  # h2 would store each of the 65,536 possible settings.
@@ -194,7 +226,7 @@ class ServerConnection(H2Connection):
     def _check_incomplete_frame(self) -> None:
         """Rejects an oversized frame or header block at its start. h2 would first buffer up to 16 MiB."""
         buffer = self.incoming_buffer
-        if len(buffer._data) >= _FRAME_HEADER.size and (size_bytes := int.from_bytes(buffer._data[:3])) > FRAME_BYTES_MAX:
+        if len(buffer._data) >= _FRAME_HEADER_BYTES and (size_bytes := int.from_bytes(buffer._data[:3])) > FRAME_BYTES_MAX:
             raise FrameTooLargeError(f"a frame can have at most {FRAME_BYTES_MAX} bytes, got {size_bytes}")
         if buffer._headers_buffer and sum(len(frame.data) for frame in buffer._headers_buffer) > HEADER_BYTES_MAX:
             raise DenialOfServiceError(f"a header block can have at most {HEADER_BYTES_MAX} bytes")
