@@ -37,6 +37,7 @@ START_S = 10.0
 """How long a starting node may be unable to serve the port before it logs the reason."""
 ALPN = "http/1.1", "h2"
 """gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway, which needs HTTP/1.1."""
+CALLS_HELP = "number of calls that the etcd port has received, by method"
 PLAINTEXT_RESPONSE = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port requires TLS; use an https:// URL\n"
 
 _COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
@@ -99,7 +100,7 @@ class EtcdApi:
         watch_count = self._watches.count if self._watches is not None else 0
         yield Sample("quorate_etcd_watches", "gauge", "number of open watches on the etcd port", {}, watch_count)
         for name, count in self._call_counts.items():
-            yield Sample("quorate_etcd_calls", "counter", "number of calls that the etcd port has received", {"method": name}, count)
+            yield Sample("quorate_etcd_calls_total", "counter", CALLS_HELP, {"method": name}, count)
 
     def serve(self, call: Call, request: Message) -> None:
         name = call.method.name

@@ -94,7 +94,7 @@ class Locks:
         lease = lease or await self._leases.create(call, DEFAULT_TTL_S)
         key = b"%s/%x" % (name, lease)
         # The key is written even if it exists, so that the cleanup of an earlier, cancelled call cannot delete it from under this one.
-        operation = codes.EXTENDED_TXN, [], [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], []
+        operation: Operation = codes.EXTENDED_TXN, [], [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], []
         group.authorize(call, operation)
         _, (_, (_, _, (_, (_, created, modified, *_)))) = (await group.write_keys(commands.encode(operation)))[3]
         is_holding = created != modified and await self._predecessor(contenders, created) is None

@@ -7,8 +7,8 @@ from quorate.cluster.kv.leases import EXPIRED_KEYS_PER_CALL, EXPIRIES_PER_CALL, 
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASE_TTL_MS_MAX
-from quorate.cluster.kv_api.results import LeaseGranted, LeaseInfo, LeaseRevoked
-from quorate.errors import LeaseNotFound
+from quorate.cluster.kv_api.results import LeaseExists, LeaseGranted, LeaseInfo, LeaseRevoked
+from quorate.errors import BadRequest, LeaseNotFound
 from tests.contracts.machine import entry, restore
 from tests.deterministic.cluster.kv.model import outcome
 from tests.support.cluster.commands import decode
@@ -243,3 +243,37 @@ def test_leases_with_many_keys_expire_in_several_rounds(world: World) -> None:
     assert world.due(0) == []
     assert 2 == len(world.expire(1_000))
     assert 1 == len(world.expire(1_100))
+
+
+def test_an_automatic_id_skips_the_ids_that_etcd_clients_have_chosen(world: World) -> None:
+    world.commit(encode(commands.lease_grant_with_id(1_000, 2)))
+    automatic = world.grant(1_000)
+    world.do(commands.lease_revoke(automatic))
+
+    assert automatic != 2
+    assert automatic not in [world.grant(1_000) for _ in range(5)], "an automatic ID is never used twice"
+
+
+@pytest.mark.parametrize(("id", "error"), [(7, LeaseExists), (0, BadRequest), (-1, BadRequest), (1 << 63, BadRequest)])
+def test_a_grant_with_an_id_needs_a_positive_one_that_is_free(world: World, id: int, error: type) -> None:
+    assert LeaseGranted(7, 1_000) == decoding.decode_lease_grant(world.commit(encode(commands.lease_grant_with_id(1_000, 7, b"owner"))))
+    assert b"owner" == world.machine.leases.get(7).owner
+
+    assert type(decoding.error_of(world.commit(encode(commands.lease_grant_with_id(1_000, id))))) is error
+
+
+def test_the_remaining_time_is_known_for_a_new_lease_and_starts_again_in_a_new_term(world: World) -> None:
+    id, deadlines = world.grant(1_000), world.machine.deadlines
+
+    assert [1_000, 400, 1_000] == [deadlines.remaining_ms(id, now_ms, term) for now_ms, term in ((0, 1), (600, 1), (5_000, 3))]
+
+
+def test_an_empty_revision_is_created_only_when_no_revision_follows_the_compacted_one(world: World) -> None:
+    def revision_after_empty() -> int:
+        return decoding.decode_put(world.commit(encode(commands.empty_revision()))).revision
+
+    assert [1, 1] == [revision_after_empty(), revision_after_empty()]
+    world.do(commands.put("a", ""))
+    world.do(commands.compact(2))
+    assert [3, 3] == [revision_after_empty(), revision_after_empty()]
+    assert [] == list(world.machine.history.since(2))

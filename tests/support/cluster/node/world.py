@@ -211,7 +211,7 @@ class World:
             NoDisk(),
             self,
             self.clock,
-            machine or self.words,
+            self.words if machine is None else machine,
             self.work,
             self.scheduler,
         )

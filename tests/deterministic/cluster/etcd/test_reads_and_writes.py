@@ -1,0 +1,298 @@
+"""Reads and writes while leaders change: what is retried, what is waited for, and what the client is told."""
+
+import asyncio
+
+import msgpack
+import pytest
+
+from quorate.cluster.etcd import keys, status
+from quorate.cluster.etcd.messages import pb
+from quorate.cluster.etcd.status import RpcError
+from quorate.cluster.etcd.translation import Transaction, bounds
+from quorate.cluster.kv_api import codes, commands
+from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
+from quorate.errors import NotLeader, Overloaded, SessionExpired, Unavailable, Uncertain
+from quorate.protocols.core import Entry, Kind, Reason, RequestRefused
+from tests.deterministic.cluster.etcd.scripted import ScriptedNode, settle
+
+
+async def lead(node):
+    node.world.replica._check_leadership()
+    assert node.world.replica.is_leader
+
+
+async def commit_proposal(node):
+    *_, (data, token) = node.world.core.all("propose")
+    await node.world.commit(Entry(node.world.core.commit + 1, 1, token, Kind.COMMAND, data))
+    await settle()
+
+
+async def test_the_leader_proposes_a_write_itself_and_without_a_task(node):
+    await lead(node)
+    task_count = len(asyncio.all_tasks())
+    call = await node.call("Put", key=b"a", value=b"1")
+    assert (task_count, []) == (len(asyncio.all_tasks()), node.leader.proposals)
+
+    await commit_proposal(node)
+    assert 2 == call.responses[0].header.revision
+
+
+async def test_a_follower_responds_once_it_has_applied_the_write_itself(node):
+    call = await node.call("Put", key=b"a", value=b"1")
+    [(_, result)] = node.leader.proposals
+    result.set_result(msgpack.packb([codes.OK, 2]))
+    await settle()
+    assert not call.is_ended
+
+    await node.do(commands.put("a", "1"))
+    assert 2 == call.responses[0].header.revision
+
+
+async def test_a_follower_that_cannot_apply_an_acknowledged_write_reports_a_timeout(node):
+    call = await node.call("Put", key=b"a")
+    node.leader.proposals[0][1].set_result(msgpack.packb([codes.OK, 2]))
+    await asyncio.sleep(8)
+
+    assert status.TIMED_OUT == call.error
+
+
+async def test_a_grant_whose_barrier_fails_is_not_reported_as_definite(node):
+    call = await node.call("LeaseGrant", TTL=5)
+    await node.commit_forwarded()
+    node.world.clock.advance(8_000)
+    await node.no_barrier()
+    await settle()
+
+    assert status.TIMED_OUT == call.error
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (Unavailable(), status.NO_LEADER),
+        (NotLeader(), status.NO_LEADER),
+        (Uncertain(), status.TIMED_OUT),
+        (SessionExpired(), status.TIMED_OUT),
+        (Overloaded(), status.TOO_MANY_REQUESTS),
+        (Overloaded(quota_bytes=1), status.NO_SPACE),
+        (Overloaded(low_on_disk="n1, n2"), status.NO_SPACE),
+    ],
+)
+async def test_only_a_write_that_had_no_effect_is_told_no_leader(node, error, expected):
+    call = await node.call("Put", key=b"a")
+    node.leader.proposals[0][1].set_exception(error)
+    await settle()
+
+    assert expected == call.error
+
+
+@pytest.mark.parametrize("reason", [Reason.NOT_LEADER, Reason.SUPERSEDED])
+async def test_a_write_that_a_deposed_leader_certainly_lost_is_forwarded(node, reason):
+    await lead(node)
+    call = await node.call("Put", key=b"a")
+    effects = node.world.effects()
+    effects.refused = [RequestRefused(node.world.core.all("propose")[-1][1], reason)]
+    await node.world.turn(effects)
+    await settle()
+    await node.commit_forwarded()
+
+    assert 2 == call.responses[0].header.revision
+
+
+async def test_a_write_that_a_leader_may_have_committed_is_not_sent_again(node):
+    await lead(node)
+    call = await node.call("Put", key=b"a")
+    node.world.applier.fail_proposals_until(1 << 64, "n1 is no longer the leader")
+    await settle()
+
+    assert (status.TIMED_OUT, []) == (call.error, node.leader.proposals)
+
+
+async def test_a_write_waits_for_a_key_that_a_distributed_transaction_has_locked(node):
+    await lead(node)
+    await node.do(commands.prepare("branch", 1, [], [], [(b"a", b"theirs", 0)]))
+    call = await node.call("Put", key=b"a", value=b"ours", prev_kv=True)
+    await commit_proposal(node)
+    await node.commit_forwarded()
+    assert not call.is_ended
+
+    await node.do(commands.finish("branch", 1, commit=True))
+    await asyncio.sleep(0.1)
+    await node.commit_forwarded()
+    assert b"theirs" == call.responses[0].prev_kv.value
+
+
+async def test_a_read_waits_for_a_barrier_and_outlasts_an_election(node):
+    call = await node.call("Range", key=b"a")
+    await node.no_barrier()
+    await settle()
+    await node.do(commands.put("a", "1"))
+    assert not call.is_ended
+
+    await node.barrier()
+    await settle()
+    assert [b"1"] == [kv.value for kv in call.responses[0].kvs]
+
+
+async def test_a_transaction_that_only_compares_is_linearizable(node):
+    call = await node.call("Txn", compare=[{"key": b"a", "target": "VERSION", "version": 0}])
+    await node.do(commands.put("a", "1"))
+    await node.barrier()
+
+    assert not call.responses[0].succeeded
+    assert [] == node.leader.proposals
+
+
+async def test_a_read_is_not_built_while_its_client_has_no_room(node):
+    call = await node.call("Range", key=b"a")
+    call.room_count = 0
+    await node.barrier()
+    assert [] == call.responses
+
+    await call.make_room()
+    assert call.is_ended
+
+
+async def test_a_large_range_is_whole_and_from_one_revision_although_the_store_changes(node):
+    store = node.machine.store
+    for number in range(6_000):
+        store.put(b"k%05d" % number, b"v" * 300)
+    call = await node.call("Range", key=b"k", range_end=b"l", serializable=True)
+    turn_count = 0
+    while not call.is_ended:
+        store.delete(b"k%05d" % (5_999 - turn_count))
+        turn_count += 1
+        await asyncio.sleep(0)
+
+    [response] = call.responses
+    assert turn_count > 1, "the event loop ran during the read"
+    assert (6_001, 6_000, 6_000, False) == (response.header.revision, response.count, len(response.kvs), response.more)
+    assert (1, []) == (call.large_count, store.views)
+
+
+async def test_a_range_above_the_size_limit_is_refused_and_not_cut(node, monkeypatch):
+    monkeypatch.setattr(keys, "RESPONSE_BYTES_MAX", 1_000)
+    await node.do(commands.put("a", "x" * 600), commands.put("b", "x" * 600))
+    call = await node.call("Range", key=b"a", range_end=b"c", serializable=True)
+
+    assert ([], status.Code.INVALID_ARGUMENT) == (call.responses, call.error[0])
+
+
+async def test_a_new_store_gets_an_empty_revision_before_its_first_call(tmp_path):
+    node = await ScriptedNode(tmp_path).open(new=True)
+    assert (await node.call("Status")).responses, "the status needs no quorum"
+    calls = [await node.call("Range", key=b"a", serializable=True) for _ in range(2)]
+    await node.commit_forwarded()
+    await node.commit_forwarded()
+    await node.close()
+
+    assert [1, 1] == [call.responses[0].header.revision for call in calls]
+    assert 1 == node.machine.revision
+
+
+async def test_calls_are_refused_until_the_upgrade_is_finished(tmp_path):
+    node = await ScriptedNode(tmp_path).open()
+    node.api._group, node.machine.version = None, 2
+    call = await node.call("Put", key=b"a")
+    is_healthy, reason = node.api.health()
+    await node.close()
+
+    assert status.Code.UNAVAILABLE == call.error[0]
+    assert "quorate upgrade finish" in call.error[1]
+    assert (False, call.error[1]) == (is_healthy, reason)
+
+
+async def test_the_term_in_the_header_is_that_of_the_applied_entries(node):
+    node.world.core.term = 9  # The node is a candidate.
+    assert 1 == (await node.call("Status")).responses[0].header.raft_term
+
+    await node.do(commands.put("a", ""))
+    header = (await node.call("Status")).responses[0].header
+    assert 9 == header.raft_term
+    assert header.cluster_id and header.member_id
+
+
+async def test_the_cleanup_of_a_cancelled_lock_call_spares_the_key_of_its_retry(node):
+    await node.do(*(commands.lease_grant_with_id(60_000, id) for id in (1, 2)), commands.put("lock/1", "", lease=1))
+    first = await node.call("Lock", name=b"lock", lease=2)
+    await node.commit_forwarded()
+    await first.cancel()
+    retry = await node.call("Lock", name=b"lock", lease=2)
+    node.leader.proposals.reverse()  # The retry overtakes the cleanup.
+    await node.commit_forwarded()
+    await node.commit_forwarded()
+    assert not retry.is_ended
+
+    await node.do(commands.delete("lock/1"))
+    await node.barrier()
+    await settle()
+    assert b"lock/2" == retry.responses[0].key
+
+
+async def test_a_contender_gives_up_its_place_when_cancelled_and_fails_when_its_lease_ends(node):
+    await node.do(*(commands.lease_grant_with_id(60_000, id) for id in (1, 2, 3)), commands.put("lock/1", "", lease=1))
+    cancelled, expired = await node.call("Lock", name=b"lock", lease=2), await node.call("Lock", name=b"lock", lease=3)
+    await node.commit_forwarded()
+    await node.commit_forwarded()
+    await cancelled.cancel()
+    await node.commit_forwarded()
+    assert [b"lock/1", b"lock/3"] == sorted(node.machine.store.records)
+    assert not expired.is_ended
+
+    await node.do(commands.lease_revoke(3))
+    assert "mutex: session is expired" == expired.error[1]
+
+
+async def test_an_observer_sees_every_value_of_the_leader_and_nothing_of_the_others(node):
+    call = await node.call("Observe", name=b"e")
+    await node.barrier()
+    await node.do(
+        *(commands.put(key, value) for key, value in [("e/1", "a"), ("e/2", "x"), ("e/1", "b"), ("e/2", "c")]), commands.delete("e/1")
+    )
+    for _ in range(5):
+        await settle()
+
+    assert [b"a", b"b", b"c"] == [response.kv.value for response in call.responses]
+
+
+def put(key):
+    return {"request_put": {"key": key}}
+
+
+def delete(key, range_end=b""):
+    return {"request_delete_range": {"key": key, "range_end": range_end}}
+
+
+def nested(success=(), failure=()):
+    return {"request_txn": {"success": success, "failure": failure}}
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [put(b"a"), put(b"a")],
+        [put(b"b"), delete(b"a", b"c")],
+        [delete(b"a", b"\0"), put(b"b")],
+        [put(b"a"), nested(failure=[put(b"a")])],
+        [nested(failure=[put(b"a")]), nested([delete(b"a")])],
+        [nested(failure=[delete(b"a")]), put(b"a")],
+    ],
+)
+def test_a_key_that_one_path_writes_twice_is_refused(steps):
+    with pytest.raises(RpcError, match="duplicate key"):
+        Transaction(pb.TxnRequest(failure=steps))
+
+
+def test_the_two_branches_and_two_deletions_may_name_the_same_key():
+    steps = [nested([put(b"a")], [delete(b"a")]), delete(b"b"), delete(b"b", b"c"), put(b"c")]
+
+    assert not Transaction(pb.TxnRequest(success=steps, failure=steps)).is_read_only
+
+
+def test_a_bound_that_is_longer_than_any_key_selects_the_same_keys():
+    longest = b"k" * KEY_BYTES_MAX
+    start, _ = bounds(longest + b"\0" * 9, b"\0")
+    _, end = bounds(b"a", longest + b"\0" * 9)
+
+    assert longest < start == end
+    assert KEY_BYTES_MAX + 1 == len(end)

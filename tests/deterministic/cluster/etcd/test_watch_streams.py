@@ -1,0 +1,192 @@
+"""Watch streams: whole revisions, progress that is never ahead of the events, and clients that do not read."""
+
+import asyncio
+
+from quorate.cluster.etcd import status
+from quorate.cluster.etcd.messages import pb
+from quorate.cluster.kv_api import commands
+from quorate.cluster.kv_api.limits import WATCH_EVENTS_MAX
+from tests.deterministic.cluster.etcd.scripted import settle
+
+EVERYTHING = {"key": b"\0", "range_end": b"\0"}
+PROGRESS = pb.WatchRequest(progress_request={})
+
+
+def revisions(responses, watch_id=0):
+    return [event.kv.mod_revision for response in responses if response.watch_id == watch_id for event in response.events]
+
+
+async def fill(node, count, value=b""):
+    await node.do(*(commands.put(b"k%05d" % number, value) for number in range(count)))
+    while node.world.applier.backlog:
+        await settle()
+
+
+async def test_a_revision_that_the_hub_splits_arrives_in_one_response(node):
+    await fill(node, 2 * WATCH_EVENTS_MAX + 5)
+    call = await node.watch(**EVERYTHING)
+    await node.do(commands.put("first", ""), commands.delete_range(prefix="k"), commands.put("last", ""))
+
+    by_response = [{event.kv.mod_revision for event in response.events} for response in call.responses]
+    assert 2 * WATCH_EVENTS_MAX + 7 == len(revisions(call.responses))
+    assert 3 == sum(map(len, by_response)), "no revision is in two responses"
+    assert all(response.header.revision == response.events[-1].kv.mod_revision for response in call.responses)
+    assert 1 == call.large_count
+
+
+async def test_fragments_of_different_watches_do_not_interleave(node):
+    await fill(node, 8, b"v" * 500_000)
+    call = await node.watch(**EVERYTHING, prev_kv=True, fragment=True)
+    await node.watch(call, **EVERYTHING, prev_kv=True, fragment=True)
+    await node.do(commands.delete_range(prefix="k"))
+
+    parts = [(response.watch_id, response.fragment, len(response.events)) for response in call.responses]
+    assert [(id, *part) for id in (0, 1) for part in ((True, 3), (True, 3), (False, 2))] == parts
+
+
+async def test_a_filter_sends_no_empty_response(node):
+    call = await node.watch(key=b"a", filters=["NOPUT"])
+    await node.do(commands.put("a", "1"))
+    assert [] == call.responses
+
+    await node.do(commands.delete("a"))
+    assert [pb.Event(type="DELETE", kv={"key": b"a", "mod_revision": 3})] == list(call.responses[0].events)
+
+
+async def test_a_client_that_does_not_read_is_sent_nothing_and_later_misses_nothing(node):
+    call = await node.watch(**EVERYTHING)
+    for _ in range(4):
+        await node.watch(call, **EVERYTHING)
+    call.room_count = 2
+    for number in range(10):
+        await node.do(commands.put("a", str(number)))
+    assert 2 == len(call.responses)
+
+    await call.make_room(1)
+    assert 3 == len(call.responses)
+
+    await call.make_room()
+    await node.do(commands.put("a", "last"))
+    assert [list(range(2, 13))] * 5 == [revisions(call.responses, id) for id in range(5)]
+
+
+async def test_a_watch_that_is_paused_within_a_revision_repeats_that_whole_revision(node):
+    await fill(node, WATCH_EVENTS_MAX + 5)
+    call = await node.watch(**EVERYTHING)
+    call.room_count = 1
+    await node.do(commands.put("first", ""), commands.delete_range(prefix="k"))
+    await call.make_room()
+
+    assert [1, WATCH_EVENTS_MAX + 5] == [len(response.events) for response in call.responses]
+
+
+async def test_a_paused_watch_is_cancelled_if_its_events_are_compacted(node):
+    call = await node.watch(**EVERYTHING)
+    call.room_count = 0
+    await node.do(commands.put("a", "1"), commands.put("a", "2"), commands.put("a", "3"))
+    await node.do(commands.compact(3))
+    await call.make_room()
+
+    assert [(True, 4, 0)] == [(response.canceled, response.compact_revision, len(response.events)) for response in call.responses]
+
+
+async def test_an_idle_watch_survives_a_compaction(node):
+    call = await node.watch(key=b"idle")
+    await node.do(commands.put("a", "1"), commands.put("a", "2"))
+    await node.do(commands.compact(2))
+    call.room_count = 0
+    await node.do(commands.put("idle", ""))
+    await call.make_room()
+
+    assert [4] == revisions(call.responses)
+
+
+async def test_progress_follows_the_events_that_it_covers(node):
+    await node.do(commands.put("a", "1"), commands.put("b", "2"))
+    call = await node.call("Watch")
+    await call.request(pb.WatchRequest(create_request={"key": b"a", "start_revision": 1}), PROGRESS)
+
+    assert [(0, True, 0), (0, False, 1), (-1, False, 0)] == [(each.watch_id, each.created, len(each.events)) for each in call.responses]
+    assert 3 == call.responses[-1].header.revision
+
+
+async def test_progress_is_not_reported_while_a_watch_begins_later(node):
+    call = await node.watch(key=b"a", start_revision=3)
+    await node.do(commands.put("b", ""))
+    await call.request(PROGRESS)
+    assert [] == call.responses
+
+    await node.do(commands.put("b", ""))
+    await call.request(PROGRESS)
+    assert [(-1, 3)] == [(response.watch_id, response.header.revision) for response in call.responses]
+
+
+async def test_progress_is_not_reported_while_a_watch_is_paused(node):
+    call = await node.watch(key=b"a")
+    call.room_count = 0
+    await node.do(commands.put("a", ""))
+    call.room_count = 5  # The stream has room, but has not been told yet.
+    await call.request(PROGRESS)
+
+    assert [] == call.responses
+
+
+async def test_only_idle_watches_that_ask_for_it_are_notified_of_progress(node):
+    call = await node.watch(key=b"idle", progress_notify=True)
+    await node.watch(call, key=b"busy", progress_notify=True)
+    await node.watch(call, key=b"silent")
+    await node.do(commands.put("busy", ""))
+    call.take()
+
+    await asyncio.sleep(5.1)
+    assert [(0, 2)] == [(response.watch_id, response.header.revision) for response in call.take()]
+    await asyncio.sleep(5)
+    assert [0, 1] == [response.watch_id for response in call.take()]
+
+
+async def test_a_watch_from_now_begins_after_a_barrier(node):
+    call = await node.call("Watch")
+    await call.request(pb.WatchRequest(create_request={"key": b"a"}))
+    await node.do(commands.put("a", "acknowledged by the leader before the watch"))
+    assert [] == call.responses
+
+    await node.barrier()
+    await settle()
+    await node.do(commands.put("a", "new"))
+    assert [3] == revisions(call.responses)
+
+
+async def test_watches_outlive_the_end_of_the_requests_but_not_the_call(node):
+    call = await node.watch(key=b"a")
+    await call.request()
+    await node.do(commands.put("a", ""))
+    assert [2] == revisions(call.responses)
+
+    await call.cancel()
+    assert call.is_ended
+    assert [0] == [sample.value for sample in node.api.samples() if sample.name == "quorate_etcd_watches"]
+
+
+async def test_only_streams_that_require_a_leader_end_after_three_election_timeouts_without_one(node):
+    required = {b"hasleader": b"true"}
+    strict, lenient = await node.watch(await node.call("Watch", required), key=b"a"), await node.watch(key=b"a")
+    await asyncio.sleep(1)
+    node.world.core.leader = None
+    assert status.NO_LEADER == (await node.call("Range", required, key=b"a", serializable=True)).error
+    assert (await node.call("Range", key=b"a", serializable=True)).responses
+
+    node.world.clock.advance(2_900)
+    await asyncio.sleep(1)
+    assert strict.is_open
+    node.world.clock.advance(100)
+    await asyncio.sleep(1)
+    assert (status.NO_LEADER, True) == (strict.error, lenient.is_open)
+
+
+async def test_the_streams_of_a_stopped_replica_end(node):
+    call = await node.watch(key=b"a")
+    node.world.replica.fail(OSError("the disk is gone"))
+    await asyncio.sleep(1)
+
+    assert status.Code.UNAVAILABLE == call.error[0]
+    assert "the disk is gone" in call.error[1]
