@@ -37,8 +37,12 @@ START_S = 10.0
 """How long a starting node may be unable to serve the port before it logs the reason."""
 ALPN = "http/1.1", "h2"
 """gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway, which needs HTTP/1.1."""
-CALLS_HELP = "number of calls that the etcd port has received, by method"
 PLAINTEXT_RESPONSE = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port requires TLS; use an https:// URL\n"
+GAUGES = {
+    "quorate_etcd_connections": "number of connections to the etcd port",
+    "quorate_etcd_watches": "number of open watches on the etcd port",
+}
+CALLS, CALLS_HELP = "quorate_etcd_calls", "number of calls that the etcd port has received, by method"
 
 _COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
 _WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
@@ -96,11 +100,11 @@ class EtcdApi:
         return not problem, problem
 
     def samples(self) -> Iterator[Sample]:
-        yield Sample("quorate_etcd_connections", "gauge", "number of connections to the etcd port", {}, self._port.connection_count)
-        watch_count = self._watches.count if self._watches is not None else 0
-        yield Sample("quorate_etcd_watches", "gauge", "number of open watches on the etcd port", {}, watch_count)
+        counts = self._port.connection_count, self._watches.count if self._watches is not None else 0
+        for (name, text), count in zip(GAUGES.items(), counts, strict=True):
+            yield Sample(name, "gauge", text, {}, count)
         for name, count in self._call_counts.items():
-            yield Sample("quorate_etcd_calls_total", "counter", CALLS_HELP, {"method": name}, count)
+            yield Sample(CALLS, "counter", CALLS_HELP, {"method": name}, count)
 
     def serve(self, call: Call, request: Message) -> None:
         name = call.method.name

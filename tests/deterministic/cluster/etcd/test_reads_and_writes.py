@@ -12,7 +12,7 @@ from quorate.cluster.etcd.translation import Transaction, bounds
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import NotLeader, Overloaded, SessionExpired, Unavailable, Uncertain
-from quorate.protocols.core import Entry, Kind, Reason, RequestRefused
+from quorate.protocols.core import Configuration, Entry, Kind, Member, Reason, RequestRefused
 from tests.deterministic.cluster.etcd.scripted import ScriptedNode, settle
 
 
@@ -59,7 +59,7 @@ async def test_a_follower_that_cannot_apply_an_acknowledged_write_reports_a_time
 async def test_a_grant_whose_barrier_fails_is_not_reported_as_definite(node):
     call = await node.call("LeaseGrant", TTL=5)
     await node.commit_forwarded()
-    node.world.clock.advance(8_000)
+    node.world.clock.pass_ms(8_000)
     await node.no_barrier()
     await settle()
 
@@ -296,3 +296,13 @@ def test_a_bound_that_is_longer_than_any_key_selects_the_same_keys():
 
     assert longest < start == end
     assert KEY_BYTES_MAX + 1 == len(end)
+
+
+@pytest.mark.parametrize(
+    ("listen", "url"), [("0.0.0.0:9", "http://[fd00::1]:9"), ("[::]:9", "http://[fd00::1]:9"), ("db:9", "http://db:9")]
+)
+async def test_a_wildcard_host_is_advertised_as_the_host_of_the_client_address(node, listen, url):
+    node.world.core.configuration = Configuration((Member("n1", 1, client_address="[fd00::1]:7001"),))
+    node.api._address = listen
+
+    assert url == node.api.url()

@@ -175,10 +175,10 @@ async def test_only_streams_that_require_a_leader_end_after_three_election_timeo
     assert status.NO_LEADER == (await node.call("Range", required, key=b"a", serializable=True)).error
     assert (await node.call("Range", key=b"a", serializable=True)).responses
 
-    node.world.clock.advance(2_900)
+    node.world.clock.pass_ms(2_900)
     await asyncio.sleep(1)
     assert strict.is_open
-    node.world.clock.advance(100)
+    node.world.clock.pass_ms(100)
     await asyncio.sleep(1)
     assert (status.NO_LEADER, True) == (strict.error, lenient.is_open)
 

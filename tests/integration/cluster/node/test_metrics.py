@@ -8,6 +8,7 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from quorate import connect
+from quorate.cluster.etcd import api as etcd
 from quorate.cluster.http.samples import Distribution
 from quorate.cluster.kv.keyvalue_rpc import GAUGES
 from quorate.cluster.node.monitoring.metrics import METRICS, OLD_NAMES, PREFIX, group_readings, log_readings, samples
@@ -32,7 +33,9 @@ def written(name: str) -> str:
 def test_the_page_lists_every_metric() -> None:
     page = PAGE.read_text("utf-8")
 
-    of_services = [(name, "gauge", text) for name, text in (GAUGES | transactions.GAUGES).items()]
+    of_services = [(name, "gauge", text) for name, text in (GAUGES | etcd.GAUGES).items()]
+    of_services.append((f"{etcd.CALLS}_total", "counter", etcd.CALLS_HELP))
+    of_services += [(name, "gauge", text) for name, text in transactions.GAUGES.items()]
     decisions = (f"{transactions.DECISIONS}_total", "counter", transactions.DECISIONS_HELP)
     of_topics = [(name, "gauge", text) for name, text in topics.GAUGES.items()]
     published = (f"{topics.PUBLISHED}_total", "counter", topics.PUBLISHED_HELP)
