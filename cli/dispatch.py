@@ -34,6 +34,7 @@ COMMANDS = {
     "keys.transactions": ("txn",),
     "keys.watching": ("watch",),
     "keys.leases": ("lease",),
+    "keys.importing": ("import",),
     "cluster.members": ("member",),
     "cluster.leader": ("leader",),
     "cluster.snapshot": ("snapshot",),

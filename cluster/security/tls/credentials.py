@@ -111,9 +111,9 @@ class Credentials:
 
         :meta private:
         """
-        if password := self.password or _secret_in(self.password_file):
+        if password := self.password or secret_in(self.password_file):
             return self.user or "", password
-        return "", (self.token or _secret_in(self.token_file)).strip()
+        return "", (self.token or secret_in(self.token_file)).strip()
 
 
 def files_of(credentials: Credentials) -> TlsFiles | None:
@@ -140,7 +140,7 @@ def _context(files: TlsFiles) -> FileReloader[ssl.SSLContext]:
     return FileReloader(files, lambda files: files.context(is_server=False))
 
 
-def _secret_in(path: str | Path | None) -> str:
+def secret_in(path: str | Path | None) -> str:
     """Reads a secret from a file, without the byte order mark and the trailing newline that editors add."""
     if not path:
         return ""
