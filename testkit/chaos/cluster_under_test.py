@@ -65,6 +65,7 @@ class ClusterUnderTest:
         self.is_ours = is_ours
         """True if the run starts the cluster and must also stop it."""
         self._keeps_frames = False
+        self._uses_etcd_port = False
 
     @classmethod
     def of(cls, scenario: Scenario, engine: str, directory: Path) -> "ClusterUnderTest":
@@ -98,6 +99,8 @@ class ClusterUnderTest:
         """The address at which clients reach each node. Clients go through the proxy only if the scenario injects faults into client links,
         because direct connections are faster.
         """
+        if self._uses_etcd_port:
+            return {name: self.cluster.etcd_address(name) for name in self.names}
         proxy = self.cluster.record.proxy
         if proxy is not None and self._scenario.breaks_client_links:
             return {name: proxy.ports[f"{CLIENT}>{name}"] for name in self.names}
@@ -115,6 +118,22 @@ class ClusterUnderTest:
         proxy = self.cluster.record.proxy
         assert proxy is not None, self.cluster.record
         return proxy.control
+
+    def use_etcd_port(self) -> None:
+        """Makes `addresses` refer to etcd's API. Call it before `begin`. Raises UnsuitableCluster if clients cannot use that API."""
+        if self._scenario.breaks_client_links:
+            raise UnsuitableCluster(
+                f"{self._scenario.name} injects faults into client links, but the etcd port is not behind the fault proxy; choose another "
+                "scenario or workload"
+            )
+        if self.is_ours:
+            self.cluster.enable_etcd()
+        elif not self.cluster.etcd_endpoints:
+            raise UnsuitableCluster(
+                f"the cluster in {self.cluster.directory.path} does not serve etcd's API; start a cluster in a separate directory with "
+                f"`{_command(self._scenario, self.engine)} --etcd --data DIR`, or omit --data"
+            )
+        self._uses_etcd_port = True
 
     async def begin(self) -> None:
         """Starts the cluster if needed and waits until every node is ready and a leader is known. Raises NotReady or UnsuitableCluster."""

@@ -136,6 +136,8 @@ class ChaosRun:
         options, cluster = self._options, self._cluster
         self._task = asyncio.current_task()
         try:
+            if self._kind.uses_etcd_port:
+                cluster.use_etcd_port()
             await self._phase("start", cluster.begin())
             self._observer = ClusterMonitor(cluster.cluster, self.now_ms)
             self._observed.calibration = await self._phase("preconditions", self._preconditions())

@@ -51,6 +51,8 @@ class Load:
     """If False, clients use no sessions. When the outcome of a write is unknown, they send the write again as a new command. Use False only
     for control runs, which are expected to fail.
     """
+    stale_reads: bool = False
+    """If True, each client reads the local state of its assigned node, which may be out of date. Use True only for control runs."""
 
 
 @dataclass(frozen=True, slots=True)

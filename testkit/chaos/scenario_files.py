@@ -57,6 +57,7 @@ LOAD_FIELDS = (
     "value_bytes",
     "timeout",
     "exactly_once",
+    "stale_reads",
 )
 STEP_FIELDS = ("fault", "at", "after", "every", "for")
 RANDOM_FIELDS = ("faults", "every", "for", "stable", "together")
@@ -161,6 +162,7 @@ def _load(node: YamlValue) -> Load:
         "value_bytes": lambda at: at.integer(16, VALUE_BYTES_MAX),
         "timeout": _seconds,
         "exactly_once": YamlValue.flag,
+        "stale_reads": YamlValue.flag,
     }
     values = {name: readers[name](at) for name, at in given.items()}
     if "timeout" in values:

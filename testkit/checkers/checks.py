@@ -36,7 +36,12 @@ class Check:
 
 
 def _linearizable(model: Model) -> Check:
-    return Check(model.name, f"linearizability of {model.summary}", lambda history, budget: check_linearizable(history, model, budget))
+    def run(history: History, budget: Budget) -> Verdict:
+        if model.name == "kv":  # A key-value history can also hold subscriptions, which change nothing and have a checker of their own.
+            history = replace(history, operations=tuple(operation for operation in history.operations if operation.function != "watch"))
+        return check_linearizable(history, model, budget)
+
+    return Check(model.name, f"linearizability of {model.summary}", run)
 
 
 CHECKS: dict[str, Check] = {

@@ -106,11 +106,12 @@ class LiveMeasurement:
     def run(self) -> None:
         with ExitStack() as stack:
             settings = self._plan.workload.settings if self._plan.workload is not None else {}
+            etcd = self._plan.workload is not None and self._plan.workload.uses_etcd_port
             folder = Path(stack.enter_context(TemporaryDirectory(prefix="quorate-compare.")))
             for engine in self._engines:
                 self._step(f"starting {engine}", START_S)
                 with self._leave_out_on_error(engine):
-                    cluster = stack.enter_context(LocalCluster.create(folder / engine, engine=engine, settings=settings))
+                    cluster = stack.enter_context(LocalCluster.create(folder / engine, engine=engine, settings=settings, etcd=etcd))
                     cluster.start()
                     cluster.wait_ready()
                     self._clusters[engine] = cluster
@@ -162,7 +163,9 @@ class LiveMeasurement:
             self._add_sample(f"{self._rows}.{key}.{in_flight}", engine, figure)
 
     def _load(self, cluster: LocalCluster, in_flight: int, seconds: float, meanwhile: Callable[[], None] = lambda: None) -> Driver:
-        addresses, workload = {name: cluster.client_address(name) for name in cluster.names}, self._plan.workload
+        workload = self._plan.workload
+        address_of = cluster.etcd_address if workload is not None and workload.uses_etcd_port else cluster.client_address
+        addresses = {name: address_of(name) for name in cluster.names}
         if workload is None:
             return uvloop.run(write(addresses, in_flight, seconds, meanwhile))
         return uvloop.run(run_workload(workload, addresses, in_flight, seconds, meanwhile))

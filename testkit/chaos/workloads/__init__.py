@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from quorate.cluster.etcd.extra import require_extra
 from quorate.errors import BadRequest
 
 if TYPE_CHECKING:
@@ -9,6 +10,8 @@ if TYPE_CHECKING:
 
 KEYS = "keys"
 """The name of the default workload."""
+ETCD = "etcd"
+"""The name of the workload that needs the `etcd` extra, and is therefore imported only when it is requested."""
 
 
 def named(name: str) -> "type[Workload]":
@@ -17,6 +20,11 @@ def named(name: str) -> "type[Workload]":
     from quorate.testkit.chaos.workloads import load, primitives, workload
     from quorate.testkit.chaos.workloads.transactions import bank, lists
 
+    if name == ETCD:
+        require_extra("the etcd workload")
+        from quorate.testkit.chaos.workloads.etcd import EtcdWorkload
+
+        return EtcdWorkload
     found: dict[str, type] = {
         KEYS: load.KeysWorkload,
         "locks": primitives.LocksWorkload,
@@ -28,7 +36,7 @@ def named(name: str) -> "type[Workload]":
     for service in installed_services().values():
         found |= service.workloads()
     if name not in found:
-        raise BadRequest(f"unknown workload {name!r}; the available workloads are {', '.join(sorted(found))}")
+        raise BadRequest(f"unknown workload {name!r}; the available workloads are {', '.join(sorted([*found, ETCD]))}")
     if not issubclass(found[name], workload.Workload):
         raise BadRequest(f"workload {name!r} must be a subclass of quorate.testkit.chaos.Workload")
     return found[name]

@@ -176,7 +176,7 @@ class _Worker:
         else:
             if self.rng.random() < COUNTER_SHARE:
                 key = self._key(f"c{self.rng.randrange(self._load.clients)}")
-            found = await self._own.get(key)
+            found = await self._own.get(key, consistency=Consistency.LOCAL if self._load.stale_reads else Consistency.LINEARIZABLE)
         self._known[key] = None if found is None else found.value
 
     async def _swap(self, key: str) -> None:

@@ -52,6 +52,8 @@ class Workload(RenamedMembers, ABC):
     """
     scenario: ClassVar[str] = ""
     """The path of the default scenario file. If it is empty, the user must name a scenario."""
+    uses_etcd_port: ClassVar[bool] = False
+    """If True, the nodes serve etcd's v3 API, and `addresses` holds the addresses of that API instead of the client addresses."""
 
     @classmethod
     def facts(cls) -> Mapping[str, object]:

@@ -62,16 +62,18 @@ CONTROLS = [name for name in scenario_files.names() if scenario_files.named(name
 async def test_what_must_fail_does(tmp_path: Path, control: str) -> None:
     """Disks that lie, clients without sessions, log shipping: checkers that pass these are blind.
 
-    Whether clients observe the damage of one live run is chance, so the control is repeated until both checkers have found it.
+    Whether clients observe the damage of one live run is chance, so the control is repeated until both checkers have found it. Only
+    `kv` can find stale reads, because a client that always reads from one node never goes back in time.
     """
+    models = ("kv",) if scenario_files.named(control).load.stale_reads else ("kv", "session")
     for seed in range(5, 10):
         (directory := tmp_path / f"seed-{seed}").mkdir()
         made = await run(scenario_files.named(control), directory, seed=seed)
         answers = {check.model: check.answer for check in made.checks}
-        if {"kv": Validity.INVALID, "session": Validity.INVALID}.items() <= answers.items():
+        if dict.fromkeys(models, Validity.INVALID).items() <= answers.items():
             break
     else:
-        raise TimedOut(f"in no run did both checkers find a violation; the last gave {answers}: {made.reasons}")
+        raise TimedOut(f"in no run did {' and '.join(models)} find a violation; the last gave {answers}: {made.reasons}")
 
     assert RunVerdict.VIOLATED is made.verdict, made.reasons
     assert made.violation_ms is not None and made.frames
