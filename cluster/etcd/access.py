@@ -45,19 +45,22 @@ KEEP_ALIVE = "LeaseKeepAlive"
 
 
 class Guard:
-    """Authenticates the calls on the etcd port of a node that has access control."""
+    """Authenticates the calls on the etcd port of a node that has access control. It implements `PeerObserver`."""
 
-    def __init__(self, node: HostingNode, group: str) -> None:
+    def __init__(self, node: HostingNode) -> None:
         assert node.access is not None
         self._node = node
-        self._group = group
         self._control = node.access
         self._connections: dict[Peer, _Connection] = {}
         self._adding_key: asyncio.Task[None] | None = None
 
-    def admit(self, peer: Peer) -> None:
+    def on_connected(self, peer: Peer) -> None:
         """Starts the time within which a new connection must present a user."""
         self._connection(peer)
+
+    def on_refused(self, peer: Peer, reason: str) -> None:
+        """Records a JSON request that was refused because of its Host or Origin header."""
+        self._control.audit.refused(Request("", peer_name(peer.transport), _audited("HTTP")), reason)
 
     def identify(self, call: Call) -> None:
         """Sets `call.caller`. Raises an RpcError or a QuorateError if the call has no valid user, or the user has too many connections."""
@@ -233,15 +236,12 @@ class _User(BoundCaller):
 class _Caller:
     """The user of one call. It implements the `Caller` protocol of calls.py."""
 
-    __slots__ = ("_method", "_user")
+    __slots__ = ("_method", "_user", "owner")
 
     def __init__(self, user: _User, method: str) -> None:
         self._user = user
         self._method = method
-
-    @property
-    def owner(self) -> bytes:
-        return self._user.owner
+        self.owner = user.owner
 
     def require(self, needs: list[Permission]) -> None:
         self._user.require(self._method, needs)

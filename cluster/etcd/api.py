@@ -59,9 +59,10 @@ class EtcdApi:
         self._address = address
         self._progress_interval_s = progress_interval_s
         self._routes = routes
-        self._guard = Guard(node, group) if node.access is not None else None
+        guard = self._guard = Guard(node) if node.access is not None else None
+        self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
-        self._port = EtcdPort(self, is_known_host=self._is_known_host)
+        self._port = EtcdPort(self, is_known_host=self._is_known_host, observer=guard)
         self._group: Group | None = None
         self._watches: Watches | None = None
         self._handlers: Mapping[str, Handler] = {}
@@ -97,7 +98,7 @@ class EtcdApi:
     def health(self) -> tuple[bool, str]:
         is_ready, reason = self._node.ready()
         problem = self._problem() if is_ready else reason
-        return not problem, problem
+        return not problem, "" if self._requires_users else problem
 
     def samples(self) -> Iterator[Sample]:
         counts = self._port.connection_count, self._watches.count if self._watches is not None else 0
@@ -110,13 +111,13 @@ class EtcdApi:
         name = call.method.name
         self._call_counts[name] += 1
         try:
+            if self._guard is not None and name not in _WITHOUT_USER:  # This comes first, so that a stranger learns nothing.
+                self._guard.identify(call)
             group = self._group
             if group is None or group.replica.failure:
                 group = self._usable_group()
             if call.headers.get(b"hasleader") == b"true" and group.replica.core.leader is None:
                 raise RpcError(*status.NO_LEADER)
-            if self._guard is not None and name not in _WITHOUT_USER:
-                self._guard.identify(call)
             if call.method.streams_responses:
                 self._streams[call] = None
             store = group.machine.store
@@ -125,7 +126,9 @@ class EtcdApi:
             elif (work := self._handlers[name](call, request)) is not None:
                 self._tasks.serve(call, work)
         except Exception as error:
-            fail(call, error)
+            # A method without a user fails here only if the group cannot be served, and the reason can name groups and files.
+            is_private = self._requires_users and name in _WITHOUT_USER and str(error) != status.NO_LEADER[1]
+            fail(call, RpcError(Code.UNAVAILABLE, "this node cannot serve etcd's API; its log has the reason") if is_private else error)
 
     async def _serve_after_first_revision(self, group: Group, call: Call, request: Message) -> None:
         await group.ensure_revision()
@@ -199,7 +202,8 @@ class EtcdApi:
         call.finish(pb.AuthenticateResponse(header=self._usable_group().header(), token=token))
 
     def _auth_status(self, call: Call, request: Message) -> None:
-        call.finish(pb.AuthStatusResponse(header=self._usable_group().header(), enabled=self._guard is not None))
+        header = pb.ResponseHeader() if self._requires_users else self._usable_group().header()
+        call.finish(pb.AuthStatusResponse(header=header, enabled=self._guard is not None))
 
     async def _keep_notifying(self, watches: Watches) -> None:
         while True:

@@ -102,6 +102,16 @@ class Call(ABC):
         """Ends the call with an error, after the responses that were already sent."""
 
 
+class PeerObserver(Protocol):
+    """Is notified of the events of a connection that access control needs to know, although they are not calls."""
+
+    def on_connected(self, peer: Peer) -> None:
+        """Is called before the first call of a connection."""
+
+    def on_refused(self, peer: Peer, reason: str) -> None:
+        """Is called when a JSON request is refused because of its Host or Origin header."""
+
+
 class Api(Protocol):
     """What the transports serve."""
 

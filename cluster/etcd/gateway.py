@@ -18,7 +18,7 @@ from aiohttp.http import HttpProcessingError
 
 from quorate.clock import Cancellable, perf_counter
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call, Peer, timeout_ms
+from quorate.cluster.etcd.calls import Call, Peer, PeerObserver, timeout_ms
 from quorate.cluster.etcd.encoding import in_slices
 from quorate.cluster.etcd.json_format import TEXT_BYTES_MAX, Splitter, from_json, json_parts, to_json
 from quorate.cluster.etcd.messages import METHODS, Message, Method
@@ -99,9 +99,10 @@ def _metadata(request: web.BaseRequest) -> dict[bytes, bytes]:
 class Gateway:
     """What the JSON connections of one port share."""
 
-    def __init__(self, resources: Resources, is_known_host: HostCheck) -> None:
+    def __init__(self, resources: Resources, is_known_host: HostCheck, observer: PeerObserver | None) -> None:
         self.resources = resources
         self.is_known_host = is_known_host
+        self.observer = observer
         self.call_count = 0
 
 
@@ -296,6 +297,8 @@ class JsonConnection(asyncio.Protocol, Peer):
             reason = f"the host name {host!r:.100} is not known to this node; to allow it, add it to http.hosts"
         else:
             return None
+        if self._gateway.observer is not None:
+            self._gateway.observer.on_refused(self, reason)
         return _error_response(RpcError(Code.PERMISSION_DENIED, reason))
 
     def _probe(self, request: web.BaseRequest) -> web.Response:

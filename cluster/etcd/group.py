@@ -21,11 +21,12 @@ from quorate.backoff import Backoff
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import Call, Caller
 from quorate.cluster.etcd.messages import Message, pb
+from quorate.cluster.etcd.named_leases import leases_in, random_lease_id, with_leases
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.tasks import Tasks, fail, room
-from quorate.cluster.kv.permissions import required_permissions
+from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.codes import LOCKED, OK
@@ -119,10 +120,33 @@ class Group:
     def member_id(self, name: str) -> int:
         return numeric_id(self.node.cluster_id, name)
 
-    def authorize(self, call: Call, operation: Operation) -> None:
-        """Checks that the caller may run a command or query, if access control is on."""
-        if call.caller is not None:
-            require(call, required_permissions(self.replica, commands.encode(operation)))
+    def authorize(self, call: Call, operation: Operation) -> Operation:
+        """Checks that the caller may run a command or query, if access control is on, and returns the operation to run.
+
+        If the operation uses leases, `catch_up_with` must come first. A lease that does not exist is replaced by one that never will.
+        """
+        if call.caller is None:
+            return operation
+        checked = operation
+        if missing := {id for id in leases_in(operation) if self.machine.leases.get(id) is None}:
+            checked = with_leases(operation, lambda id: 0 if id in missing else id)
+            operation = with_leases(operation, lambda id: random_lease_id() if id in missing else id)
+        require(call, required_permissions(self.replica, commands.encode(checked)))
+        return operation
+
+    async def catch_up_with(self, call: Call, leases: Iterable[int]) -> None:
+        """Waits until this node knows the current owners and keys of some leases, if access control is on."""
+        if call.caller is not None and not self._is_current_on(leases):
+            await self.barrier()
+
+    async def authorized(self, call: Call, operation: Operation) -> Operation:
+        """Does the same as `authorize` for an operation that may use leases."""
+        await self.catch_up_with(call, leases_in(operation))
+        return self.authorize(call, operation)
+
+    def _is_current_on(self, leases: Iterable[int]) -> bool:
+        # Even a leader needs a barrier to be sure that a lease does not exist, because it may have been replaced.
+        return all(self.replica.serving and self.machine.leases.get(id) is not None for id in leases)
 
     def _on_applied(self) -> None:
         # The term of the applied entries never falls, and is the same on all nodes that are up to date. A candidate's term is neither.
@@ -188,12 +212,20 @@ class Group:
         command = commands.encode(operation)
         if len(command) > REQUEST_BYTES_MAX:
             raise RpcError(*status.REQUEST_TOO_LARGE)
-        self.authorize(call, operation)
+        if call.caller is not None:
+            if not self._is_current_on(leases_in(operation)):
+                self.tasks.serve(call, self._write_later(call, request, operation, respond))
+                return
+            self.authorize(call, operation)
         write = _Write(self, call, request, command, respond)
         if self.replica.is_leader:
             self.replica.propose_for(write, 0, plain(command))
         else:
             write.forward()
+
+    async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
+        command = commands.encode(await self.authorized(call, operation))
+        respond(call, request, await self.write_keys(command, call.caller))
 
     async def write(self, operation: Operation) -> Result:
         """Applies an authorized command, and waits until this node has applied it too."""
@@ -204,13 +236,15 @@ class Group:
             raise Uncertain(f"the write was applied, but {self.node.name} could not catch up with it: {error}") from None
         return result
 
-    async def write_keys(self, command: bytes) -> Result:
-        """Does the same as `write` for a put, a delete or a transaction, whose revision makes a read barrier unnecessary."""
-        result = await self._forward(command)
+    async def write_keys(self, command: bytes, caller: Caller | None = None) -> Result:
+        """Does the same as `write` for a put, a delete or a transaction, whose revision makes a read barrier unnecessary. An error omits
+        the keys that `caller` may not read.
+        """
+        result = await self._forward(command, caller)
         await self._reach(result[2] if type(result[1]) is bool else result[1])
         return result
 
-    async def _forward(self, command: bytes) -> Result:
+    async def _forward(self, command: bytes, caller: Caller | None = None) -> Result:
         # The client would retry this refusal until its timeout.
         if self.replica.is_restricted and self.machine.adds_data(command):
             raise RpcError(*status.NO_SPACE)
@@ -221,7 +255,7 @@ class Group:
             await asyncio.sleep(pause_ms / 1000)
             pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)
             encoded = await self.client.propose(command, timeout=REQUEST_S)
-        return _decoded(encoded)
+        return _decoded(encoded if caller is None else redacted(self.replica.group, encoded, caller))
 
 
 def _decoded(encoded: bytes) -> Result:
@@ -300,4 +334,4 @@ class _Write:
         self._group.tasks.serve(self._call, self._forwarded())
 
     async def _forwarded(self) -> None:
-        self._respond(self._call, self._request, await self._group.write_keys(self._command))
+        self._respond(self._call, self._request, await self._group.write_keys(self._command, self._call.caller))

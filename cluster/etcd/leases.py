@@ -1,18 +1,18 @@
 """etcd's Lease service. The leases are those of the key-value service, with TTLs in whole seconds."""
 
 import asyncio
-import secrets
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import Group, require
 from quorate.cluster.etcd.keys import LARGE_COUNT, Keys, Steps
 from quorate.cluster.etcd.messages import Message, pb
+from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import room, stop_with
 from quorate.cluster.kv.permissions import check_lease_count, permissions_to_use_lease
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MAX, CHOSEN_LEASE_ID_MIN, LEASE_TTL_MS_MAX
+from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
 from quorate.errors import LeaseNotFound
 
 TTL_S_MIN = 2
@@ -44,22 +44,20 @@ class Leases:
         owner = call.caller.owner if call.caller is not None else b""
         if owner:
             check_lease_count(group.machine, owner)
-        id = id or CHOSEN_LEASE_ID_MIN + secrets.randbelow(CHOSEN_LEASE_ID_MAX - CHOSEN_LEASE_ID_MIN)
+        id = id or random_lease_id()
         await group.write(commands.lease_grant_with_id(ttl_s * 1000, id, owner))
         return id
 
     async def revoke(self, call: Call, request: Message) -> None:
-        operation = commands.lease_revoke(max(0, request.ID))
-        self._group.authorize(call, operation)
-        result = await self._group.write_keys(commands.encode(operation))
+        operation = await self._group.authorized(call, commands.lease_revoke(max(0, request.ID)))
+        result = await self._group.write_keys(commands.encode(operation), call.caller)
         call.finish(pb.LeaseRevokeResponse(header=self._group.header(result[1])))
 
     async def keep_alive(self, call: Call, request: None) -> None:
         stop_with(call)
         while requests := await call.receive():
-            for each in requests:
-                require(call, permissions_to_use_lease(self._group.replica, each.ID) if call.caller is not None else ())
-            outcomes = await asyncio.gather(*(self._renew(each.ID) for each in requests), return_exceptions=True)
+            await self._group.catch_up_with(call, (each.ID for each in requests))
+            outcomes = await asyncio.gather(*(self._renew(call, each.ID) for each in requests), return_exceptions=True)
             for each, outcome in zip(requests, outcomes, strict=True):
                 if isinstance(outcome, BaseException):
                     raise outcome
@@ -67,8 +65,13 @@ class Leases:
             await room(call)
         call.finish()
 
-    async def _renew(self, id: int) -> int:
+    async def _renew(self, call: Call, id: int) -> int:
         """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""
+        if call.caller is not None:
+            if self._group.machine.leases.get(id) is None:
+                require(call, ())
+                return 0
+            require(call, permissions_to_use_lease(self._group.replica, id))
         try:
             return _seconds(await self._group.client.keep_alive(id))
         except LeaseNotFound:
@@ -77,7 +80,7 @@ class Leases:
     async def time_to_live(self, call: Call, request: Message) -> None:
         group, id = self._group, max(0, request.ID)
         await group.barrier()
-        group.authorize(call, commands.lease(id))
+        id = next(leases_in(group.authorize(call, commands.lease(id))), 0)
         try:
             remaining_ms = await group.client.call("lease_remaining", group.replica.group, id, repeatable=True)
         except LeaseNotFound:

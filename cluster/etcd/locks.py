@@ -83,7 +83,7 @@ class Locks:
                     call.send(self._leader_response(first, revision))
                     reported = first
                     await room(call)
-                revision = await self._watches.next_change([contenders], revision)
+                revision = await self._watches.next_change(call, [contenders], revision)
             except Compacted:
                 await self._group.ensure_revision()
                 revision = self._group.machine.revision
@@ -95,19 +95,19 @@ class Locks:
         key = b"%s/%x" % (name, lease)
         # The key is written even if it exists, so that the cleanup of an earlier, cancelled call cannot delete it from under this one.
         operation: Operation = codes.EXTENDED_TXN, [], [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], []
-        group.authorize(call, operation)
-        _, (_, (_, _, (_, (_, created, modified, *_)))) = (await group.write_keys(commands.encode(operation)))[3]
+        command = commands.encode(await group.authorized(call, operation))
+        _, (_, (_, _, (_, (_, created, modified, *_)))) = (await group.write_keys(command))[3]
         is_holding = created != modified and await self._predecessor(contenders, created) is None
         try:
             stop_with(call)
-            await self._wait_for_turn(contenders, key, created)
+            await self._wait_for_turn(call, contenders, key, created)
             is_holding = True
         finally:
             if not is_holding:
                 group.tasks.start(self._withdraw(key, modified))
         return pb.LeaderKey(name=name, key=key, rev=created, lease=lease)
 
-    async def _wait_for_turn(self, contenders: Bounds, key: bytes, created: int) -> None:
+    async def _wait_for_turn(self, call: Call, contenders: Bounds, key: bytes, created: int) -> None:
         """Waits until no contender is older than `key`. A stale store can only show too many of them, so one final barrier suffices."""
         machine = self._group.machine
 
@@ -122,7 +122,7 @@ class Locks:
             if (before := await self._predecessor(contenders, created)) is None:
                 break
             with suppress(Compacted):
-                await self._watches.next_change([commands.single(before[0]), commands.single(key)], revision)
+                await self._watches.next_change(call, [commands.single(before[0]), commands.single(key)], revision)
         await self._group.barrier()
         check_key()
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import cast
 
 from quorate.clock import LoopTiming, Timing
-from quorate.cluster.etcd.calls import Api, Peer
+from quorate.cluster.etcd.calls import Api, Peer, PeerObserver
 from quorate.cluster.etcd.gateway import Gateway, HostCheck, JsonConnection
 from quorate.cluster.etcd.http2 import Http2Connection
 from quorate.cluster.etcd.resources import REQUEST_TIMEOUT_MS, Resources
@@ -19,9 +19,10 @@ STOPPING = "the node is stopping"
 class EtcdPort:
     """Serves `api` on the connections that a listener accepts. It must be created in the running event loop."""
 
-    def __init__(self, api: Api, *, is_known_host: HostCheck, timing: Timing | None = None) -> None:
+    def __init__(self, api: Api, *, is_known_host: HostCheck, observer: PeerObserver | None = None, timing: Timing | None = None) -> None:
         self._resources = Resources(api, timing or LoopTiming())
-        self._gateway = Gateway(self._resources, is_known_host)
+        self._gateway = Gateway(self._resources, is_known_host, observer)
+        self._observer = observer
         self._peers: set[Peer] = set()
         self._is_closed = False
         self._is_empty = asyncio.Event()
@@ -57,6 +58,8 @@ class EtcdPort:
         self._add(connection)
         transport.set_protocol(connection)
         connection.connection_made(transport)
+        if self._observer is not None:
+            self._observer.on_connected(connection)
         connection.data_received(received)
 
 

@@ -7,6 +7,7 @@ once the client has read its responses, or is cancelled if that revision has bee
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
@@ -20,11 +21,12 @@ from quorate.cluster.etcd.messages import ONEOF, Message, pb
 from quorate.cluster.etcd.status import from_error
 from quorate.cluster.etcd.tasks import room, stop_with
 from quorate.cluster.etcd.translation import Bounds, bounds
+from quorate.cluster.kv.watch_rpc import WATCHES_PER_USER_MAX
 from quorate.cluster.kv.watches import Watcher, WatchHub
 from quorate.cluster.kv_api.limits import WATCHERS_MAX
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.wire.permissions import Permission, Verb
-from quorate.errors import Compacted, Forbidden, QuorateError
+from quorate.errors import Compacted, Forbidden, Overloaded, QuorateError
 
 NO_WATCH = -1
 """The watch ID of a response that concerns the whole stream, or a watch that could not be created."""
@@ -71,6 +73,7 @@ class Watches:
         self.hub = WatchHub(group.machine)
         self.count = 0
         """The number of watches, including the paused ones."""
+        self._counts_by_owner: Counter[bytes] = Counter()
         self._streams: dict[_Stream, None] = {}
         self._last: tuple[bytes, _Batch] | None = None
         self._is_advance_due = False
@@ -88,18 +91,28 @@ class Watches:
             del self._streams[stream]
             stream.close()
 
-    async def next_change(self, ranges: Sequence[Bounds], after: int) -> int:
+    def count_for_user(self, call: Call, change: int) -> None:
+        """Changes the number of the caller's watches. Raises Overloaded instead if the user would exceed the limit."""
+        if call.caller is not None:
+            owner = call.caller.owner
+            if owner and change > 0 and self._counts_by_owner[owner] + change > WATCHES_PER_USER_MAX:
+                raise Overloaded(f"this user has reached the limit of {WATCHES_PER_USER_MAX} watches per node")
+            self._counts_by_owner[owner] += change
+
+    async def next_change(self, call: Call, ranges: Sequence[Bounds], after: int) -> int:
         """Waits until a key in one of the ranges has changed after a revision, and returns the revision of such a change. Raises Compacted
         if the history no longer reaches back that far.
         """
         change = _Change()
         watchers: list[Watcher] = []
+        self.count_for_user(call, len(ranges))
         try:
             for start, end in ranges:
                 watchers.append(self.hub.watch(start, end, after + 1, change))
             self.advance_soon()
             return await change.revision
         finally:
+            self.count_for_user(call, -len(ranges))
             for watcher in watchers:
                 watcher.cancel()
 
@@ -183,12 +196,18 @@ class _Stream:
             require(self.call, [Permission(Verb.READ, self.service.group.replica.group, start, end)])
         except Forbidden as error:
             return self._refuse(f"rpc error: code = PermissionDenied desc = {from_error(error)}")
+        except Overloaded as error:  # Ending the stream would end the other watches too.
+            return self._refuse(f"rpc error: code = ResourceExhausted desc = {from_error(error)}")
         if request.range_end and end and request.key >= request.range_end:
             return self._refuse(EMPTY_RANGE)
         if request.watch_id and request.watch_id in self.watches:
             return self._refuse(DUPLICATE_ID)
         if self.service.count >= WATCHERS_MAX:
             return self._refuse(f"this node has reached its limit of {WATCHERS_MAX} watches")
+        try:
+            self.service.count_for_user(self.call, 1)
+        except Overloaded as error:
+            return self._refuse(error.message)
         watch = _Watch(self, request.watch_id or self._new_id(), (start, end), request)
         self.watches[watch.id] = watch
         self.service.count += 1
@@ -209,6 +228,7 @@ class _Stream:
         del self.watches[watch.id]
         self._paused.pop(watch, None)
         self.service.count -= 1
+        self.service.count_for_user(self.call, -1)
         watch.stop()
         self.send(watch_id=watch.id, canceled=True, **fields)
 
@@ -238,6 +258,7 @@ class _Stream:
         for watch in self.watches.values():
             watch.stop()
         self.service.count -= len(self.watches)
+        self.service.count_for_user(self.call, -len(self.watches))
         self.watches.clear()
         self._paused.clear()
 

@@ -8,7 +8,7 @@ and write permission on the whole group.
 from ast import literal_eval
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from msgpack import unpackb
 
@@ -41,6 +41,12 @@ _KEY_READ_PREFIXES = tuple(commands.encode(query)[:2] for query in (commands.get
 _LOCKED = codes.refusal(codes.LOCKED, "")[:2]
 """The prefix of a result that reports a conflict with a prepared transaction."""
 _THE_KEY, _IS_LOCKED = "the key ", " is locked by "
+
+
+class Reader(Protocol):
+    """A caller on the client port or on the etcd port."""
+
+    def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool: ...
 
 
 def required_permissions(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
@@ -100,7 +106,7 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
     return query
 
 
-def redacted(group: str, result: bytes, caller: Caller) -> bytes:
+def redacted(group: str, result: bytes, caller: Reader) -> bytes:
     """Removes the name of a locked key from an error if the caller is not allowed to read that key.
 
     Such an error can occur when deleting a range or revoking a lease. The state machine itself cannot omit the name, because its results
@@ -247,11 +253,14 @@ def _lease(replica: "Replica", id: int) -> Lease | None:
 
     If the lease no longer exists, the state machine either rejects the request or, for a retry, returns the result of the first attempt. A
     lease that does not exist yet could be granted before the request is applied. The permissions for such a lease cannot be checked in
-    advance, so this function rejects the request.
+    advance, so this function rejects the request. An etcd client can choose any ID, so a new leader cannot tell from the ID whether a grant
+    is among the entries that it has yet to apply.
     """
     if not isinstance(replica.machine, KeyValueMachine):
         return None
     lease = replica.machine.leases.get(id)
+    if lease is None and id and replica.is_leader and not replica.serving:
+        raise replica.not_leader()
     if lease is None and id > replica.applier.index:
         if not replica.serving:
             raise replica.not_leader()
