@@ -8,7 +8,7 @@ import sys
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 import typer
 
@@ -27,7 +27,22 @@ from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cluster.client import Client
+    from quorate.cluster.kv_api.commands import SortKey
     from quorate.cluster.kv_api.results import KeyValue, RangeResult
+
+
+_SORT_KEYS: "dict[str, SortKey]" = {
+    "key": "key",
+    "version": "version",
+    "created": "create_revision",
+    "modified": "mod_revision",
+    "value": "value",
+}
+"""Maps the names of the attributes on the command line, which are those of `quorate txn`, to their names in the API."""
+
+
+def _filter_option(name: str, condition: str) -> object:
+    return typer.Option(name, min=0, metavar="N", help=f"List only the keys that were {condition} this revision.", show_default=False)
 
 
 @common_options()
@@ -49,24 +64,38 @@ def list_range(
     keys: Annotated[bool, typer.Option("--keys", "-k", help="Print only the keys, one per line.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Print only the number of keys.")] = False,
     reverse: Annotated[bool, typer.Option("--reverse", "-r", help="List the keys in descending order.")] = False,
+    sort_by: Annotated[
+        Literal["key", "version", "created", "modified", "value"],
+        typer.Option("--sort-by", metavar="ATTRIBUTE", help="Sort by `key`, `version`, `created`, `modified` or `value`."),
+    ] = "key",
+    min_modified: Annotated[int, _filter_option("--min-modified", "last modified at or after")] = 0,
+    max_modified: Annotated[int, _filter_option("--max-modified", "last modified at or before")] = 0,
+    min_created: Annotated[int, _filter_option("--min-created", "created at or after")] = 0,
+    max_created: Annotated[int, _filter_option("--max-created", "created at or before")] = 0,
     level: ConsistencyOption = "linearizable",
 ) -> None:
     """List keys and values in order, all at the same revision.
 
     The output is a table on a terminal, and `key TAB value` lines in a pipe. Exits with code 1 if no key matches.
 
+    A range that is sorted by anything but the key, or filtered by revision, can have at most 10,000 keys.
+
     Examples:
 
     - `quorate range`
     - `quorate range jobs/ --limit 10`
     - `quorate range --from a --to m --keys`
+    - `quorate range jobs/ --sort-by modified --reverse --limit 5`
     """
     if prefix and (start is not None or end is not None):
         raise UsageError("specify either a prefix or --from and --to, not both")
+    filters = RevisionFilters(min_modified, max_modified, min_created, max_created)
+    if count and any(filters):
+        raise UsageError("--count counts all keys of the range, so it cannot be combined with a revision filter; use --keys instead")
     from quorate.cluster.kv_api import commands
 
     low, high = commands.prefix(bytes_of(prefix)) if prefix else (bytes_of(start or ""), bytes_of(end or ""))
-    query = RangeQuery(low, high, limit, revision, keys, reverse, consistency(level))
+    query = RangeQuery(low, high, limit, revision, keys, reverse, consistency(level), _SORT_KEYS[sort_by], filters)
 
     async def count_them(client: "Client") -> int:
         found = await client.range(low, high, revision=revision, count_only=True, consistency=query.consistency)
@@ -91,6 +120,15 @@ def list_range(
         raise ExitWith(Exit.NO)
 
 
+class RevisionFilters(NamedTuple):
+    """The bounds on the revisions of the listed keys. A bound of 0 means no bound."""
+
+    min_mod_revision: int
+    max_mod_revision: int
+    min_create_revision: int
+    max_create_revision: int
+
+
 @dataclass(frozen=True, slots=True)
 class RangeQuery:
     """A query for a range of keys, from `low` (inclusive) to `high` (exclusive). An empty `high` means no upper bound, and a `limit` of 0
@@ -104,6 +142,8 @@ class RangeQuery:
     keys_only: bool
     descending: bool
     consistency: "Consistency"
+    sort_by: "SortKey"
+    filters: RevisionFilters
 
 
 async def pages(client: "Client", query: RangeQuery) -> "AsyncGenerator[RangeResult, None]":
@@ -116,7 +156,9 @@ async def pages(client: "Client", query: RangeQuery) -> "AsyncGenerator[RangeRes
             revision=query.revision,
             keys_only=query.keys_only,
             descending=query.descending,
+            sort_by=query.sort_by,
             consistency=query.consistency,
+            **query.filters._asdict(),
         )
         yield page
         if not page.more or not page.items or len(page.items) == query.limit:
@@ -171,7 +213,9 @@ class JsonListing(Listing):
     """Prints a range as a single JSON document, page by page."""
 
     def _begin(self, page: "RangeResult") -> None:
-        head = output.json_text({"revision": page.revision, "total": page.total, "more": 0 < self.query.limit < page.total})
+        # The total includes the keys that a filter omits, but a filtered range always arrives as a single page.
+        more = page.more if any(self.query.filters) else 0 < self.query.limit < page.total
+        head = output.json_text({"revision": page.revision, "total": page.total, "more": more})
         output.write(head.removesuffix("}") + ', "items": [')
 
     def _print(self, items: "Sequence[KeyValue]", *, is_first: bool) -> None:

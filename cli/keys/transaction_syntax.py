@@ -5,6 +5,7 @@
       version order/7 = 0           the number of puts: = != < >; likewise created, modified (revisions) and lease (an id)
       exists stock
       absent order/7
+      absent --prefix hold/         in any condition, --prefix PREFIX in place of the key means every key with that prefix
     then                            operations to run if the conditions hold
       put order/7 "3 pieces"        put KEY VALUE [lease=ID]
       del reservation               del KEY, or del --prefix PREFIX
@@ -17,8 +18,9 @@ section's first item. Keywords are case-insensitive.
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 
 from quorate.cli.exits import UsageError
@@ -37,7 +39,7 @@ TARGETS = {
     "modified": Target.MOD_REVISION,
     "lease": Target.LEASE,
 }
-PHRASE_WORDS_MAX = 4
+PHRASE_WORDS_MAX = 5
 
 _SECTION = re.compile(r"(if|then|else):*(?=[\s#]|$)", re.IGNORECASE)
 _PIECE = re.compile(
@@ -93,18 +95,27 @@ def parse(lines: Iterable[str]) -> ParsedTransaction:
 
 def condition(phrase: str) -> Comparison:
     match _words(phrase):
-        case ["exists", key]:
-            return commands.compare(bytes_of(key), Target.VERSION, Relation.GREATER, 0)
-        case ["absent", key]:
-            return commands.absent(bytes_of(key))
-        case [target, key, relation, operand] if target in TARGETS and relation in RELATIONS:
+        case ["exists", *subject] if compare := _comparing(subject):
+            return compare(Target.VERSION, Relation.GREATER, 0)
+        case ["absent", *subject] if compare := _comparing(subject):
+            return compare(Target.VERSION, Relation.EQUAL, 0)
+        case [target, *subject, relation, operand] if target in TARGETS and relation in RELATIONS and (compare := _comparing(subject)):
             kind = TARGETS[target]
-            wanted = bytes_of(operand) if kind is Target.VALUE else _number(operand, phrase)
-            return commands.compare(bytes_of(key), kind, RELATIONS[relation], wanted)
+            return compare(kind, RELATIONS[relation], bytes_of(operand) if kind is Target.VALUE else _number(operand, phrase))
     raise UsageError(
         f"not a condition: {phrase!r:.80}; write `exists KEY`, `absent KEY` or a comparison such as `version KEY > N`; a "
         f"comparison starts with one of {', '.join(TARGETS)} and uses the operator `=`, `!=`, `<` or `>`"
     )
+
+
+def _comparing(subject: list[str]) -> Callable[[Target, Relation, bytes | int], Comparison] | None:
+    """Returns a function that builds a comparison of `KEY` or `--prefix PREFIX`, or None if the words are neither."""
+    match subject:
+        case [key]:
+            return partial(commands.compare, bytes_of(key))
+        case ["--prefix", prefix]:
+            return partial(commands.compare_range, *commands.prefix(bytes_of(prefix)))
+    return None
 
 
 def operation(phrase: str) -> Operation:

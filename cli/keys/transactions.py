@@ -17,7 +17,7 @@ from quorate.text import visible
 
 if TYPE_CHECKING:
     from quorate.cli.keys.transaction_syntax import ParsedTransaction, Span
-    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult, TxnResult
+    from quorate.cluster.kv_api.results import TxnResult
 
 INPUT_BYTES_MAX = 8 << 20
 """The input size limit. It is enough for the largest transaction (2 MiB), even in UTF-16 or with escapes and comments."""
@@ -42,7 +42,7 @@ def txn(
     Exits with code 1 if the conditions did not hold and the else branch ran.
 
     Conditions: `value KEY = VALUE` (also != < >), `version KEY > N` (likewise `created`, `modified` and `lease`), `exists KEY`, `absent
-    KEY`.
+    KEY`. With `--prefix PREFIX` in place of `KEY`, a condition applies to every key with that prefix.
 
     Operations: `put KEY VALUE [lease=ID]`, `del KEY`, `del --prefix PREFIX`, `get KEY`, `range PREFIX [limit=N]`.
 
@@ -101,8 +101,8 @@ def _show(result: "TxnResult", ran: "list[Span]") -> None:
         output.line(f"  {phrase}: {_describe_result(each)}")
 
 
-def _describe_result(result: "PutResult | DeleteResult | GetResult | RangeResult") -> str:
-    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult
+def _describe_result(result: object) -> str:
+    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult
 
     match result:
         case PutResult():
@@ -115,6 +115,7 @@ def _describe_result(result: "PutResult | DeleteResult | GetResult | RangeResult
             assert item is not None
             return visible(item.value)
         case _:
+            assert isinstance(result, RangeResult), result
             pairs = ", ".join(f"{visible(item.key)}={visible(item.value)}" for item in result.items)
             return (pairs or "no keys") + (f" and {result.total - len(result.items)} more" if result.more else "")
 
@@ -123,8 +124,8 @@ def _as_json(result: "TxnResult") -> dict[str, Json]:
     return {"succeeded": result.succeeded, "revision": result.revision, "results": [_result_json(each) for each in result.results]}
 
 
-def _result_json(result: "PutResult | DeleteResult | GetResult | RangeResult") -> dict[str, Json]:
-    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult
+def _result_json(result: object) -> dict[str, Json]:
+    from quorate.cluster.kv_api.results import DeleteResult, GetResult, PutResult, RangeResult
 
     match result:
         case PutResult():
@@ -134,6 +135,7 @@ def _result_json(result: "PutResult | DeleteResult | GetResult | RangeResult") -
         case GetResult(item=item):
             return {"item": item_json(item) if item else None}
         case _:
+            assert isinstance(result, RangeResult), result
             return {"total": result.total, "more": result.more, "items": [item_json(item) for item in result.items]}
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from random import Random
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from quorate.clock import LoopTiming, Timing, to_ms
 from quorate.cluster.client.administration import Administration
@@ -28,8 +28,8 @@ from quorate.cluster.client.transaction import KeyValueTransaction
 from quorate.cluster.client.watches import Watch, Watches
 from quorate.cluster.client.writes import Writes
 from quorate.cluster.kv_api import commands, decoding
-from quorate.cluster.kv_api.codes import LOCKED, PUT
-from quorate.cluster.kv_api.commands import Comparison, Operation, Text, bounds, to_bytes
+from quorate.cluster.kv_api.codes import LOCKED, PUT, SELECT
+from quorate.cluster.kv_api.commands import Comparison, Operation, SortKey, Text, bounds, to_bytes
 from quorate.cluster.kv_api.decoding import decode_get, decode_put
 from quorate.cluster.kv_api.limits import INTEGER_MAX, KEY_BYTES_MAX, LEASE_TTL_MS_MAX, VALUE_BYTES_MAX
 from quorate.cluster.kv_api.results import (
@@ -361,6 +361,8 @@ class Client(AwaitableClient):
         *,
         lease: "Lease | int" = 0,
         keep_lease: bool = False,
+        keep_value: bool = False,
+        must_exist: bool = False,
         previous: bool = False,
         timeout: float | None = None,
     ) -> PutResult:
@@ -371,6 +373,8 @@ class Client(AwaitableClient):
             value: The value, at most 1.5 MiB. The limit is 1 MiB until the cluster has been upgraded to this release.
             lease: The lease to attach the key to, or its ID. With 0, the key has no lease.
             keep_lease: Whether the key keeps its current lease. If true, `lease` is ignored.
+            keep_value: Whether the key keeps its current value. If true, `value` is used only if the key does not exist.
+            must_exist: Whether to refuse the write if the key does not exist.
             previous: Whether to return the key-value pair that is replaced.
             timeout: The timeout in seconds. Defaults to the client's timeout.
 
@@ -378,12 +382,24 @@ class Client(AwaitableClient):
             The revision of the write and, if requested, the previous key-value pair.
 
         Raises:
+            KeyNotFound: `must_exist` is true and the key does not exist.
             LeaseNotFound: The lease has expired, was revoked, or was never granted.
             LimitReached: The lease already has 10,000 keys.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
-        if lease or keep_lease or previous:
-            operation = commands.put(key, _value(value), lease=_lease_id(lease), keep_lease=keep_lease, previous=previous)
+        if lease or keep_lease or previous or keep_value or must_exist:
+            operation = commands.put(
+                key,
+                _value(value),
+                lease=_lease_id(lease),
+                keep_lease=keep_lease,
+                keep_value=keep_value,
+                must_exist=must_exist,
+                previous=previous,
+            )
+            if isinstance(operation, commands.Extended):
+                [written] = (await self.transaction([], [operation], timeout=timeout)).results
+                return cast(PutResult, written)
         else:  # Inlines commands.put, because most requests are plain puts.
             if type(key) is str and len(key) <= KEY_BYTES_MAX:
                 key = key.encode()
@@ -431,13 +447,20 @@ class Client(AwaitableClient):
         keys_only: bool = False,
         count_only: bool = False,
         descending: bool = False,
+        sort_by: SortKey = "key",
+        min_mod_revision: int = 0,
+        max_mod_revision: int = 0,
+        min_create_revision: int = 0,
+        max_create_revision: int = 0,
         consistency: Consistency = LINEARIZABLE,
         timeout: float | None = None,
     ) -> RangeResult:
-        """Reads the keys in the range `[start, end)`, or the keys with a prefix, in key order.
+        """Reads the keys in the range `[start, end)`, or the keys with a prefix. By default, they are in key order.
 
         A response contains at most 5,000 items or 1 MiB. If keys were omitted, `more` is true in the result. Use `scan` to read a range of
         any size.
+
+        A read that sorts or filters is never truncated, except by `limit`. It examines the whole range, which can have at most 10,000 keys.
 
         Args:
             start: The first key of the range.
@@ -447,14 +470,21 @@ class Client(AwaitableClient):
             revision: The revision to read at, or 0 for the current revision.
             keys_only: Whether to return the items with empty values.
             count_only: Whether to return only the number of keys and no items.
-            descending: Whether to return the items in descending key order.
+            descending: Whether to return the items in descending order.
+            sort_by: The attribute to sort by: `"key"`, `"version"`, `"create_revision"`, `"mod_revision"` or `"value"`. Ties are in
+                ascending key order.
+            min_mod_revision: Omit the keys that were last modified before this revision. With 0, this filter is off, as are the next three.
+            max_mod_revision: Omit the keys that were last modified after this revision.
+            min_create_revision: Omit the keys that were created before this revision.
+            max_create_revision: Omit the keys that were created after this revision.
             consistency: The consistency level of the read.
             timeout: The timeout in seconds. Defaults to the client's timeout.
 
         Returns:
-            The key-value pairs and the total number of keys in the range.
+            The key-value pairs and the total number of keys in the range. The total includes the keys that a filter omits.
 
         Raises:
+            TooLarge: A read that sorts or filters has more than 10,000 keys in its range, or a result of more than 3.5 MiB.
             Compacted: The revision has been compacted.
             FutureRevision: The revision does not exist yet.
         """
@@ -467,8 +497,14 @@ class Client(AwaitableClient):
             keys_only=keys_only,
             count_only=count_only,
             descending=descending,
+            sort_by=sort_by,
+            min_mod_revision=min_mod_revision,
+            max_mod_revision=max_mod_revision,
+            min_create_revision=min_create_revision,
+            max_create_revision=max_create_revision,
         )
-        return decoding.decode_range(await self._read(query, consistency, timeout))
+        decode = decoding.decode_selection if query[0] == SELECT else decoding.decode_range
+        return decode(await self._read(query, consistency, timeout))
 
     async def scan(
         self,
@@ -608,7 +644,10 @@ class Client(AwaitableClient):
 
         Raises:
             TooLarge: The transaction has more than 512 comparisons and operations in total, or it exceeds a size limit.
+            KeyNotFound: A put with `must_exist` refers to a key that does not exist.
             LeaseNotFound: A put refers to a lease that does not exist.
+            Compacted: A read refers to a revision that has been compacted.
+            FutureRevision: A read refers to a revision that does not exist yet.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
         check_size((comparisons, then, otherwise), "the transaction")

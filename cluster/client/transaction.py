@@ -27,11 +27,11 @@ from quorate.cluster.kv_api.commands import (
     Relation,
     Target,
     Text,
-    absent,
     compare,
     delete,
     delete_range,
     get,
+    nested,
     put,
     range,
     to_bytes,
@@ -51,6 +51,7 @@ __all__ = [
     "get",
     "lease_of",
     "mod_revision",
+    "nested",
     "put",
     "range",
     "value",
@@ -81,15 +82,25 @@ class Subject:
     Use `value`, `version`, `create_revision`, `mod_revision` or `lease_of` to create one. A value is compared with `bytes` or `str`, in
     byte order. The other attributes are compared with an `int`. An operand of the wrong type raises `BadRequest`.
 
+    A condition on a range or a prefix is true if it is true for every key in it. An empty range counts as one key that does not exist.
+
     Args:
-        key: The key.
+        key: The key, or the first key of the range.
         target: The attribute to compare.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
     """
 
-    __slots__ = ("_key", "_target")
+    __slots__ = ("_end", "_key", "_target")
 
-    def __init__(self, key: Text, target: Target) -> None:
-        self._key = to_bytes(key)
+    def __init__(self, key: Text | None, target: Target, *, end: Text | None = None, prefix: Text | None = None) -> None:
+        self._end: bytes | None = None
+        if end is not None or prefix is not None:
+            self._key, self._end = bounds(key or "", end or "", prefix)
+        elif key is None:
+            raise BadRequest("a condition needs a key, a range or a prefix, got None")
+        else:
+            self._key = to_bytes(key)
         self._target = target
 
     def equals(self, operand: Text | int) -> Comparison:
@@ -112,41 +123,92 @@ class Subject:
         if isinstance(operand, int) == (self._target is Target.VALUE):
             wanted = "bytes or str" if self._target is Target.VALUE else "an int"
             raise BadRequest(f"the {self._target.name.lower()} of a key must be compared with {wanted}, got {operand!r:.100}")
-        return compare(self._key, self._target, relation, operand if isinstance(operand, int) else to_bytes(operand))
+        operand = operand if isinstance(operand, int) else to_bytes(operand)
+        if self._end is None:
+            return compare(self._key, self._target, relation, operand)
+        return commands.compare_range(self._key, self._end, self._target, relation, operand)
 
 
-def value(key: Text) -> Subject:
-    """Selects the value of `key` for a comparison. If the key does not exist, a `differs` comparison is true and all other comparisons are
-    false.
+def value(key: Text | None = None, *, end: Text | None = None, prefix: Text | None = None) -> Subject:
+    """Selects the value of a key, or of every key in a range, for a comparison.
+
+    If a single key does not exist, a `differs` comparison is true and all other comparisons are false. If a range is empty, every
+    comparison is false.
+
+    Args:
+        key: The key, or the first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
     """
-    return Subject(key, Target.VALUE)
+    return Subject(key, Target.VALUE, end=end, prefix=prefix)
 
 
-def version(key: Text) -> Subject:
-    """Selects the version of `key` for a comparison. The version is the number of puts since the key was created, or 0 if the key does not
+def version(key: Text | None = None, *, end: Text | None = None, prefix: Text | None = None) -> Subject:
+    """Selects the version of a key, or of every key in a range, for a comparison. The version is the number of puts since the key was
+    created, or 0 if the key does not exist.
+
+    Args:
+        key: The key, or the first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
+    """
+    return Subject(key, Target.VERSION, end=end, prefix=prefix)
+
+
+def create_revision(key: Text | None = None, *, end: Text | None = None, prefix: Text | None = None) -> Subject:
+    """Selects the revision at which a key, or every key in a range, was created. The revision is 0 if the key does not exist.
+
+    Args:
+        key: The key, or the first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
+    """
+    return Subject(key, Target.CREATE_REVISION, end=end, prefix=prefix)
+
+
+def mod_revision(key: Text | None = None, *, end: Text | None = None, prefix: Text | None = None) -> Subject:
+    """Selects the revision at which a key, or every key in a range, was last modified. The revision is 0 if the key does not exist.
+
+    Args:
+        key: The key, or the first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
+    """
+    return Subject(key, Target.MOD_REVISION, end=end, prefix=prefix)
+
+
+def lease_of(key: Text | None = None, *, end: Text | None = None, prefix: Text | None = None) -> Subject:
+    """Selects the ID of the lease that a key, or every key in a range, is attached to. The ID is 0 if the key has no lease or does not
     exist.
+
+    Args:
+        key: The key, or the first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
     """
-    return Subject(key, Target.VERSION)
+    return Subject(key, Target.LEASE, end=end, prefix=prefix)
 
 
-def create_revision(key: Text) -> Subject:
-    """Selects the revision at which `key` was created, for a comparison. The revision is 0 if the key does not exist."""
-    return Subject(key, Target.CREATE_REVISION)
+def exists(key: Text | None = None, *, end: Text | None = None, prefix: Text | None = None) -> Comparison:
+    """Returns the condition that a key exists, or that a range contains at least one key.
+
+    Args:
+        key: The key, or the first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
+    """
+    return version(key, end=end, prefix=prefix).above(0)
 
 
-def mod_revision(key: Text) -> Subject:
-    """Selects the revision at which `key` was last modified, for a comparison. The revision is 0 if the key does not exist."""
-    return Subject(key, Target.MOD_REVISION)
+def absent(key: Text | None = None, *, end: Text | None = None, prefix: Text | None = None) -> Comparison:
+    """Returns the condition that a key does not exist, or that a range is empty.
 
-
-def lease_of(key: Text) -> Subject:
-    """Selects the ID of the lease that `key` is attached to, for a comparison. The ID is 0 if the key has no lease or does not exist."""
-    return Subject(key, Target.LEASE)
-
-
-def exists(key: Text) -> Comparison:
-    """Returns the condition that `key` exists."""
-    return version(key).above(0)
+    Args:
+        key: The key, or the first key of the range.
+        end: The exclusive end of the range. If it is empty, the range has no upper bound.
+        prefix: A key prefix. It cannot be combined with `key` or `end`.
+    """
+    return version(key, end=end, prefix=prefix).equals(0)
 
 
 class KeyValueTransaction:

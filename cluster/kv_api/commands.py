@@ -7,8 +7,9 @@ Ranges are half-open: [start, end). An empty `end` means no upper bound, so ("",
 `prefix(p)` returns the range of all keys that start with p. In a query, revision 0 means the current revision.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
+from typing import Any, Literal
 
 from msgpack import Packer
 
@@ -23,6 +24,18 @@ Operation = tuple[object, ...]
 
 Text = str | bytes
 """The type of keys and values. Text is encoded as UTF-8."""
+
+SortKey = Literal["key", "version", "create_revision", "mod_revision", "value"]
+"""The name of an attribute by which a range can be sorted."""
+
+
+class Extended(tuple[Any, ...]):
+    """An operation or comparison that only an EXTENDED_TXN can contain. A transaction without any is sent as a TXN, which older releases
+    understand.
+    """
+
+    __slots__ = ()
+
 
 _pack: Callable[[object], bytes] = Packer(autoreset=True, use_bin_type=True).pack
 """The `pack` method of a shared msgpack Packer. Sharing is thread-safe, because the Packer never calls back into Python, so two calls can
@@ -75,7 +88,16 @@ def bounds(start: Text, end: Text, key_prefix: Text | None) -> tuple[bytes, byte
 # Keys
 
 
-def put(key: Text, value: Text, *, lease: int = 0, keep_lease: bool = False, previous: bool = False) -> Operation:
+def put(
+    key: Text,
+    value: Text,
+    *,
+    lease: int = 0,
+    keep_lease: bool = False,
+    keep_value: bool = False,
+    must_exist: bool = False,
+    previous: bool = False,
+) -> Operation:
     """Returns an operation that sets the value of a key. Its result is a `PutResult`.
 
     Args:
@@ -83,9 +105,14 @@ def put(key: Text, value: Text, *, lease: int = 0, keep_lease: bool = False, pre
         value: The value.
         lease: The ID of the lease to attach the key to. With 0, the key has no lease.
         keep_lease: Whether the key keeps its current lease. If true, `lease` is ignored.
+        keep_value: Whether the key keeps its current value. If true, `value` is used only if the key does not exist.
+        must_exist: Whether the whole transaction fails with `KeyNotFound` if the key did not exist before it, or no longer exists.
         previous: Whether the result includes the key-value pair that is replaced.
     """
     flags = (codes.PREVIOUS if previous else 0) | (codes.KEEP_LEASE if keep_lease else 0)
+    if keep_value or must_exist:
+        flags |= (codes.KEEP_VALUE if keep_value else 0) | (codes.MUST_EXIST if must_exist else 0)
+        return Extended((PUT, to_bytes(key), to_bytes(value), lease, flags))
     if lease or flags:
         return PUT, to_bytes(key), to_bytes(value), lease, flags
     return PUT, to_bytes(key), to_bytes(value)
@@ -121,9 +148,9 @@ def get(key: Text, *, revision: int = 0) -> Operation:
 
     Args:
         key: The key.
-        revision: The revision to read at, or 0 for the current revision. It must be 0 in a transaction.
+        revision: The revision to read at, or 0 for the current revision.
     """
-    return (GET, to_bytes(key), revision) if revision else (GET, to_bytes(key))
+    return Extended((GET, to_bytes(key), revision)) if revision else (GET, to_bytes(key))
 
 
 class SortTarget(IntEnum):
@@ -146,21 +173,46 @@ def range(
     keys_only: bool = False,
     count_only: bool = False,
     descending: bool = False,
+    sort_by: SortKey = "key",
+    min_mod_revision: int = 0,
+    max_mod_revision: int = 0,
+    min_create_revision: int = 0,
+    max_create_revision: int = 0,
 ) -> Operation:
-    """Returns an operation that reads the keys in a range or with a prefix, in key order. Its result is a `RangeResult`.
+    """Returns an operation that reads the keys in a range or with a prefix. Its result is a `RangeResult`.
+
+    A read that sorts, filters or has a revision is never truncated in a transaction. If it is too large, the transaction fails with
+    `TooLarge`.
 
     Args:
         start: The first key of the range.
         end: The exclusive end of the range. If it is empty, the range has no upper bound.
         prefix: A key prefix. It cannot be combined with `start` or `end`.
         limit: The maximum number of items, or 0 for as many as fit in one response.
-        revision: The revision to read at, or 0 for the current revision. It must be 0 in a transaction.
+        revision: The revision to read at, or 0 for the current revision.
         keys_only: Whether to return the items with empty values.
         count_only: Whether to return only the number of keys and no items.
-        descending: Whether to return the items in descending key order.
+        descending: Whether to return the items in descending order.
+        sort_by: The attribute to sort by: `"key"`, `"version"`, `"create_revision"`, `"mod_revision"` or `"value"`. Ties are in ascending
+            key order.
+        min_mod_revision: Omit the keys that were last modified before this revision. With 0, this filter is off, as are the next three.
+        max_mod_revision: Omit the keys that were last modified after this revision.
+        min_create_revision: Omit the keys that were created before this revision.
+        max_create_revision: Omit the keys that were created after this revision.
     """
     flags = (codes.KEYS_ONLY if keys_only else 0) | (codes.COUNT_ONLY if count_only else 0) | (codes.DESCENDING if descending else 0)
-    return codes.RANGE, *bounds(start, end, prefix), limit, revision, flags
+    arguments = *bounds(start, end, prefix), limit, revision, flags
+    if sort_by != "key" or min_mod_revision or max_mod_revision or min_create_revision or max_create_revision:
+        filters = min_mod_revision, max_mod_revision, min_create_revision, max_create_revision
+        return Extended((codes.SELECT, *arguments, _sort_target(sort_by), *filters))
+    return Extended((codes.RANGE, *arguments)) if revision else (codes.RANGE, *arguments)
+
+
+def _sort_target(sort_by: object) -> int:
+    for target in SortTarget:
+        if sort_by == target.name.lower():
+            return int(target)
+    raise BadRequest(f"sort_by must be one of {', '.join(target.name.lower() for target in SortTarget)}, got {sort_by!r:.40}")
 
 
 def compare_and_swap(key: Text, expected: Text | int | None, value: Text | None, *, lease: int = 0) -> Operation:
@@ -198,12 +250,22 @@ class Relation(IntEnum):
 
 
 Comparison = tuple[int, bytes, int, bytes | int]
-"""A (target, key, relation, operand) tuple. The operand is bytes for Target.VALUE and an int otherwise."""
+"""A (target, key, relation, operand) tuple. The operand is bytes for Target.VALUE and an int otherwise. A comparison over a range has a
+start and an end in place of the key.
+"""
 
 
 def compare(key: bytes, target: Target, relation: Relation, operand: bytes | int) -> Comparison:
     """Returns a condition for a transaction."""
     return int(target), key, int(relation), operand
+
+
+def compare_range(start: bytes, end: bytes, target: Target, relation: Relation, operand: bytes | int) -> Comparison:
+    """Returns a condition that must hold for every key of a range.
+
+    An empty range counts as one missing key, whose value fails every relation.
+    """
+    return Extended((int(target), start, end, int(relation), operand))
 
 
 def absent(key: Text) -> Comparison:
@@ -214,10 +276,29 @@ def absent(key: Text) -> Comparison:
 def transaction(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None) -> Operation:
     """Returns a command that atomically runs `then` if all comparisons are true, and `otherwise` if not. The result is a TxnResult.
 
-    Both lists can contain put, delete, delete_range, and get or range at revision 0. Each operation sees the effects of the earlier ones,
-    and all changes share one revision.
+    Both lists can contain put, delete, delete_range, get, range and nested. Each operation sees the effects of the earlier ones, and all
+    changes share one revision. The command is an EXTENDED_TXN only if it has to be.
     """
-    return codes.TXN, comparisons, then, otherwise or []
+    otherwise = otherwise or []
+    try:
+        is_extended = Extended in map(type, (*comparisons, *then, *otherwise))
+    except TypeError:  # An argument is not a list, which the state machine reports.
+        is_extended = False
+    return codes.EXTENDED_TXN if is_extended else codes.TXN, comparisons, then, otherwise
+
+
+def nested(*, when: Iterable[Comparison] = (), then: Iterable[Operation] = (), otherwise: Iterable[Operation] = ()) -> Operation:
+    """Returns a transaction that is an operation of another transaction. Its result is a `TxnResult`.
+
+    Its conditions see the state before the outermost transaction, not the effects of earlier operations. Transactions can be nested 32
+    levels deep, and the limit of 512 conditions and operations applies to all levels together.
+
+    Args:
+        when: The conditions to evaluate.
+        then: The operations to run if all conditions are true.
+        otherwise: The operations to run if any condition is false.
+    """
+    return Extended((codes.EXTENDED_TXN, list(when), list(then), list(otherwise)))
 
 
 def transactions_in(operation: object) -> Iterator[tuple[int, Sequence[object], Sequence[object], Sequence[object]]]:

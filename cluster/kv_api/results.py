@@ -97,7 +97,7 @@ class RangeResult(NamedTuple):
     total: int
     """The number of keys in the range, including any that were omitted from `items`."""
     more: bool
-    r"""True if a limit caused keys to be omitted. To continue in ascending order, start at the last key plus `b"\0"`."""
+    r"""True if a limit caused keys to be omitted. To continue in ascending key order, start at the last key plus `b"\0"`."""
     items: tuple[KeyValue, ...]
     """The key-value pairs, in the requested order."""
 

@@ -249,10 +249,13 @@ class Client(Wrapper[aio.Client]):
         *,
         lease: Lease | int = 0,
         keep_lease: bool = False,
+        keep_value: bool = False,
+        must_exist: bool = False,
         previous: bool = False,
         timeout: float | None = None,
     ) -> PutResult:
-        return run(partial(self._inner.put, key, value, lease=_id(lease), keep_lease=keep_lease, previous=previous, timeout=timeout))
+        put = partial(self._inner.put, key, value, lease=_id(lease), previous=previous, timeout=timeout)
+        return run(partial(put, keep_lease=keep_lease, keep_value=keep_value, must_exist=must_exist))
 
     @documented_like(aio.Client.compare_and_swap)
     def compare_and_swap(

@@ -172,7 +172,7 @@ def _fill(access: Access) -> None:
             if did:
                 access.deleted_ranges.append(as_bounds(start, end))
         case "txn":
-            _transaction(access)
+            access.revision = _transaction(access, argument, result)
 
 
 def _modification(result: object) -> tuple[bool, int]:
@@ -185,19 +185,20 @@ def _modification(result: object) -> tuple[bool, int]:
     return bool(did), as_revision(revision)
 
 
-def _transaction(access: Access) -> None:
-    _, then, otherwise = as_tuple(access.operation.argument, 3)
+def _transaction(access: Access, argument: object, result: object) -> int:
+    """Records the steps of a transaction, which may be nested in another. Returns its revision, or 0 if the revision is unknown."""
+    _, then, otherwise = as_tuple(argument, 3)
     if access.operation.outcome is not Outcome.OK:
         for step in (*as_tuple(then), *as_tuple(otherwise)):
             _step(access, as_tuple(step), None)
-        return
-    succeeded, results, revision = as_tuple(access.operation.result, 3)
-    chosen, answer = as_tuple(then if succeeded else otherwise), as_tuple(results)
-    if len(chosen) != len(answer):
-        raise ValueError(f"a transaction must have one result per step, got {len(answer)} results for {len(chosen)} steps")
-    for step, result in zip(chosen, answer):
-        _step(access, as_tuple(step), result)
-    access.revision = as_revision(revision)
+        return 0
+    succeeded, results, revision = as_tuple(result, 3)
+    chosen, answers = as_tuple(then if succeeded else otherwise), as_tuple(results)
+    if len(chosen) != len(answers):
+        raise ValueError(f"a transaction must have one result per step, got {len(answers)} results for {len(chosen)} steps")
+    for step, answer in zip(chosen, answers):
+        _step(access, as_tuple(step), answer)
+    return as_revision(revision)
 
 
 def _step(access: Access, step: tuple[object, ...], result: object) -> None:
@@ -219,9 +220,11 @@ def _step(access: Access, step: tuple[object, ...], result: object) -> None:
             _range(access, as_bounds(start, end), result)
         case ("prefix", beginning, _):
             _range(access, prefix(encoded(as_key(beginning))), result)
+        case ("txn", *argument):
+            _transaction(access, tuple(argument), result)
         case _:
             raise ValueError(
-                "a transaction step must be `put`, `get`, `delete`, `range`, `prefix` or `delete_range`, followed by its "
+                "a transaction step must be `put`, `get`, `delete`, `range`, `prefix`, `delete_range` or `txn`, followed by its "
                 f"arguments, got {step!r:.100}"
             )
 

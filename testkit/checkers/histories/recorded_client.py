@@ -170,11 +170,7 @@ class RecordedClient:
         Raises:
             ValueError: An operation uses a lease, a past revision or another option that the `kv` model does not support.
         """
-        argument = (
-            tuple(map(encode_comparison, comparisons)),
-            tuple(map(encode_operation, then)),
-            tuple(map(encode_operation, otherwise or [])),
-        )
+        argument = _encode_transaction(comparisons, then, otherwise or [])
         request = self._client.transaction(comparisons, then, otherwise, timeout=timeout)
         return await self._record("txn", None, argument, request, encode_txn_result)
 
@@ -216,7 +212,7 @@ def encode_txn_result(result: TxnResult) -> object:
     return result.succeeded, tuple(map(_encode_nested_result, result.results)), result.revision
 
 
-def _encode_nested_result(result: PutResult | DeleteResult | GetResult | RangeResult) -> object:
+def _encode_nested_result(result: PutResult | DeleteResult | GetResult | RangeResult | TxnResult) -> object:
     match result:
         case PutResult():
             return None
@@ -224,14 +220,20 @@ def _encode_nested_result(result: PutResult | DeleteResult | GetResult | RangeRe
             return encode_item(result.item)
         case DeleteResult():
             return encode_delete_result(result)
+        case TxnResult():
+            return encode_txn_result(result)
         case _:
             return encode_range_result(result)
 
 
+def _encode_transaction(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation]) -> tuple[object, ...]:
+    return tuple(map(encode_comparison, comparisons)), tuple(map(encode_operation, then)), tuple(map(encode_operation, otherwise))
+
+
 def encode_comparison(comparison: Comparison) -> object:
     """Encodes a transaction's comparison in the format of recorded histories."""
-    target, key, relation, operand = comparison
-    return TARGETS[Target(target)], key, RELATIONS[Relation(relation)], operand
+    target, *keys, relation, operand = comparison
+    return TARGETS[Target(target)], *keys, RELATIONS[Relation(relation)], operand
 
 
 def encode_operation(operation: Operation) -> object:
@@ -247,7 +249,9 @@ def encode_operation(operation: Operation) -> object:
             return "delete_range", start, end, limit
         case (codes.RANGE, start, end, limit, 0, 0):
             return "range", start, end, limit
+        case (codes.EXTENDED_TXN, list(comparisons), list(then), list(otherwise)):
+            return "txn", *_encode_transaction(comparisons, then, otherwise)
     raise ValueError(
-        f"cannot record the operation {operation!r:.100}; the `kv` model supports only plain puts, gets, deletes and ranges, "
-        "without options such as leases or past revisions"
+        f"cannot record the operation {operation!r:.100}; the `kv` model supports only plain puts, gets, deletes, ranges and "
+        "nested transactions, without options such as leases or past revisions"
     )

@@ -100,3 +100,24 @@ def test_a_deletion_that_stops_half_way_says_how_far_it_came(typed: Command, ser
     assert (4, "") == (ran.code, ran.out)
     assert "deleted at least 10,000 keys, but not all: no more today" in ran.err
     assert "run the same command again to delete the rest" in ran.err
+
+
+def test_a_range_is_sorted_and_filtered_by_its_revisions(typed: Command) -> None:
+    for key in "cabc":
+        typed("put", key, "v")
+
+    def keys(*options: str) -> str:
+        return "".join(typed("range", "--keys", *options).out.split())
+
+    assert ("cab", "cb") == (keys("--sort-by", "created"), keys("--sort-by", "modified", "--reverse", "--limit", "2"))
+    assert ("bc", "a") == (keys("--min-modified", "3"), keys("--max-modified", "2"))
+    assert ("b", "ac") == (keys("--min-created", "3"), keys("--max-created", "2"))
+    assert not json.loads(typed("range", "--min-created", "3", "--limit", "1", "--json").out)["more"]
+    assert "cannot be combined" in typed("range", "--count", "--min-created", "3").err
+
+
+def test_a_condition_of_a_transaction_can_apply_to_a_prefix(typed: Command) -> None:
+    once = "txn", "--if", "absent --prefix u/", "--then", "put u/1 v"
+
+    assert [0, 1] == [typed(*once).code, typed(*once).code]
+    assert 0 == typed("txn", "--if", "value --prefix u/ = v", "--then", "get u/1").code

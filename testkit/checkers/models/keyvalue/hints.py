@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.keyvalue import partitions
-from quorate.testkit.checkers.models.keyvalue.operations import swap_argument, transaction_argument
+from quorate.testkit.checkers.models.keyvalue.operations import all_steps, swap_argument
 from quorate.testkit.checkers.models.keyvalue.state import StoreState, encoded
 from quorate.testkit.checkers.models.model import Hint
 
@@ -63,6 +63,5 @@ def _may_delete(operation: Operation) -> bool:
         case "cas" | "cas_revision":
             return swap_argument(operation)[1] is None
         case "txn":
-            _, then, otherwise = transaction_argument(operation)
-            return any(one[0] in ("delete", "delete_range") for one in (*then, *otherwise))
+            return any(one[0] in ("delete", "delete_range") for one in all_steps(operation.argument))
     return False

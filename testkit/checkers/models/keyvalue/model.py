@@ -17,6 +17,10 @@ the store's revision. Either can be None. A comparison is (target, key, relation
 or `create_revision`, and the relation is =, !=, < or >. The operations of a transaction are (put, key, value), (get, key), (delete, key),
 (range, start, end, limit), (prefix, prefix, limit) and (delete_range, start, end, limit). Their results have the forms given in the table.
 
+An operation can also be a nested transaction, (txn, comparisons, then, otherwise), whose comparisons see the state before the outermost
+transaction. The comparison (target, start, end, relation, operand) holds if it holds for every key of the range. An empty range counts as
+one missing key, whose value fails every relation.
+
 Every write has its own revision, which is higher than all earlier revisions and is shared by all keys that the write modifies. If a
 response omits the revision, the revision must lie between the known revisions of the preceding and following writes, with room for the
 other writes in that interval. A later read reveals the revision, as does a successful equality comparison or swap on the revision. The
@@ -32,25 +36,27 @@ The model does not infer the following:
 - The constraints implied when a swap or comparison finds an unknown revision to be unequal, lower or higher.
 - The versions of pre-existing keys, until a read returns them.
 - The results of reads in a transaction that had no net effect because it deleted the keys that it had written.
-- The revisions of individual puts in a transaction, apart from the transaction's own revision.
+- The revisions of individual puts and of nested transactions in a transaction, apart from the transaction's own revision.
 """
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import repeat
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
 from quorate.testkit.checkers.models.keyvalue import hints, partitions, revisions
 from quorate.testkit.checkers.models.keyvalue.operations import (
     FUNCTIONS,
+    Tuple,
     bounds,
+    branches,
     range_result,
     readable,
     swap_argument,
-    transaction_argument,
     transaction_result,
     validate,
 )
-from quorate.testkit.checkers.models.keyvalue.state import Contradiction, Impossible, StoreState, Write, encoded
+from quorate.testkit.checkers.models.keyvalue.state import Contradiction, Impossible, StoreState, Write, compare_missing, encoded
 from quorate.testkit.checkers.models.model import NEVER, Hint, Key, Model, Step, with_outcome
 
 KEYS_SHOWN_MAX = 8
@@ -180,28 +186,53 @@ def _cas(store: StoreState, operation: Operation, result: object, known: bool) -
     return store.at_least(revision)
 
 
-def _txn(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
-    comparisons, then, otherwise = transaction_argument(operation)
-    succeeded, results, revision = transaction_result(result) if known else (None, None, None)
-    holds: bool | None = True
-    for target, key, relation, operand in comparisons:
-        one = store.compare(target, encoded(key), relation, operand)
-        holds = False if one is False or holds is False else None if one is None or holds is None else True
-    reason = "a transaction with an unknown outcome compares a revision or version that the history does not reveal"
-    chosen = then if store.decide(holds, succeeded, reason) else otherwise
+def _decided(store: StoreState, comparisons: tuple[Tuple, ...], succeeded: bool | None) -> tuple[StoreState, bool]:
+    """Returns the state with what the outcome of the comparisons reveals, and whether they held."""
+    outcomes: list[bool | None] = []
+    of_keys: list[tuple[str, bytes, str, object]] = []
+    for target, key, *end, relation, operand in comparisons:
+        keys = store.keys(encoded(key), encoded(*end)) if end else [encoded(key)]
+        if not keys:  # An empty range counts as one missing key, whose value fails every relation.
+            outcomes.append(target != "value" and compare_missing(str(relation), operand))
+        of_keys += [(str(target), each, str(relation), operand) for each in keys]
+    outcomes += [store.compare(*comparison) for comparison in of_keys]
+    holds = False if False in outcomes else None if None in outcomes else True
     if holds is None and succeeded:
-        for target, key, relation, operand in comparisons:
-            if relation == "=" and store.compare(target, encoded(key), relation, operand) is None:
-                store = store.equal(target, encoded(key), operand)
-        _expect(all(store.compare(target, encoded(key), relation, operand) is not False for target, key, relation, operand in comparisons))
-    write = Write(store, revision)
+        for target, key, relation, operand in of_keys:
+            if relation == "=" and store.compare(target, key, relation, operand) is None:
+                store = store.equal(target, key, operand)
+        _expect(all(store.compare(*comparison) is not False for comparison in of_keys))
+    reason = "a transaction with an unknown outcome compares a revision or version that the history does not reveal"
+    return store, store.decide(holds, succeeded, reason)
+
+
+def _chosen(store: StoreState, argument: object, result: object, steps: list[tuple[Tuple, object]]) -> StoreState:
+    """Appends the operations on a transaction's path to `steps`, each with its result. `result` is None if the outcome is unknown.
+
+    The comparisons of nested transactions also see the state before the first write.
+    """
+    comparisons, then, otherwise = branches(argument)
+    succeeded, results, _ = (None, None, None) if result is None else transaction_result(result)
+    store, succeeded = _decided(store, comparisons, succeeded)
+    chosen = then if succeeded else otherwise
     _expect(results is None or len(results) == len(chosen))
-    for position, (kind, *arguments) in enumerate(chosen):
-        answer = results[position] if results is not None else None
+    for step, answer in zip(chosen, results or repeat(None)):
+        if step[0] == "txn":
+            store = _chosen(store, step[1:], answer, steps)
+        else:
+            steps.append((step, answer))
+    return store
+
+
+def _txn(store: StoreState, operation: Operation, result: object, known: bool) -> StoreState:
+    steps: list[tuple[Tuple, object]] = []
+    store = _chosen(store, operation.argument, result if known else None, steps)
+    write = Write(store, transaction_result(result)[2] if known else None)
+    for (kind, *arguments), answer in steps:
         match kind:
             case "put":
                 write.put(encoded(arguments[0]), arguments[1])
-            case "get" if results is not None:
+            case "get" if known:
                 write.observe(partial(StoreState.observed, key=encoded(arguments[0]), answer=answer))
             case "delete":
                 deleted = int(write.delete(encoded(arguments[0])))
@@ -209,7 +240,7 @@ def _txn(store: StoreState, operation: Operation, result: object, known: bool) -
             case "delete_range":
                 deleted = write.delete_range(*bounds("delete_range", tuple(arguments)))
                 _expect(not isinstance(answer, tuple) or answer[0] == deleted)
-            case "range" | "prefix" if results is not None:
+            case "range" | "prefix" if known:
                 items, total, _ = range_result(answer)
                 start, end, limit = bounds(str(kind), tuple(arguments))
                 write.observe(partial(StoreState.observed_range, start=start, end=end, limit=limit, answer=items, total=total))

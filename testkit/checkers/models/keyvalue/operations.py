@@ -1,6 +1,6 @@
 """Defines and validates the arguments and results of the key-value model's operations."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import cast
 
 from quorate.cluster.kv_api.commands import prefix
@@ -44,9 +44,33 @@ def swap_argument(operation: Operation) -> tuple[object, object]:
     return cast(tuple[object, object], operation.argument)
 
 
-def transaction_argument(operation: Operation) -> tuple[tuple[tuple[str, object, str, object], ...], tuple[Tuple, ...], tuple[Tuple, ...]]:
+def branches(argument: object) -> tuple[tuple[Tuple, ...], tuple[Tuple, ...], tuple[Tuple, ...]]:
     """Returns the (comparisons, then, otherwise) argument of a transaction."""
-    return cast(tuple[tuple[tuple[str, object, str, object], ...], tuple[Tuple, ...], tuple[Tuple, ...]], operation.argument)
+    return cast(tuple[tuple[Tuple, ...], tuple[Tuple, ...], tuple[Tuple, ...]], argument)
+
+
+def all_comparisons(argument: object) -> Iterator[Tuple]:
+    """Yields the comparisons of a transaction and of all transactions that are nested in it."""
+    comparisons, then, otherwise = branches(argument)
+    yield from comparisons
+    for kind, *arguments in (*then, *otherwise):
+        if kind == "txn":
+            yield from all_comparisons(arguments)
+
+
+def all_steps(argument: object) -> Iterator[Tuple]:
+    """Yields the operations in every branch of a transaction, with each nested transaction replaced by its own operations."""
+    _, then, otherwise = branches(argument)
+    for step in (*then, *otherwise):
+        yield from all_steps(step[1:]) if step[0] == "txn" else (step,)
+
+
+def executed_steps(argument: object, result: object) -> Iterator[tuple[Tuple, object]]:
+    """Yields the operations that a completed transaction ran, including those of nested transactions, each with its result."""
+    _, then, otherwise = branches(argument)
+    succeeded, results, _ = transaction_result(result)
+    for step, answer in zip(then if succeeded else otherwise, results):
+        yield from executed_steps(step[1:], answer) if step[0] == "txn" else ((step, answer),)
 
 
 def transaction_result(result: object) -> tuple[bool, Tuple, int | None]:
@@ -74,7 +98,7 @@ def validate(operation: Operation) -> None:
         raise ValueError(f"`{function}` takes {'a string or bytes key' if function in _KEYED else 'no key'}, got {operation.key!r}")
     if not _ARGUMENTS[function](argument):
         raise ValueError(f"invalid argument {argument!r:.100} for `{function}`, which takes `{FUNCTIONS[function].partition(' ->')[0]}`")
-    if operation.outcome is Outcome.OK and not _is_valid_result(operation):
+    if operation.outcome is Outcome.OK and not _is_valid_result(function, argument, result):
         raise ValueError(f"the result of `{function}` must be {FUNCTIONS[function].partition('-> ')[2]}, got {result!r:.100}")
 
 
@@ -100,9 +124,11 @@ def _each(test: Callable[[object], bool]) -> Callable[[object], bool]:
 
 
 def _comparison(value: object) -> bool:
-    if not (isinstance(value, tuple) and len(value) == 4 and value[0] in _TARGETS and _is_text(value[1]) and value[2] in _RELATIONS):
+    if not (isinstance(value, tuple) and len(value) in (4, 5)):
         return False
-    return _is_text(value[3]) if value[0] == "value" else _is_number(value[3])
+    target, *keys, relation, operand = value
+    is_operand = _is_text if target == "value" else _is_number
+    return target in _TARGETS and all(map(_is_text, keys)) and relation in _RELATIONS and is_operand(operand)
 
 
 _RANGE = _tuple_of(_is_text, _is_text, _is_number)
@@ -123,6 +149,8 @@ def _nested(value: object) -> bool:
             return _RANGE(tuple(rest))
         case ("prefix", *rest):
             return _PREFIX(tuple(rest))
+        case ("txn", *rest):
+            return _ARGUMENTS["txn"](tuple(rest))
     return False
 
 
@@ -164,13 +192,12 @@ _RESULTS: dict[str, Callable[[object], bool]] = {
 }
 
 
-def _is_valid_result(operation: Operation) -> bool:
-    function, result = operation.function, operation.result
+def _is_valid_result(function: str, argument: object, result: object) -> bool:
     if function != "txn":
         return _RESULTS[function](result)
     if not _tuple_of(_is_flag, lambda results: isinstance(results, tuple), _REVISION)(result):
         return False
     succeeded, results, _ = transaction_result(result)
-    _, then, otherwise = transaction_argument(operation)
+    _, then, otherwise = branches(argument)
     chosen = then if succeeded else otherwise
-    return len(results) == len(chosen) and all(_RESULTS[str(one[0])](answer) for one, answer in zip(chosen, results))
+    return len(results) == len(chosen) and all(_is_valid_result(str(one[0]), one[1:], answer) for one, answer in zip(chosen, results))

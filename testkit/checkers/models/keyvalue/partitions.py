@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 
 from quorate.testkit.checkers.histories.history import Operation
-from quorate.testkit.checkers.models.keyvalue.operations import bounds, readable, swap_argument, transaction_argument
+from quorate.testkit.checkers.models.keyvalue.operations import all_comparisons, all_steps, bounds, readable, swap_argument
 from quorate.testkit.checkers.models.keyvalue.state import encoded
 from quorate.testkit.checkers.models.model import Key
 
@@ -26,10 +26,13 @@ def named_keys(operation: Operation) -> tuple[list[bytes], list[Range]]:
         case "range" | "prefix" | "delete_range":
             return [], [bounds(operation.function, operation.argument)[:2]]
         case "txn":
-            comparisons, then, otherwise = transaction_argument(operation)
-            keys = [encoded(key) for _, key, _, _ in comparisons]
-            ranges = []
-            for kind, *arguments in (*then, *otherwise):
+            keys, ranges = [], []
+            for _, key, *end, _, _ in all_comparisons(operation.argument):
+                if end:
+                    ranges.append((encoded(key), encoded(*end)))
+                else:
+                    keys.append(encoded(key))
+            for kind, *arguments in all_steps(operation.argument):
                 if kind in ("range", "prefix", "delete_range"):
                     ranges.append(bounds(str(kind), tuple(arguments))[:2])
                 else:
@@ -46,8 +49,7 @@ def values(operation: Operation) -> tuple[object, ...]:
         case "cas" | "cas_revision":
             return swap_argument(operation)[1:]
         case "txn":
-            _, then, otherwise = transaction_argument(operation)
-            return tuple(one[2] for one in (*then, *otherwise) if one[0] == "put")
+            return tuple(one[2] for one in all_steps(operation.argument) if one[0] == "put")
     return ()
 
 

@@ -8,13 +8,7 @@ never lower than that of A.
 from collections.abc import Iterator, Mapping, Sequence
 
 from quorate.testkit.checkers.histories.history import Operation, Outcome
-from quorate.testkit.checkers.models.keyvalue.operations import (
-    bounds,
-    range_result,
-    swap_argument,
-    transaction_argument,
-    transaction_result,
-)
+from quorate.testkit.checkers.models.keyvalue.operations import all_comparisons, bounds, executed_steps, range_result, swap_argument
 from quorate.testkit.checkers.models.keyvalue.partitions import named_keys
 from quorate.testkit.checkers.models.keyvalue.state import encoded
 from quorate.testkit.checkers.models.model import Hint
@@ -91,9 +85,8 @@ def _store_revision(operation: Operation) -> tuple[int | None, bool]:
 
 def _certainly_writes(operation: Operation) -> bool:
     """Returns True if the executed branch of a transaction writes a key and does not delete that key afterwards."""
-    _, then, otherwise = transaction_argument(operation)
     put: set[bytes] = set()
-    for kind, *arguments in then if transaction_result(operation.result)[0] else otherwise:
+    for (kind, *arguments), _ in executed_steps(operation.argument, operation.result):
         match kind:
             case "put":
                 put.add(encoded(arguments[0]))
@@ -126,9 +119,7 @@ def _revisions_of_keys(operation: Operation) -> Iterator[tuple[object, int]]:
     elif operation.function in ("range", "prefix"):
         yield from _of_items(result)
     elif operation.function == "txn":
-        _, then, otherwise = transaction_argument(operation)
-        succeeded, results, _ = transaction_result(result)
-        for one, answer in zip(then if succeeded else otherwise, results):
+        for one, answer in executed_steps(operation.argument, result):
             if one[0] == "get":
                 yield from _of_item(one[1], answer)
             elif one[0] in ("range", "prefix"):
@@ -154,5 +145,5 @@ def _compares_revisions(operation: Operation) -> bool:
         return True
     if operation.function != "txn":
         return False
-    comparisons, _, _ = transaction_argument(operation)
-    return any(target != "value" and (target != "version" or operand != 0) for target, _, _, operand in comparisons)
+    comparisons = all_comparisons(operation.argument)
+    return any(target != "value" and (target != "version" or operand != 0) for target, *_, operand in comparisons)

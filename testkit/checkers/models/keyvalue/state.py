@@ -75,6 +75,9 @@ class StoreState(NamedTuple):
             return self.items[position]
         return None
 
+    def keys(self, start: bytes, end: bytes) -> list[bytes]:
+        return [key for key, *_ in self.items if key >= start and (not end or key < end)]
+
     def observed(self, key: bytes, answer: object) -> "StoreState":
         """Returns the state after a read of `key` returned None, a value, or (value, revision, version)."""
         found = self.find(key)
@@ -206,7 +209,7 @@ class StoreState(NamedTuple):
             return _RELATIONS[relation](found[1], operand)
         assert isinstance(operand, int), operand
         if found is None:
-            return _RELATIONS[relation](0, operand)
+            return compare_missing(relation, operand)
         low, high = self._target_bounds(found, target)
         if low == high:
             return _RELATIONS[relation](low, operand)
@@ -275,6 +278,11 @@ class StoreState(NamedTuple):
         store = self.with_known_revision(key, 2, revision)
         made = (store.find(key) or found)[4]
         return store.with_item((key, value, revision, version, revision if version == 1 else made)).normalized()
+
+
+def compare_missing(relation: str, operand: object) -> bool:
+    """Compares the version or a revision of a key that does not exist."""
+    return _RELATIONS[relation](0, operand)
 
 
 def _renumbered(items: tuple[Item, ...], change: Callable[[int], int]) -> tuple[Item, ...]:
@@ -354,7 +362,7 @@ class Write:
 
     def delete_range(self, start: bytes, end: bytes, limit: int) -> int:
         """Deletes at most `limit` keys, or all keys in the range if `limit` is 0, and returns the number deleted."""
-        keys = [item[0] for item in self.store.items if item[0] >= start and (not end or item[0] < end)]
+        keys = self.store.keys(start, end)
         keys = keys[:limit] if limit else keys
         for key in keys:
             self.delete(key)

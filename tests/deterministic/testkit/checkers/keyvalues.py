@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from random import Random
+from typing import Any
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands
@@ -69,16 +70,20 @@ def translated(asked: Asked) -> tuple[Operation, Callable[[bytes], object]]:
     raise AssertionError(asked)
 
 
-def _comparison(told: tuple[str, str, str, str | int]) -> commands.Comparison:
-    target, key, relation, operand = told
+def _comparison(told: tuple[Any, ...]) -> commands.Comparison:
+    target, *keys, relation, operand = told
     targets = {words: number for number, words in TARGETS.items()}
     relations = {words: number for number, words in RELATIONS.items()}
-    return commands.compare(key.encode(), targets[target], relations[relation], operand.encode() if isinstance(operand, str) else operand)
+    compare = commands.compare if len(keys) == 1 else commands.compare_range
+    return compare(*map(str.encode, keys), targets[target], relations[relation], operand.encode() if isinstance(operand, str) else operand)
 
 
 def _nested(kind: str, *arguments: object) -> Operation:
     if kind == "put":
         return translated((kind, str(arguments[0]), arguments[1]))[0]
+    if kind == "txn":
+        _, when, then, otherwise = translated((kind, None, arguments))[0]
+        return commands.nested(when=when, then=then, otherwise=otherwise)
     if kind in ("get", "delete"):
         return translated((kind, str(arguments[0]), None))[0]
     return translated((kind, None, arguments))[0]
@@ -101,7 +106,7 @@ def without_revisions(asked: Asked, result: object) -> object:
             argument = asked[2]
             assert isinstance(argument, tuple), asked
             chosen = argument[1 if succeeded else 2]
-            return succeeded, tuple(without_revisions((one[0], None, None), heard) for one, heard in zip(chosen, results)), None
+            return succeeded, tuple(without_revisions((one[0], None, one[1:]), heard) for one, heard in zip(chosen, results)), None
     return result
 
 
@@ -132,5 +137,19 @@ def ask(rng: Random) -> Asked:
     return "txn", None, (tuple(comparisons[rng.randrange(2) :]), tuple(rng.sample(nested, 2)), tuple(rng.sample(nested, rng.randrange(3))))
 
 
+def ask_nested(rng: Random) -> Asked:
+    """Returns what `ask` returns, except that a transaction also gets a comparison over a range and a nested transaction."""
+    function, key, argument = ask(rng)
+    if function != "txn":
+        return function, key, argument
+    comparisons, then, otherwise = argument
+    while (inner := ask(rng))[0] != "txn":
+        pass
+    target, operand = rng.choice([("value", "y"), ("version", 0), ("version", 1), ("mod_revision", rng.randrange(8))])
+    over_range = target, *rng.choice([("", ""), ("a", "c"), ("x", "")]), rng.choice(["=", "!=", "<", ">"]), operand
+    return "txn", None, ((over_range, *comparisons[1:]), (*then, ("txn", *inner[2])), (("txn", *inner[2]), *otherwise))
+
+
+assert encode_operation(commands.nested(then=[commands.get(b"a")])) == ("txn", (), (("get", b"a"),), ())
 assert encode_operation(commands.get(b"a")) == ("get", b"a"), "what the recorder writes is what `translated` reads"
 assert encode_comparison(commands.absent(b"a")) == ("version", b"a", "=", 0)

@@ -11,7 +11,7 @@ from quorate.testkit.checkers.linearizability import check_linearizable
 from quorate.testkit.checkers.models import MODELS
 from quorate.testkit.checkers.models.keyvalue.partitions import partition
 from quorate.testkit.checkers.verdict import Finding, Validity
-from tests.deterministic.testkit.checkers.keyvalues import Service, ask
+from tests.deterministic.testkit.checkers.keyvalues import Service, ask, ask_nested
 from tests.deterministic.testkit.checkers.operations import at, did, failed, line
 from tests.deterministic.testkit.checkers.oracle import explained, generate, spoil
 
@@ -27,6 +27,15 @@ def test_whatever_the_state_machine_does_the_model_explains(revisions: bool) -> 
         verdict = check_linearizable(history, MODEL)
 
         assert Validity.INVALID is not verdict.answer, (seed, verdict)
+        assert Validity.VALID is verdict.answer or "unknown outcome" in verdict.reason, (seed, verdict)
+
+
+@pytest.mark.parametrize("revisions", [True, False])
+def test_the_model_explains_nested_transactions_and_comparisons_over_ranges(revisions: bool) -> None:
+    for seed in range(30):
+        history = generate(Random(seed), ask_nested, Service(revisions=revisions).answer, count=40, clients=4, unknown=0.05, failed=0.05)
+        verdict = check_linearizable(history, MODEL)
+
         assert Validity.VALID is verdict.answer or "unknown outcome" in verdict.reason, (seed, verdict)
 
 
@@ -82,6 +91,17 @@ ANOMALIES: dict[str, tuple[Operation, ...]] = {
     "a transaction that does not see itself": (
         did(1, "txn", None, ((), (("put", "x", "1"), ("get", "x")), ()), (True, (None, None), None)),
     ),
+    "a nested comparison that sees an earlier write": (
+        did(1, "txn", None, ((), (("put", "x", "1"), ("txn", (("value", "x", "=", "1"),), (), ())), ()),
+            (True, (None, (True, (), None)), None)),
+    ),
+    "a lost nested write": (
+        did(1, "txn", None, ((), (("txn", (), (("put", "x", "1"),), ()),), ()), (True, ((True, (None,), None),), None)),
+        did(2, "get", "x", None, None)),
+    "a comparison that overlooks a key of its range": (
+        PUT_1, did(2, "txn", None, ((("version", "w", "y", "=", 0),), (), ()), (True, (), None))),
+    "a value comparison that holds for an empty range": (
+        did(2, "txn", None, ((("value", "w", "y", "!=", "1"),), (), ()), (True, (), None)),),
     "a range deleted by halves": (PUT_1, did(1, "put", "y", "2"), did(2, "delete_range", None, ("x", "z", 0), (1, None))),
     "a revision given twice": (did(1, "put", "x", "1", 5), did(2, "put", "y", "1", 5)),
     "a revision given twice, once in a transaction that deletes too": (
@@ -114,6 +134,8 @@ INNOCENT: dict[str, tuple[Operation, ...]] = {
                           ((("z", "2"), ("\u00e9", "1")), 2, 2))),
     "a deletion of nothing keeps the revision": (
         did(1, "put", "x", "1", 5), did(2, "delete", "y", None, (0, 5)), did(1, "put", "x", "2", 6)),
+    "a revision without a change": (
+        did(1, "put", "x", "1", 5), did(2, "range", None, ("y", "", 0), ((), 0, 6)), did(1, "put", "x", "2", 7)),
     "put and deleted at once": (
         did(1, "put", "y", "1", 5), did(1, "txn", None, ((), (("put", "x", "1"), ("delete", "x")), ()), (True, (None, (1, 5)), 5))),
     "an equal revision in a read": (did(1, "put", "x", "1", 5), did(2, "txn", None, ((), (("get", "x"),), ()), (True, (("1", 5, 1),), 5))),

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from quorate.testkit.checkers import checks
+from quorate.testkit.checkers.changes import Change, accesses
 from quorate.testkit.checkers.histories.history import BadHistory, History, Operation, Outcome
 from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.checkers.watches import check_watches
@@ -198,3 +199,12 @@ def test_a_store_with_a_bug_is_caught_by_chance(bug: str, name: str) -> None:
     found = [{finding.name for finding in check_watches(observed(Random(seed), 400, bug=bug), Budget()).findings} for seed in range(40)]
 
     assert sum(name in names for names in found) > 5, found
+
+
+def test_the_changes_of_a_nested_transaction_count_as_changes_of_the_outer_one() -> None:
+    inner = "txn", (), (("put", "a", "1"),), (("put", "b", "1"),)
+    operation = Operation(1, "txn", None, ((), (inner,), ()), (True, ((False, (None,), None),), 7), OK, 0, 1)
+
+    [access] = accesses(History([operation]))
+
+    assert ([Change("put", "b", "1")], 7) == (access.changes, access.revision)

@@ -1,13 +1,14 @@
 """Keys, transactions and reads through the client: what is written is read, as text or bytes, and errors are typed."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from quorate.cluster.client import transaction as txn
 from quorate.cluster.kv_api.commands import encode, finish, get, prepare, put
 from quorate.cluster.kv_api.decoding import decode_get, decode_put
-from quorate.cluster.kv_api.results import FutureRevision, KeyLocked
+from quorate.cluster.kv_api.results import FutureRevision, KeyLocked, KeyNotFound
 from quorate.cluster.replicated_log import Consistency, ReplicatedLog
 from quorate.errors import BadRequest, Compacted, NotLeader, Unavailable
 from tests.support.clocks import spin
@@ -292,3 +293,51 @@ async def test_a_lease_whose_key_a_transaction_holds_is_revoked_afterwards(clust
 
     await client.propose(encode(finish("t1", 1, commit=True)), timeout=1)
     assert await cluster.finish(revoking) == 1
+
+
+async def test_a_range_is_sorted_and_filtered(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    for key, value in "c1", "a3", "b0", "c2":
+        await client.put(key, value)
+
+    async def keys(**options: Any) -> bytes:
+        return b"".join(item.key for item in (await client.range(**options)).items)
+
+    assert [b"bca", b"cab", b"cb"] == [
+        await keys(sort_by="value"),
+        await keys(sort_by="create_revision"),
+        await keys(sort_by="mod_revision", descending=True, limit=2),
+    ]
+    assert [b"bc", b"a"] == [await keys(min_mod_revision=3), await keys(max_mod_revision=2)]
+    assert [b"b", b"ac"] == [await keys(min_create_revision=3), await keys(max_create_revision=2)]
+    with pytest.raises(BadRequest, match="sort_by must be one of key, version"):
+        await keys(sort_by="size")
+
+
+async def test_a_put_can_keep_the_value_and_can_require_the_key(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    with pytest.raises(KeyNotFound, match="does not exist") as refused:
+        await client.put("x", "1", must_exist=True)
+    assert refused.value.definite
+
+    await client.put("x", "default", keep_value=True)
+    kept = await client.put("x", "unused", keep_value=True, must_exist=True, previous=True)
+
+    assert (b"default", 1) == (kept.previous.value, kept.previous.version)
+    assert (b"x", b"default", 1, kept.revision, 2, 0) == await client.get("x")
+
+
+async def test_a_transaction_nests_compares_ranges_and_reads_the_past(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    first = await client.put("a/1", "old")
+    await client.put("a/1", "new")
+    inner = txn.nested(when=[txn.exists(prefix="b/")], otherwise=[txn.get("a/1", revision=first.revision)])
+    conditions = [txn.value(prefix="a/").equals("new"), txn.lease_of("a", end="b").equals(0), txn.create_revision(prefix="a").above(0)]
+
+    result = await client.transaction(conditions, [txn.put("b/1", "v"), inner])
+
+    _, nested = result.results
+    assert (True, False, "old") == (result.succeeded, nested.succeeded, nested.results[0].item.text)
+    for arguments in {}, {"key": "a", "prefix": "a"}:
+        with pytest.raises(BadRequest):
+            txn.version(**arguments)
