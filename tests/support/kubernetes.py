@@ -1,4 +1,4 @@
-"""A private control plane of Kubernetes on 127.0.0.1: etcd, API server, controller manager and scheduler.
+"""A private control plane of Kubernetes on 127.0.0.1: etcd or a substitute, API server, controller manager and scheduler.
 
 There is no kubelet, so no container runs: machines, volumes and the status of pods are records that a test writes."""
 
@@ -8,8 +8,8 @@ import secrets
 import shutil
 import ssl
 import subprocess
-from collections.abc import AsyncIterator, Mapping
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx
@@ -38,6 +38,7 @@ class ControlPlane:
 
     def __init__(self, folder: Path, running: ExitStack) -> None:
         self._running = running
+        self._servers: list[subprocess.Popen[bytes]] = []
         self._folder = folder / "control-plane"
         self._port, self._etcd_port, self._etcd_peer_port = free_ports(3, folder)
         self._kubeconfig = self._folder / "kubeconfig"
@@ -61,16 +62,24 @@ class ControlPlane:
         self.api = running.enter_context(httpx.Client(base_url=url, verify=trusted, headers=headers, timeout=60, trust_env=False))
 
     async def start(self) -> None:
-        servers = [self._start_etcd(), self._start_api_server()]
+        self._servers.append(self._start_etcd())
+        await self.start_api_server({"etcd-servers": f"http://127.0.0.1:{self._etcd_port}"})
+        self.start_controllers()
+
+    async def start_api_server(self, options: Mapping[str, object]) -> None:
+        """`options` are added to the command line, and must include etcd-servers."""
+        self._servers.append(self._start("kube-apiserver", self._api_server_options() | dict(options)))
 
         def is_ready() -> bool:
-            assert [] == [server.args for server in servers if server.poll() is not None]
+            assert [] == [server.args for server in self._servers if server.poll() is not None]
             try:
                 return self.api.get("/readyz").is_success
             except httpx.TransportError:
                 return False
 
         await until(is_ready, "the API server is ready", patience_s=START_S, blocking=True)
+
+    def start_controllers(self) -> None:
         without_port = {"kubeconfig": self._kubeconfig, "leader-elect": "false", "bind-address": "127.0.0.1", "secure-port": 0}
         controllers = {"controllers": CONTROLLERS, "flex-volume-plugin-dir": "plugins", "pvclaimbinder-sync-period": "1s"}
         self._start("kube-controller-manager", without_port | controllers)
@@ -105,9 +114,8 @@ class ControlPlane:
         }
         return self._start("etcd", options)
 
-    def _start_api_server(self) -> subprocess.Popen[bytes]:
-        options = {
-            "etcd-servers": f"http://127.0.0.1:{self._etcd_port}",
+    def _api_server_options(self) -> dict[str, object]:
+        return {
             "bind-address": "127.0.0.1",
             "secure-port": self._port,
             "advertise-address": "127.0.0.1",
@@ -121,20 +129,30 @@ class ControlPlane:
             "service-account-signing-key-file": "api.key",
             "disable-admission-plugins": "TaintNodesByCondition",  # a new machine would take no pods until its kubelet reports
         }
-        return self._start("kube-apiserver", options)
 
     def _start(self, name: str, options: Mapping[str, object]) -> subprocess.Popen[bytes]:
         return self._running.enter_context(serving(PROGRAMS[name], options, self._folder))
 
 
 @pytest.fixture
+def unstarted_control_plane(tmp_path: Path) -> Iterator[ControlPlane]:
+    with _prepared(tmp_path) as plane:
+        yield plane
+
+
+@pytest.fixture
 async def control_plane(tmp_path: Path) -> AsyncIterator[ControlPlane]:
+    with _prepared(tmp_path) as plane:
+        await plane.start()
+        yield plane
+
+
+@contextmanager
+def _prepared(folder: Path) -> Iterator[ControlPlane]:
     if missing := [name for name, path in PROGRAMS.items() if path is None]:
         pytest.skip(f"{', '.join(missing)} not installed: {INSTALL}")
     with ExitStack() as running:
-        plane = ControlPlane(tmp_path, running)
-        await plane.start()
-        yield plane
+        yield ControlPlane(folder, running)
 
 
 def _body(answer: httpx.Response) -> dict:

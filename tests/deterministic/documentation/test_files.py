@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.config.loading import load
+from quorate.cluster.node.services import settings_of_services
 from quorate.testkit.chaos import scenario_files
 from quorate.testkit.proxy import serving
 from tests.support.documentation.examples import COMMANDS, PROGRAMS, SESSIONS
@@ -14,8 +15,9 @@ from tests.support.documentation.pages import PAGES, blocks, page
 from tests.support.documentation.tours import TOURS
 from tests.support.paths import ROOT
 
-DJANGO, HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
+DJANGO, ETCD, HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
     "docs/guides/frameworks/django.md",
+    "docs/guides/etcd.md",
     "docs/testing/history-checking.md",
     "docs/guides/locks.md",
     "docs/internals/writing-a-service.md",
@@ -23,17 +25,18 @@ DJANGO, HISTORIES, LOCKS, SERVICES, TRANSACTIONS = (
 )
 """Pages whose examples have a test file of their own."""
 TESTED = {
-    "console": (*TOURS, *COMMANDS, *PROGRAMS, HISTORIES, SERVICES, TRANSACTIONS),
+    "console": (*TOURS, *COMMANDS, *PROGRAMS, ETCD, HISTORIES, SERVICES, TRANSACTIONS),
     "python": ("docs/guides/lock-backends.md", *TOURS, *SESSIONS, *PROGRAMS, DJANGO, HISTORIES, LOCKS, SERVICES),
     "toml": (
         "docs/reference/configuration.md",
         "docs/operations/groups.md",
         "docs/testing/fault-proxy.md",
         "docs/operations/security.md",
+        ETCD,
         SERVICES,
         TRANSACTIONS,
     ),
-    "yaml": ("docs/reference/chaos-scenarios.md",),
+    "yaml": ("docs/reference/chaos-scenarios.md", ETCD),
     "json": ("docs/reference/history-format.md",),
     "scenario": ("docs/testing/scenarios.md", "docs/reference/scenario-language.md"),
     "mermaid": tuple(f"docs/internals/{name}.md" for name in ("transactions", "locks", "zab-and-raft")),  # See test_manual.py.
@@ -66,6 +69,11 @@ def settings() -> dict[str, object]:
 @pytest.mark.parametrize("text", [block.body for block in blocks(page("docs/operations/groups.md"), "toml")])
 def test_the_groups_of_the_page_are_accepted(text: str) -> None:
     assert {"orders", "users"} == set(load(None, settings() | tomllib.loads(text)).groups)
+
+
+@pytest.mark.parametrize("text", [block.body for block in blocks(page(ETCD), "toml")])
+def test_the_settings_of_the_etcd_port_are_accepted(text: str) -> None:
+    assert load(None, settings() | tomllib.loads(text), settings_of_services()).services.etcd.listen
 
 
 def test_the_files_for_the_fault_proxy_are_accepted(tmp_path: Path) -> None:
