@@ -9,6 +9,7 @@ The common cases, a read while there is a leader and a write on the leader, need
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import count
@@ -84,6 +85,8 @@ class Group:
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         """A heap of the forwarded writes that wait for this node to apply their revision."""
         self._waiter_numbers = count()
+        self._forwarded_count = 0
+        """The number of forwarded writes that the leader has not answered yet."""
         self._on_applied()
         replica.on_applied.append(self._on_applied)
 
@@ -198,12 +201,19 @@ class Group:
         applied: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiter = revision, next(self._waiter_numbers), applied
         heappush(self._waiters, waiter)
+        if not self._forwarded_count:
+            # No further append is due to bring the commit index, and a separate notice can take a whole tick. A barrier brings it at once.
+            self.tasks.start(self._prompt_leader())
         try:
             async with asyncio.timeout(REQUEST_S):
                 await applied
         except TimeoutError:
             self._waiters = sorted(each for each in self._waiters if not each[2].done())
             raise Uncertain(f"{self.node.name} has not applied revision {revision} within {REQUEST_S:g} s") from None
+
+    async def _prompt_leader(self) -> None:
+        with suppress(QuorateError):
+            await self.replica.barrier(timeout=REQUEST_S)
 
     # Writes
 
@@ -250,12 +260,19 @@ class Group:
             raise RpcError(*status.NO_SPACE)
         clock, pause_ms = self.node.clock, LOCKED_BACKOFF_MS.first
         deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
-        encoded = await self.client.propose(command, timeout=REQUEST_S)
+        encoded = await self._propose(command)
         while encoded[1] == LOCKED and clock.now_ms() + pause_ms < deadline_ms:
             await asyncio.sleep(pause_ms / 1000)
             pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)
-            encoded = await self.client.propose(command, timeout=REQUEST_S)
+            encoded = await self._propose(command)
         return _decoded(encoded if caller is None else redacted(self.replica.group, encoded, caller))
+
+    async def _propose(self, command: bytes) -> bytes:
+        self._forwarded_count += 1
+        try:
+            return await self.client.propose(command, timeout=REQUEST_S)
+        finally:
+            self._forwarded_count -= 1
 
 
 def _decoded(encoded: bytes) -> Result:

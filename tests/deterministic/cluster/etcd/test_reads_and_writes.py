@@ -48,6 +48,18 @@ async def test_a_follower_responds_once_it_has_applied_the_write_itself(node):
     assert 2 == call.responses[0].header.revision
 
 
+async def test_a_follower_asks_for_the_commit_index_only_when_no_other_write_will_bring_it(node):
+    for _ in range(2):
+        await node.call("Put", key=b"a")
+    barrier_counts = []
+    for revision, (_, result) in enumerate(node.leader.proposals, 2):
+        result.set_result(msgpack.packb([codes.OK, revision]))
+        await settle()
+        barrier_counts.append(len(node.world.core.all("read")))
+
+    assert [0, 1] == barrier_counts
+
+
 async def test_a_follower_that_cannot_apply_an_acknowledged_write_reports_a_timeout(node):
     call = await node.call("Put", key=b"a")
     node.leader.proposals[0][1].set_result(msgpack.packb([codes.OK, 2]))
