@@ -12,7 +12,6 @@ from quorate.cli.exits import HintedError, Unfinished, UsageError
 from quorate.cli.invocation import Invocation
 from quorate.cli.options import common_options
 from quorate.cli.output import Json
-from quorate.cluster.etcd.extra import require_extra
 from quorate.errors import Forbidden, QuorateError, Refused
 from quorate.text import counted
 from quorate.units import format_size
@@ -85,7 +84,10 @@ def import_keys(
         raise UsageError(f"--existing must be one of {', '.join(POLICIES)}, got {existing!r}")
     if prefix == "":
         raise UsageError("--prefix is empty; check for an unset shell variable, or omit --prefix to import all keys")
-    require_extra("importing from etcd")
+    from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
+
+    if not has_extra():
+        raise UsageError(f"--from-etcd: {MISSING_EXTRA}")
     from quorate.cluster.etcd.importing.source import Source
 
     clients = _etcd_clients(from_etcd, authority, certificate, key, user, password_file)

@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING
 
-from quorate.cluster.etcd.extra import require_extra
 from quorate.errors import BadRequest
 
 if TYPE_CHECKING:
@@ -16,12 +15,14 @@ ETCD = "etcd"
 
 def named(name: str) -> "type[Workload]":
     """Returns the workload class with the given name. For an unknown name, raises BadRequest with a list of the available workloads."""
+    from quorate.cluster.etcd.service import MISSING_EXTRA, has_extra
     from quorate.cluster.node.services import installed_services
     from quorate.testkit.chaos.workloads import load, primitives, workload
     from quorate.testkit.chaos.workloads.transactions import bank, lists
 
     if name == ETCD:
-        require_extra("the etcd workload")
+        if not has_extra():
+            raise BadRequest(MISSING_EXTRA)
         from quorate.testkit.chaos.workloads.etcd import EtcdWorkload
 
         return EtcdWorkload
