@@ -53,6 +53,8 @@ def passes(pod: str, probe: str) -> bool:
 async def ready_pods(tour: Tour, edits: Mapping[str, str]) -> AsyncIterator[list[subprocess.Popen[bytes]]]:
     """Yields the processes of the pods. `edits` maps pieces of the manifest's text to their replacements."""
     [commands] = [block.body for block in blocks(page("docs/operations/deployment.md")) if "kubectl apply" in block.body]
+    for pod, address in ADDRESSES.items():  # etcdctl checks the host name in a node's certificate.
+        commands = commands.replace(f"{pod}.{DOMAIN}", address)
     tour.run(commands.partition("kubectl")[0], codes=[0])
     with ExitStack() as running:
         pods = [running.enter_context(start_pod(name, tour, edits)) for name in ADDRESSES]
