@@ -14,7 +14,7 @@ from quorate.cluster.kv_api.limits import bad_request
 
 __all__ = ["Branch", "Selected", "read_in_slices"]
 
-SLICE_EFFORT = 1_500
+SLICE_EFFORT = 1_000
 """The work between two pauses, in approximate microseconds. It is small compared with the interval between heartbeats."""
 
 
@@ -50,16 +50,21 @@ def read_in_slices(store: Store, operation: object, bytes_max: int) -> Generator
 
 
 def _read(reader: Reader, operation: object) -> Work[Selected | Branch]:
+    result: Selected | Branch
     match operation:
         case [codes.EXTENDED_TXN, *_]:
             check_transaction(operation)
             path = yield from reader.decide(operation)
             yield from reader.recall([step for step in path.leaves() if isinstance(step, Selection)])
-            return (yield from _follow(reader, path))
-    selection = checked_selection(operation)
-    if selection.revision:
-        yield from reader.recall([selection])
-    return (yield from reader.select(selection))
+            result = yield from _follow(reader, path)
+        case _:
+            selection = checked_selection(operation)
+            if not selection.revision:
+                return (yield from reader.select(selection))
+            yield from reader.recall([selection])
+            result = yield from reader.select(selection)
+    yield from reader.release()
+    return result
 
 
 def _follow(reader: Reader, path: Path) -> Work[Branch]:

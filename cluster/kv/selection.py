@@ -237,6 +237,11 @@ class Reader:
         pairs, more = yield from collect(selection, layer, limit, total)
         return Selected(total, more, pairs)
 
+    def release(self) -> Work[None]:
+        """Frees what `recall` has collected, piece by piece. The reader cannot be used afterwards."""
+        while self._past is not None and (count := self._past.discard(BATCH_KEYS)):
+            yield count
+
     def _needs_history(self, selection: Selection) -> bool:
         if not 0 < selection.revision < self._view.revision:
             return False
@@ -302,10 +307,7 @@ class Reader:
                 runs, held_count = [(yield from _merged(runs, limit, descending=descending))], limit
         ranked = yield from _merged(runs, limit, descending=descending)
         found: list[Pair] = []
-        # The lists are emptied piece by piece, because freeing a million tuples at once would block the node.
-        while runs:
-            yield len(runs.pop()) // STEP_EFFORT
-        while ranked:
+        while ranked:  # The list is emptied piece by piece, for the same reason as in `_merged`.
             pairs = list(map(_pair, reversed(ranked[-BATCH_KEYS:])))
             del ranked[-BATCH_KEYS:]
             if limit < total:
@@ -373,12 +375,17 @@ def _is_single(start: bytes, end: bytes) -> bool:
 
 
 def _merged(runs: list[list[_Ranked]], limit: int, *, descending: bool) -> Work[list[_Ranked]]:
-    """Returns the first `limit` items of the merged runs, in a new list."""
+    """Returns the first `limit` items of the merged runs, none of which is longer than that. The runs cannot be used afterwards."""
     if len(runs) == 1:
-        return runs[0][:limit]
+        return runs[0]
     merged: list[_Ranked] = []
     items = islice(heapq.merge(*runs, key=_rank, reverse=descending), limit)
     while batch := list(islice(items, BATCH_KEYS)):
         merged += batch
         yield 2 * len(batch)
+    # Freeing a million tuples at once would block the node.
+    for run in runs:
+        while run:
+            yield min(len(run), BATCH_KEYS)
+            del run[-BATCH_KEYS:]
     return merged

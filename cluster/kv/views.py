@@ -102,6 +102,13 @@ class Past:
                 changes[key] = (*known, event)
         return len(relevant)
 
+    def discard(self, count_max: int) -> int:
+        """Forgets the changes of some keys, and returns their number. No state can be read afterwards."""
+        count = min(count_max, len(self._changes))
+        for _ in range(count):
+            self._changes.popitem()
+        return count
+
     def at(self, revision: int) -> Layer:
         """Returns the state at one of the revisions. All changes must have been added."""
 
