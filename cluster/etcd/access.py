@@ -10,6 +10,7 @@ that never log in again rely on this, because etcd extends a token whenever it i
 
 import asyncio
 import secrets
+from collections.abc import Callable
 from contextlib import suppress
 
 from msgpack import packb
@@ -38,18 +39,22 @@ its token only with its first call, and reconnects immediately after a close.
 TOKENS_MAX = 16
 """The number of verified tokens that a connection remembers. Go's client fetches a new token for every stream."""
 NEW_KEY_S = 3.0
-"""The timeout for each step of storing a new signing key."""
+"""The timeout for storing a new signing key."""
 ANONYMOUS_TOKEN = "anonymous"
 """The token that `observe` mode issues after a failed login. It is invalid, so the client logs in again once access control is required."""
 KEEP_ALIVE = "LeaseKeepAlive"
 
 
 class Guard:
-    """Authenticates the calls on the etcd port of a node that has access control. It implements `PeerObserver`."""
+    """Authenticates the calls on the etcd port of a node that has access control. It implements `PeerObserver`.
 
-    def __init__(self, node: HostingNode) -> None:
+    `client` returns the node's own client of the cluster.
+    """
+
+    def __init__(self, node: HostingNode, client: Callable[[], Client]) -> None:
         assert node.access is not None
         self._node = node
+        self._client = client
         self._control = node.access
         self._connections: dict[Peer, _Connection] = {}
         self._adding_key: asyncio.Task[None] | None = None
@@ -107,12 +112,11 @@ class Guard:
 
     async def _add_key(self) -> None:
         """Replaces the newest signing key, unless another node does so first, and waits until the reachable nodes know the new key."""
-        replica, keys = self._node.replica(ACCESS_GROUP), self._control.signing_keys
+        keys = self._control.signing_keys
         secret, ends_unix_s = secrets.token_bytes(signed_tokens.KEY_BYTES), self._now_s() + signed_tokens.KEY_LIFE_S
         command = packb((Change.ADD_SIGNING_KEY, "", secret, ends_unix_s, keys[-1].ends_unix_s if keys else 0))
-        addresses = [member.client_address for member in replica.core.configuration.members if member.client_address]
         try:
-            async with Client(addresses, group=ACCESS_GROUP, timeout=NEW_KEY_S, credentials=self._node.credentials) as client:
+            async with self._client().group(ACCESS_GROUP) as client:
                 await client.propose(command, timeout=NEW_KEY_S)
                 await call_all_nodes(client, "access_catch_up")
         except QuorateError as error:

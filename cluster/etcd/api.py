@@ -59,7 +59,7 @@ class EtcdApi:
         self._address = address
         self._progress_interval_s = progress_interval_s
         self._routes = routes
-        guard = self._guard = Guard(node) if node.access is not None else None
+        guard = self._guard = Guard(node, lambda: self._usable_group().client) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
         self._port = EtcdPort(self, is_known_host=self._is_known_host, observer=guard)

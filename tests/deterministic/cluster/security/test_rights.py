@@ -4,11 +4,14 @@ import asyncio
 import json
 from itertools import product
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from msgpack import packb
 
 from quorate import BadRequest, Overloaded, Unavailable
+from quorate.cluster.kv.keyvalue import KeyValueMachine
+from quorate.cluster.kv.permissions import permissions_to_use_lease
 from quorate.cluster.security.access.accounts import Accounts, User, describe
 from quorate.cluster.security.access.audit import REFUSALS_PER_S_MAX, Audit, Request
 from quorate.cluster.security.access.changes import Change
@@ -16,6 +19,7 @@ from quorate.cluster.security.access.control import AccessControl, Principal
 from quorate.cluster.security.access.grants import Grant, PermissionSet
 from quorate.cluster.security.access.secrets import CHECKS_MAX, PasswordChecker, password_digest
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
+from quorate.errors import NotLeader
 from quorate.protocols.core import Entry, Kind
 
 BOUNDS = [b"", b"a", b"a\0", b"ab", b"b", b"c", b"\xff"]
@@ -80,6 +84,17 @@ def test_a_node_that_has_not_caught_up_serves_its_administrators_alone():
     assert "ada" == control.authorize(Request("ada", "", "status"), OPERATOR).name
     with pytest.raises(Unavailable, match="has not loaded the users"):
         control.authorize(Request("shop", "", "status"), OPERATOR)
+
+
+def test_a_new_leader_does_not_take_an_unknown_lease_with_a_small_id_for_an_expired_one():
+    replica = SimpleNamespace(machine=KeyValueMachine(), applier=SimpleNamespace(index=100), is_leader=True, serving=False)
+    replica.not_leader = lambda: NotLeader("the log is not applied yet")
+
+    assert [] == list(permissions_to_use_lease(replica, 0))
+    with pytest.raises(NotLeader):
+        list(permissions_to_use_lease(replica, 7))
+    replica.serving = True
+    assert [] == list(permissions_to_use_lease(replica, 7))
 
 
 def test_a_rate_lets_through_the_requests_of_a_second_at_once_and_then_evenly():

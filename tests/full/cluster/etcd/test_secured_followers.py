@@ -39,9 +39,9 @@ async def test_every_node_accepts_the_first_token_of_any_other_and_nodes_agree_o
         for skew_s, key_count in ((0, 1), (KEY_LIFE_S // 2 + 60, 2)):
             cluster.skew_s = skew_s
             tokens = await asyncio.gather(*(cluster.log_in("shop", node=node) for node in cluster.nodes))
-            await until(lambda count=key_count: all(len(node.access.signing_keys) == count for node in cluster.nodes))
 
             assert {None} == {await cluster.caller(token, node=node).error("Put", **KEY) for token in tokens for node in cluster.nodes}
+            await until(lambda count=key_count: all(len(node.access.signing_keys) == count for node in cluster.nodes))
         await cluster.change(Change.REMOVE_USER, "shop")
         assert {status.INVALID_TOKEN} == {await cluster.caller(tokens[0], node=node).error("Put", **KEY) for node in cluster.nodes}
 

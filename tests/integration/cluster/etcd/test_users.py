@@ -56,6 +56,7 @@ async def refusal_of(caller):
     return error[0] != Code.UNAVAILABLE and error
 
 
+@pytest.mark.full
 async def test_a_token_of_quorate_works_as_a_header_and_as_a_password_but_not_with_another_users_certificate(tmp_path, capsys):
     async with secured_etcd(tmp_path) as cluster:
         token = (await cluster.add("shop", APP)).token
@@ -91,6 +92,7 @@ async def test_the_streams_of_a_user_end_when_the_user_loses_a_permission_or_the
         assert await until(lambda: refusal_of(shop)) in (status.PERMISSION_DENIED, status.INVALID_TOKEN)
 
 
+@pytest.mark.full
 async def test_the_limits_of_a_user_apply(tmp_path, monkeypatch):
     monkeypatch.setattr(permissions, "LEASES_PER_USER_MAX", 1)
     monkeypatch.setattr(watches, "WATCHES_PER_USER_MAX", 1)
@@ -122,6 +124,7 @@ async def test_the_limits_of_a_user_apply(tmp_path, monkeypatch):
         assert await second.error("MemberList") is None
 
 
+@pytest.mark.full
 async def test_a_connection_without_a_user_is_closed(tmp_path, monkeypatch):
     async with secured_etcd(tmp_path) as cluster:
         shop, certified, nobody = await cluster.etcd_user("shop", APP), cluster.caller(certificate="ada"), cluster.caller()
@@ -146,6 +149,7 @@ def guard_of(node):
     return next(service for service in node.services if service.name == "etcd")._api._guard
 
 
+@pytest.mark.full
 async def test_the_audit_log_has_refusals_and_writes_but_no_values_or_secrets(tmp_path, capsys):
     async with secured_etcd(tmp_path, audit="writes") as cluster:
         shop, admin = await cluster.etcd_user("shop", APP), cluster.caller(certificate="ada")
@@ -165,6 +169,7 @@ async def test_the_audit_log_has_refusals_and_writes_but_no_values_or_secrets(tm
         ] == audit_lines(capsys)
 
 
+@pytest.mark.full
 async def test_observe_mode_serves_everybody_and_lists_what_it_would_refuse(tmp_path, capsys):
     async with secured_etcd(tmp_path, "observe") as cluster:
         shop = await cluster.etcd_user("shop", APP)
@@ -180,6 +185,7 @@ async def test_observe_mode_serves_everybody_and_lists_what_it_would_refuse(tmp_
         assert [tag_of("shop")] == [each.owner for each in cluster.node.replica("default").machine.leases]
 
 
+@pytest.mark.full
 async def test_only_administrators_are_served_until_the_users_are_loaded(tmp_path, monkeypatch):
     async with secured_etcd(tmp_path) as cluster:
         shop = await cluster.etcd_user("shop", APP)

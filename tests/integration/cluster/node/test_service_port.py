@@ -105,7 +105,7 @@ async def test_the_port_is_served_until_the_node_stops(tmp_path):
     assert not listening.sockets
 
 
-@pytest.mark.parametrize(("mode", "in_plaintext"), [("required", b"use TLS"), ("observe", b"hello")])
+@pytest.mark.parametrize(("mode", "in_plaintext"), [("required", b"use TLS"), pytest.param("observe", b"hello", marks=pytest.mark.full)])
 async def test_the_port_has_tls_with_its_own_alpn_also_after_a_renewal(tmp_path, mode, in_plaintext):
     directory = tmp_path / "certificates"
 
@@ -130,7 +130,7 @@ async def test_the_port_has_tls_with_its_own_alpn_also_after_a_renewal(tmp_path,
         assert ("second", True) == (protocol, renewed != serial)
 
 
-@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize("has_tls", [False, pytest.param(True, marks=pytest.mark.full)])
 async def test_the_connections_count_towards_the_limit_of_the_node(tmp_path, monkeypatch, has_tls):
     monkeypatch.setattr(ports, "CONNECTIONS_MAX", 1)
     directory = tmp_path / "certificates"
