@@ -79,6 +79,11 @@ class ControlPlane:
 
         await until(is_ready, "the API server is ready", patience_s=START_S, blocking=True)
 
+    def stop_api_server(self) -> None:
+        server = self._servers.pop()
+        server.kill()
+        server.wait()
+
     def start_controllers(self) -> None:
         without_port = {"kubeconfig": self._kubeconfig, "leader-elect": "false", "bind-address": "127.0.0.1", "secure-port": 0}
         controllers = {"controllers": CONTROLLERS, "flex-volume-plugin-dir": "plugins", "pvclaimbinder-sync-period": "1s"}

@@ -256,12 +256,16 @@ class _Worker:
         """The last value that this client saw for each shared key, which its next compare-and-swap expects."""
 
     async def work(self, turns: AsyncIterator[None]) -> None:
-        load, rng = self._load, self.rng
+        load, rng, loop = self._load, self.rng, asyncio.get_running_loop()
         async for _ in turns:
             name = HOT if load.keys == 1 or rng.random() < load.hot else f"k{rng.randrange(1, load.keys)}"
-            share = rng.random()
-            with suppress(RpcError):
+            share, deadline_s = rng.random(), loop.time() + load.timeout_s
+            try:
                 await (self._read if share < load.reads else self._swap if share < load.reads + load.swaps else self._write)(name)
+            except RpcError as error:
+                if share >= load.reads and outcome_of(error) is Outcome.UNKNOWN:
+                    # Each such write can double the checker's search, and a node that fails them at once would cause hundreds.
+                    await asyncio.sleep(deadline_s - loop.time())
 
     async def _read(self, name: str) -> None:
         timeout_s, serializable, share = min(READ_S, self._load.timeout_s), self._load.stale_reads, self.rng.random()

@@ -11,8 +11,9 @@ import pytest
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.processes import running_cluster
 from tests.support.documentation.pages import blocks, page
-from tests.support.etcd.servers import Etcdctl
+from tests.support.etcd.servers import Etcdctl, running_etcd
 from tests.support.kubernetes import ControlPlane, unstarted_control_plane
+from tests.support.terminal import Terminal, succeeded
 from tests.support.waiting import until, wait_until
 
 __all__ = ["unstarted_control_plane"]
@@ -121,3 +122,20 @@ async def test_the_control_plane_schedules_pods_before_and_after_a_failover(plan
         await until(lambda: "scaled" in plane.tour.run(scale), "a write succeeds again", blocking=True)
         assert ("ADDED", "web-2") == next(changes(watch))
     await until(lambda: is_scheduled(3), "the third pod is scheduled", blocking=True, patience_s=120)
+
+
+async def test_the_api_server_moves_from_etcd_with_its_objects(tmp_path: Path, plane: ControlPlane, cluster: LocalCluster) -> None:
+    with running_etcd(tmp_path / "etcd") as address:
+        await plane.start_api_server({"etcd-servers": f"http://{address}"})
+        await until(lambda: plane.api.get(CORE).is_success, "the default namespace exists", blocking=True)
+        before = create(plane, f"{CORE}/secrets", "largest", stringData={"text": "x" * (1 << 20)})
+        create(plane, f"{CORE}/events", "leased", involvedObject={"namespace": "default"})
+        plane.stop_api_server()
+        succeeded(Terminal(cluster.directory.path)("--group", "kubernetes", "import", "--from-etcd", address, "--prefix", "/registry/"))
+
+    await start(plane, cluster, {})
+
+    after = plane.get(f"{CORE}/secrets/largest")
+    assert (before["metadata"]["uid"], before["data"]) == (after["metadata"]["uid"], after["data"])
+    assert "leased" in names(plane.get(f"{CORE}/events"))
+    assert [409, 200] == [plane.api.put(f"{CORE}/secrets/largest", json=seen | {"data": {}}).status_code for seen in (before, after)]

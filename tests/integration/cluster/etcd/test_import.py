@@ -112,6 +112,7 @@ def test_a_different_value_stops_the_import_unless_a_policy_decides_and_only_the
     assert {b"p/new": b"theirs", b"p/same": b"ours", b"q": b"ours", **expected} == contents(served)
 
 
+@pytest.mark.full
 def test_mirroring_spares_the_keys_of_quorates_own_primitives(served: Served, typed: Command, run_import: Command) -> None:
     typed("put", "_quorate/lock/a", "held")
     typed("put", "other", "1")
@@ -120,6 +121,7 @@ def test_mirroring_spares_the_keys_of_quorates_own_primitives(served: Served, ty
     assert [b"_quorate/lock/a"] == list(items(served))
 
 
+@pytest.mark.full
 def test_keys_beyond_a_limit_stop_the_import_unless_they_are_skipped(
     etcd: Filler, served: Served, run_import: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,6 +142,7 @@ def test_keys_beyond_a_limit_stop_the_import_unless_they_are_skipped(
     assert [b"a", b"leased/1"] == list(items(served))
 
 
+@pytest.mark.full
 def test_large_values_after_small_ones_are_read_in_smaller_pages(
     etcd: Filler, served: Served, run_import: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -152,6 +155,7 @@ def test_large_values_after_small_ones_are_read_in_smaller_pages(
     assert keys == contents(served)
 
 
+@pytest.mark.full
 def test_writes_to_etcd_during_the_import_are_left_out_and_reported(
     etcd: Filler, served: Served, run_import: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +180,7 @@ def test_a_compaction_restarts_the_import_at_a_newer_revision(
     assert MANY | later == contents(served)
 
 
+@pytest.mark.full
 def test_endless_compactions_end_the_import_with_nothing_written(
     etcd: Filler, served: Served, run_import: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,6 +253,7 @@ def test_a_lease_keeps_its_id_and_ttl_unless_the_id_is_taken_or_negative(
     assert expected == {key[:-1]: item.lease for key, item in items(served).items() if key.endswith(b"2")}
 
 
+@pytest.mark.full
 def test_a_repeated_import_renews_the_leases_of_the_first(etcd: Filler, served: Served, run_import: Command) -> None:
     etcd.put({b"a": b"1"}, lease=etcd.grant(600, 1 << 61))
     run_import()
@@ -257,6 +263,7 @@ def test_a_repeated_import_renews_the_leases_of_the_first(etcd: Filler, served: 
     assert [*renewals, ("default", 1 << 61)] == served.cluster["n1"].asked("keep_alive")
 
 
+@pytest.mark.full
 def test_the_keys_of_a_lease_that_ends_in_etcd_or_in_the_cluster_are_omitted(
     etcd: Filler, served: Served, run_import: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -287,6 +294,7 @@ def test_the_contenders_of_a_lock_keep_their_order(etcd: Filler, served: Served,
     assert sorted(set(created)) == created
 
 
+@pytest.mark.full
 def test_another_member_is_tried_if_one_is_down_and_without_any_nothing_is_written(etcd: Filler, served: Served, typed: Command) -> None:
     down = f"127.0.0.1:{reserved_port()}"
     etcd.put({b"%d" % number: b"1" for number in range(PAGE_KEYS_FIRST + 1)})

@@ -22,7 +22,9 @@ from tests.support.waiting import PATIENCE_S
 
 __all__ = ["etcd", "shared_etcd"]
 
-LOAD = Load(clients=3, rate=6_000, keys=2, timeout_s=PATIENCE_S)
+LOAD = Load(clients=6, rate=6_000, keys=2, timeout_s=PATIENCE_S)
+FAILURE_COUNT = 5
+"""The number of writes that fail. It leaves one client working, because a client waits after a write whose outcome is unknown."""
 
 
 class RunClock:
@@ -39,6 +41,7 @@ async def rejecting_models(etcd: Filler, monkeypatch: pytest.MonkeyPatch) -> lis
     monkeypatch.setattr("quorate.testkit.chaos.workloads.etcd.PROGRESS_S", PATIENCE_S)
     monkeypatch.setattr("quorate.testkit.chaos.workloads.etcd.SUBSCRIPTION_S", (0.02, 0.05))
     kind, clock = named("etcd"), RunClock()
+    monkeypatch.setattr(kind, "stop_grace_s", 0.1 - PATIENCE_S)  # The clients that wait are cancelled.
     recorder = Recorder(now_ns=clock.now_ns)
     async with kind(LOAD, {"n1": etcd.address}, recorder, clock, 1) as workload:
         workload.start()
@@ -50,25 +53,27 @@ async def rejecting_models(etcd: Filler, monkeypatch: pytest.MonkeyPatch) -> lis
     ("error", "is_a_lie"),
     [
         (RpcError(*status.TIMED_OUT), False),
-        (NoResponse(Code.DEADLINE_EXCEEDED, "the request timed out"), False),
+        pytest.param(NoResponse(Code.DEADLINE_EXCEEDED, "the request timed out"), False, marks=pytest.mark.full),
         (RpcError(*status.NO_LEADER), True),
-        (NotSent(Code.UNAVAILABLE, "the server refused the call"), True),
+        pytest.param(NotSent(Code.UNAVAILABLE, "the server refused the call"), True, marks=pytest.mark.full),
     ],
 )
 async def test_a_write_may_take_effect_after_a_timeout_but_not_after_a_refusal(
     etcd: Filler, monkeypatch: pytest.MonkeyPatch, error: RpcError, is_a_lie: bool
 ) -> None:
-    call = EtcdClient.call
+    call, failed = EtcdClient.call, []
 
     async def fail_afterwards(client: EtcdClient, name: str, request: Message, *, timeout_s: float) -> Message:
         response = await call(client, name, request, timeout_s=timeout_s)
-        if name == "Put" and response.header.revision % 3 == 0:
+        if name == "Put" and len(failed) < FAILURE_COUNT:
+            failed.append(client)
             raise error
         return response
 
     monkeypatch.setattr(EtcdClient, "call", fail_afterwards)
 
     assert is_a_lie == bool(await rejecting_models(etcd, monkeypatch))
+    assert is_a_lie or len(failed) == len(set(failed)), "a client did not wait after an unknown outcome"
 
 
 def test_a_scenario_that_breaks_client_links_is_refused(tmp_path: Path) -> None:
