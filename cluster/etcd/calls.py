@@ -79,7 +79,10 @@ class Call(ABC):
     @property
     @abstractmethod
     def has_room(self) -> bool:
-        """False while the client is too far behind in reading responses. It is always True once the call is no longer open."""
+        """False while the client is too far behind in reading responses. It is always True once the call is no longer open.
+
+        For a method with a single response, it reports whether the connection has room for a large one.
+        """
 
     @abstractmethod
     def when_room(self, callback: Callable[[], None]) -> None:

@@ -3,7 +3,7 @@
 h2, hyperframe and hpack parse and validate everything that a client sends. This module departs from plain h2 in three ways:
 
 - It handles one frame at a time, so that the caller can bound its work, and it adds the bounds that h2 lacks.
-- It decodes and validates a repeated header block only once.
+- It decodes and validates a repeated header block only once, and takes a shorter path through h2 for the frames of a typical request.
 - It writes response frames itself, because they are nearly constant, and forgets a stream as soon as the stream is closed.
 """
 
@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 from h2.config import H2Configuration
 from h2.connection import AllowedStreamIDs, ConnectionInputs, H2Connection, _decode_headers
 from h2.errors import ErrorCodes
-from h2.events import Event
-from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
+from h2.events import Event, WindowUpdated
+from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError, StreamClosedError
 from h2.settings import SettingCodes, Settings
 from h2.stream import H2Stream, StreamInputs
 from h2.utilities import HeaderValidationFlags, validate_headers
@@ -24,7 +24,7 @@ from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.hpack import encode_integer
 from hpack.huffman_table import decode_huffman
 from hyperframe.exceptions import HyperframeError
-from hyperframe.frame import DataFrame, Frame, HeadersFrame, SettingsFrame
+from hyperframe.frame import DataFrame, Frame, HeadersFrame, SettingsFrame, WindowUpdateFrame
 
 FRAME_BYTES_MAX = 16_384
 """The maximum payload of a frame in either direction. It is HTTP/2's default, which every client accepts."""
@@ -219,9 +219,20 @@ class ServerConnection(H2Connection):
     def _receive_other(self, frame: Frame) -> list[Event]:
         if type(frame) is SettingsFrame:  # h2 would store each of the 65,536 possible settings.
             frame.settings = {code: value for code, value in frame.settings.items() if code in _KNOWN_SETTINGS}
+        elif type(frame) is HeadersFrame and frame.stream_id in self.streams:
+            raise ProtocolError("a gRPC request has no trailers")
         elif type(frame) not in self._frame_dispatch_table:  # hyperframe can know more extensions than h2.
             return []
-        return self._receive_frame(frame)
+        events = self._receive_frame(frame)
+        if type(frame) is WindowUpdateFrame and not events:  # It often arrives after the end of its stream, and h2 then reports nothing.
+            return [WindowUpdated(stream_id=frame.stream_id)]
+        return events
+
+    def _handle_data_on_closed_stream(
+        self, events: list[Event], exc: StreamClosedError, frame: DataFrame
+    ) -> tuple[list[Frame], list[Event]]:
+        exc.__traceback__ = None  # It refers to a frame of h2 that holds the exception, which is a reference cycle.
+        return super()._handle_data_on_closed_stream(events, exc, frame)
 
     def _check_incomplete_frame(self) -> None:
         """Rejects an oversized frame or header block at its start. h2 would first buffer up to 16 MiB."""

@@ -8,6 +8,7 @@ import asyncio
 import json
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from itertools import chain
@@ -16,7 +17,7 @@ from typing import Any, cast
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
-from quorate.clock import Cancellable, perf_counter
+from quorate.clock import Cancellable
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Peer, PeerObserver, timeout_ms
 from quorate.cluster.etcd.encoding import in_slices
@@ -25,6 +26,7 @@ from quorate.cluster.etcd.messages import METHODS, Message, Method
 from quorate.cluster.etcd.resources import (
     CLOSE_TIMEOUT_MS,
     MESSAGES_PER_RECEIVE_MAX,
+    RECEIVE_S,
     REQUEST_TIMEOUT_MS,
     ROOM_BYTES,
     STALL_TIMEOUT_MS,
@@ -107,14 +109,22 @@ class Gateway:
 
 
 class _HttpHandler(web.RequestHandler):
-    """aiohttp's protocol, except that a malformed request gets a JSON error and is not logged."""
+    """aiohttp's protocol, except that a malformed request gets a JSON error, is not logged, and leaves no reference cycle."""
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if self._messages and (error := getattr(self._messages[-1][0], "exc", None)) is not None:
+            error.__traceback__ = None  # The traceback of a parser's error refers to the frame that holds the error, which is a cycle.
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        self._messages.clear()  # The body of a pipelined request refers to this protocol.
 
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
         if not isinstance(exc, HttpProcessingError):
             return super().handle_error(request, status, exc, message)
-        exc.__traceback__ = None  # The traceback refers to the frame that holds the exception.
         response = _error_response(RpcError(Code.INVALID_ARGUMENT, f"the request is neither HTTP/1.1 nor gRPC: {message!s:.200}"))
         response.force_close()
         return response
@@ -176,6 +186,7 @@ class JsonConnection(asyncio.Protocol, Peer):
         self._is_reading = True
         self._is_feed_scheduled = False
         self._is_writable = True
+        self._buffered_bytes = 0
         self._is_closing = False
         self._call: _JsonCall | None = None
         self._waiters: list[asyncio.Future[None]] = []
@@ -184,8 +195,11 @@ class JsonConnection(asyncio.Protocol, Peer):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self._gate = _GatedTransport(self.transport, self._schedule_feed)
-        options: dict[str, Any] = {"access_log": None, "auto_decompress": False}
-        self._handler = _HttpHandler(web.Server(self._handle), loop=asyncio.get_running_loop(), **options)
+        options: dict[str, Any] = {"access_log": None, "auto_decompress": False, "lingering_time": 0}
+        loop = asyncio.get_running_loop()
+        # The default factory is a method of the server, which would make a reference cycle.
+        server = web.Server(self._handle, request_factory=partial(web.BaseRequest, loop=loop), handler_cancellation=True)
+        self._handler = _HttpHandler(server, loop=loop, **options)
         self._handler.connection_made(cast(asyncio.Transport, self._gate))
         self._expect_input(REQUEST_TIMEOUT_MS)
 
@@ -198,12 +212,17 @@ class JsonConnection(asyncio.Protocol, Peer):
 
     def pause_writing(self) -> None:
         self._is_writable = False
+        if self._unsent.take(size_bytes := self.transport.get_write_buffer_size()):
+            self._buffered_bytes = size_bytes
+        elif not self._is_closing:
+            self.transport.abort()
         self._write_timer.start(STALL_TIMEOUT_MS, self.transport.abort)
         if self._handler is not None:
             self._handler.pause_writing()
 
     def resume_writing(self) -> None:
-        self._is_writable = True
+        self._unsent.release(self._buffered_bytes)
+        self._is_writable, self._buffered_bytes = True, 0
         self._write_timer.stop()
         self._notify()
         if self._handler is not None:
@@ -245,7 +264,7 @@ class JsonConnection(asyncio.Protocol, Peer):
             self._scheduler.add(self._feed)
 
     def _feed(self) -> None:
-        self._is_feed_scheduled = False
+        self._is_feed_scheduled, end_s = False, self._scheduler.end_s()
         while self._unparsed and self._handler is not None and not self._gate.is_paused:
             data = bytes(self._unparsed[:FEED_BYTES])
             del self._unparsed[:FEED_BYTES]
@@ -253,7 +272,7 @@ class JsonConnection(asyncio.Protocol, Peer):
                 self.close(status.TOO_MANY_REQUESTS[1])
                 return
             self._handler.data_received(data)
-            if perf_counter() > self._scheduler.turn_end_s:
+            if self._scheduler.now_s() > end_s:
                 self._schedule_feed()
                 break
         self._notify()
@@ -281,13 +300,29 @@ class JsonConnection(asyncio.Protocol, Peer):
             response: web.StreamResponse | None = self._refusal(request)
             if response is None:
                 response = self._probe(request) if request.path in ("/version", "/health") else await self._serve(request)
+            if self._is_closing or not request.content.is_eof():
+                await self._respond_early(request, response)
+            return response
         finally:
             self._call = None
             self._release_received()
             self._expect_input(IDLE_TIMEOUT_MS)
-        if self._is_closing:
+
+    async def _respond_early(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
+        """Sends a response and discards the rest of the request. Closing a socket with unread data could destroy the response."""
+        self._call = None
+        if not response.prepared:
             response.force_close()
-        return response
+        with suppress(ConnectionError):
+            await response.prepare(request)
+            await response.write_eof()
+        self._expect_input(REQUEST_TIMEOUT_MS)
+        while not (self._is_closing or request.content.is_eof() or request.content.exception()):
+            self._release_received()
+            if not request.content.read_nowait():
+                await self._change()
+        if self._is_closing:
+            self.transport.close()
 
     def _refusal(self, request: web.BaseRequest) -> web.Response | None:
         """Refuses requests that a web page may have made a browser send. See `quorate.cluster.http.guard`."""
@@ -415,11 +450,11 @@ class _JsonCall(Call):
     async def receive(self) -> list[Message]:
         try:
             while self.is_open:
-                await self._scheduler.turn(len(self._splitter.buffer) * DECODE_S_PER_BYTE)
+                await self._scheduler.turn(RECEIVE_S + len(self._splitter.buffer) * DECODE_S_PER_BYTE)
                 if requests := self._take_requests():
                     return requests
                 if self._request.content.at_eof():
-                    if self._splitter.buffer:
+                    if self._splitter.buffer and self.is_open:
                         raise RpcError(Code.INVALID_ARGUMENT, "the body ended within a request")
                     break
                 self._splitter.buffer.extend(await self._read())

@@ -22,7 +22,7 @@ from h2.errors import ErrorCodes
 from h2.exceptions import DenialOfServiceError, ProtocolError
 from h2.stream import H2Stream
 
-from quorate.clock import Cancellable, perf_counter
+from quorate.clock import Cancellable
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Peer, timeout_ms
 from quorate.cluster.etcd.encoding import protobuf_slices
@@ -33,6 +33,7 @@ from quorate.cluster.etcd.resources import (
     MESSAGE_BYTES_MAX,
     MESSAGES_PER_RECEIVE_MAX,
     MIB,
+    RECEIVE_S,
     REQUEST_TIMEOUT_MS,
     ROOM_BYTES,
     STALL_TIMEOUT_MS,
@@ -51,13 +52,15 @@ CALL_BYTES = 1_536
 """The memory that is charged for a call in addition to its headers and requests."""
 LARGE_REQUEST_BYTES_MAX = 16 * MIB
 """The total size of the requests of a connection that may exceed the initial window. Further large requests wait by flow control."""
-OUTPUT_BYTES_MAX = 512 * 1024
+OUTPUT_BYTES_MAX = 256 * 1024
 """A connection writes about this much to its socket in one turn at most."""
 CONNECTION_ROOM_BYTES = 16 * MIB
 """While a connection has this many unsent bytes, only its calls that have none have room."""
+LARGE_RESPONSE_ROOM_BYTES = 128 * MIB
+"""While a connection has this many unsent bytes, its unary calls have no room, because the largest response might not fit."""
 WASTE_MAX, WASTE_PER_S = 3 * CALLS_MAX, 1_000
 """The burst and the sustained rate of frames that do no useful work, such as resets and empty frames. A client that exceeds them is
-disconnected. The burst lets a client cancel all of its calls at once.
+disconnected. The burst lets a client cancel all of its calls at once. Each call that gets a response pays for one such frame.
 """
 SETTINGS_WASTE = 100
 """The weight of a SETTINGS frame, which can affect every stream."""
@@ -75,6 +78,8 @@ _UNESCAPED = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 _RESPONSE_HEADERS = b"\x88\x0f\x10\x10application/grpc"
 """The HPACK encoding of `:status: 200` and `content-type: application/grpc`."""
 _OK_TRAILERS = literal_field(b"grpc-status", b"0")
+_RESETS = {Code.DEADLINE_EXCEEDED: ErrorCodes.CANCEL, Code.RESOURCE_EXHAUSTED: ErrorCodes.ENHANCE_YOUR_CALM}
+"""The reset that clients translate into each status. Any other status becomes Internal, after which etcd's clients resume a stream."""
 _GZIP_WINDOW_BITS = zlib.MAX_WBITS | 16
 
 
@@ -133,6 +138,8 @@ class Http2Connection(asyncio.Protocol, Peer):
         self._awaiting_window: dict[_GrpcCall, int] = {}
         """The calls that wait for permission to send a large request, and the request's size."""
         self._large_request_bytes = 0
+        self._awaiting_room: dict[_GrpcCall, None] = {}
+        """The unary calls that wait until the connection has room for a large response."""
         self._due: deque[Callable[[], object]] = deque()
         """Callbacks that are deferred, so that they neither run within a method of `Call` nor all in one turn."""
         self._is_scheduled = False
@@ -140,6 +147,7 @@ class Http2Connection(asyncio.Protocol, Peer):
         self._now_ms = self._timing.now_ms()
         self._blocked_since_ms: int | None = None
         """The time since which the socket's buffer has been full."""
+        self._buffered_bytes = 0
         self._last_frame_ms = self._now_ms
         self._waste_count = 0.0
         self._swept_ms = self._now_ms
@@ -148,7 +156,6 @@ class Http2Connection(asyncio.Protocol, Peer):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.set_write_buffer_limits(OUTPUT_BYTES_MAX)
         self._sweep_at(self._now_ms + SWEEP_MS_MAX)
 
     def data_received(self, data: bytes) -> None:
@@ -168,9 +175,14 @@ class Http2Connection(asyncio.Protocol, Peer):
 
     def pause_writing(self) -> None:
         self._blocked_since_ms = self._timing.now_ms()
+        if self._unsent.take(size_bytes := self.transport.get_write_buffer_size()):
+            self._buffered_bytes = size_bytes
+        elif self._is_serving:
+            self.transport.abort()
 
     def resume_writing(self) -> None:
-        self._blocked_since_ms = None
+        self._unsent.release(self._buffered_bytes)
+        self._blocked_since_ms, self._buffered_bytes = None, 0
         self._last_frame_ms = self._timing.now_ms()
         self._schedule()
 
@@ -225,9 +237,15 @@ class Http2Connection(asyncio.Protocol, Peer):
         has_more = True
         try:
             has_more = self._handle_frames()
-            self._run_due()
-            self._encode()
-            self._send()
+            if self._due:
+                self._run_due()
+            if self._encoding:
+                self._encode()
+            if self._sending:
+                self._send()
+            if self._awaiting_room and self._has_room_for_large_response():
+                self._due.extend(call.report_room for call in self._awaiting_room)
+                self._awaiting_room.clear()
         except ProtocolError as error:
             self._go_away(error.error_code, str(error))
         except Exception:
@@ -244,27 +262,27 @@ class Http2Connection(asyncio.Protocol, Peer):
             self.transport.write(self._h2.take_output())
 
     def _run_due(self) -> None:
-        while self._due:
+        end_s = self._scheduler.end_s()
+        while self._due and self._scheduler.now_s() < end_s:
             self._due.popleft()()
-            if perf_counter() > self._scheduler.turn_end_s:
-                return
 
     def _encode(self) -> None:
-        while self._encoding and self._is_serving:
+        end_s = self._scheduler.end_s()
+        while self._encoding and self._is_serving and self._scheduler.now_s() < end_s:
             next(iter(self._encoding)).encode_slice()
-            if perf_counter() > self._scheduler.turn_end_s:
-                return
+
+    def _has_room_for_large_response(self) -> bool:
+        return self._unsent.used_bytes < LARGE_RESPONSE_ROOM_BYTES and not self._encoding
 
     def _can_send(self) -> bool:
         return bool(self._sending) and self._blocked_since_ms is None and self._h2.outbound_flow_control_window > 0
 
     def _send(self) -> None:
-        while self._is_serving and self._can_send() and len(self._h2.output) < OUTPUT_BYTES_MAX:
+        end_s = self._scheduler.end_s()
+        while self._is_serving and self._can_send() and len(self._h2.output) < OUTPUT_BYTES_MAX and self._scheduler.now_s() < end_s:
             call = next(iter(self._sending))
             del self._sending[call]
             call.write_frame()
-            if perf_counter() > self._scheduler.turn_end_s and len(self._h2.output) >= FRAME_BYTES_MAX:
-                return
 
     def _handle_frames(self) -> bool:
         """Handles received frames, and returns True if the turn ended first.
@@ -273,7 +291,7 @@ class Http2Connection(asyncio.Protocol, Peer):
         """
         if self._blocked_since_ms is not None:
             return False
-        h2, turn_end_s, has_more = self._h2, self._scheduler.turn_end_s, False
+        h2, now_s, end_s, has_more = self._h2, self._scheduler.now_s, self._scheduler.end_s(), False
         while self._is_serving and not has_more and (found := h2.next_events()) is not None:
             self._last_frame_ms = self._now_ms
             event: Any = found[0] if found else None
@@ -286,7 +304,7 @@ class Http2Connection(asyncio.Protocol, Peer):
                 self._on_request(h2.streams[event.stream_id], event.stream_ended is not None)
             else:
                 self._on_other_event(event)
-            has_more = perf_counter() > turn_end_s
+            has_more = now_s() > end_s
         if not self._is_serving:
             return False
         h2.replenish_window()
@@ -309,8 +327,6 @@ class Http2Connection(asyncio.Protocol, Peer):
                 call.resume_sending()
         elif isinstance(event, events.ConnectionTerminated):
             self._go_away(ErrorCodes.NO_ERROR, "")
-        elif isinstance(event, events.TrailersReceived):
-            raise ProtocolError("a gRPC request has no trailers")
         elif not isinstance(event, events.PingReceived):
             self._waste(1)
 
@@ -455,17 +471,12 @@ class _GrpcCall(Call):
 
     def on_data(self, data: bytes, has_ended: bool) -> None:
         self._has_client_ended = has_ended
-        is_unary = not self.method.streams_requests
-        if not self.is_open or (is_unary and self._is_working):
+        if not self.is_open:
             return
+        is_whole = has_ended and self._buffer is None and not self.method.streams_requests and len(data) >= _PREFIX_BYTES
         try:
             self._hold(len(data))
-            if (
-                is_unary
-                and self._buffer is None
-                and len(data) >= _PREFIX_BYTES
-                and _PREFIX.unpack_from(data) == (0, len(data) - _PREFIX_BYTES)
-            ):
+            if is_whole and _PREFIX.unpack_from(data) == (0, len(data) - _PREFIX_BYTES):
                 request = self._decode(data[_PREFIX_BYTES:])
             else:
                 request = self._on_partial_data(data)
@@ -476,18 +487,20 @@ class _GrpcCall(Call):
             self.serve(request)
 
     def _on_partial_data(self, data: bytes) -> Message:
-        """Buffers data, and returns the request of a unary call once it is complete."""
+        """Buffers data, and returns the request of a unary call once the client has ended its side."""
         if self._buffer is None:
             self._buffer = bytearray()
         self._buffer += data
         if self.method.streams_requests:
             if self._has_request() or self._has_client_ended:
                 self._wake_receiver()
-        elif self._has_request():
+        elif len(self._buffer) > self._next_request_bytes():
+            raise RpcError(Code.INTERNAL, f"{self.method.name} takes one request, got more")
+        elif self._has_client_ended:
+            if not self._has_request():
+                raise RpcError(Code.INTERNAL, "the stream ended without a complete request")
             request, self._buffer = self._take_request(), None
             return request
-        elif self._has_client_ended:
-            raise RpcError(Code.INTERNAL, "the stream ended without a complete request")
         self._open_window()
         return None
 
@@ -538,8 +551,8 @@ class _GrpcCall(Call):
             connection._awaiting_window[self] = needed_bytes
             connection._admit_large_requests()
             return
-        if not self._buffer or len(self._buffer) >= needed_bytes:
-            self.stalled_at_ms = _NEVER if self._is_working else self.stalled_at_ms
+        if self._is_working and not 0 < len(self._buffer) < needed_bytes:
+            self.stalled_at_ms = _NEVER
         elif self.stalled_at_ms == _NEVER:
             self.stalled_at_ms = connection._timing.now_ms() + REQUEST_TIMEOUT_MS
         allowed_bytes = len(self._buffer) + stream.inbound_flow_control_window
@@ -560,7 +573,7 @@ class _GrpcCall(Call):
 
     def _wake_receiver(self) -> None:
         if self._receiver is not None:
-            self._connection._defer(partial(self._connection._scheduler.wake, self._receiver))
+            self._connection._defer(partial(self._connection._scheduler.wake, self._receiver, RECEIVE_S))
             self._receiver = None
 
     async def receive(self) -> list[Message]:
@@ -574,7 +587,7 @@ class _GrpcCall(Call):
                 await receiver
                 requests = self._take_requests()
                 if self._has_client_ended and not requests:
-                    if self._buffer:
+                    if self._buffer and self.is_open:
                         raise RpcError(Code.INTERNAL, "the stream ended within a request")
                     break
         except RpcError as error:
@@ -606,25 +619,32 @@ class _GrpcCall(Call):
     def has_room(self) -> bool:
         if not self.is_open:
             return True
+        if not self.method.streams_responses:
+            return self._connection._has_room_for_large_response()
         if self._unencoded:
             return False
         return not self._unsent_bytes or (self._unsent_bytes < ROOM_BYTES and self._connection._unsent.used_bytes < CONNECTION_ROOM_BYTES)
 
     def when_room(self, callback: Callable[[], None]) -> None:
         self._room_callbacks += (callback,)
-        self._report_room()
+        self.report_room()
 
-    def _report_room(self) -> None:
-        if self._room_callbacks and self.has_room:
+    def report_room(self) -> None:
+        if not self._room_callbacks:
+            return
+        if self.has_room:
             for callback in self._room_callbacks:
                 self._connection._defer(partial(self._run_if_room, callback))
             self._room_callbacks = ()
+            self._connection._awaiting_room.pop(self, None)
+        elif not self.method.streams_responses:
+            self._connection._awaiting_room[self] = None
 
     def _run_if_room(self, callback: Callable[[], None]) -> None:
         if self.has_room:
             callback()
         else:
-            self._room_callbacks += (callback,)
+            self.when_room(callback)
 
     def send(self, response: Message, *, is_large: bool = False) -> None:
         stream, connection = self._stream, self._connection
@@ -634,6 +654,7 @@ class _GrpcCall(Call):
         if self._headers_block:
             h2.write_headers(self._stream_id, self._headers_block)
             self._headers_block = b""
+            connection._waste_count -= 1
         if not connection._is_scheduled:
             connection._schedule()
         if is_large:
@@ -695,7 +716,7 @@ class _GrpcCall(Call):
         self._unencoded.popleft()
         if not self._unencoded:
             del self._connection._encoding[self]
-            self._report_room()
+            self.report_room()
 
     def resume_sending(self) -> None:
         if self._pieces and self._stream is not None and self._stream.outbound_flow_control_window > 0:
@@ -722,7 +743,7 @@ class _GrpcCall(Call):
         self._unsent_bytes -= len(data)
         connection._unsent.release(len(data))
         self.resume_sending()
-        self._report_room()
+        self.report_room()
         if self._trailers:
             self._write_trailers_or_wait()
 
@@ -750,7 +771,7 @@ class _GrpcCall(Call):
 
     def _wake_waiters(self) -> None:
         self._wake_receiver()
-        self._report_room()
+        self.report_room()
 
     def _write_trailers_or_wait(self) -> None:
         if self._pieces or self._unencoded:
@@ -776,8 +797,8 @@ class _GrpcCall(Call):
         if self._stream is None:
             return
         self.is_open = False
-        if self._pieces:  # Trailers cannot follow a partly written response. Clients report this reset as ResourceExhausted.
-            self._end_stream(ErrorCodes.CANCEL if error.code == Code.DEADLINE_EXCEEDED else ErrorCodes.ENHANCE_YOUR_CALM)
+        if self._pieces:  # Trailers cannot follow a partly written response.
+            self._end_stream(_RESETS.get(error.code, ErrorCodes.INTERNAL_ERROR))
         else:
             self.write_last_trailers(_trailers(error))
             self._end_stream(None if self._has_client_ended else ErrorCodes.NO_ERROR)

@@ -15,12 +15,16 @@ from quorate.cluster.etcd.status import Code, RpcError
 MIB = 1024 * 1024
 TURN_S_MAX = 0.005
 """The time after which the port stops working in one turn of the loop. It is long enough to batch about a hundred requests."""
-WAKE_S = 0.0003
-"""The time that is charged for waking a task, whose work happens after the port's turn and so cannot be measured."""
+PHASE_S_MIN = 0.001
+"""The time that a job gets for each kind of work even if the turn is over, so that one kind cannot starve the others."""
+WAKE_S = 0.0001
+"""The least time that is charged for waking a task, whose work happens after the port's turn and so cannot be measured."""
 MESSAGE_BYTES_MAX = 2 * MIB
 """The maximum size of a request, before and after decompression. It is etcd's bound: 1.5 MiB of data, and room for the encoding."""
 MESSAGES_PER_RECEIVE_MAX = 16
 """The maximum number of requests that one `Call.receive` returns."""
+RECEIVE_S = 0.0003
+"""The time that is charged for serving them."""
 CONNECTION_RECEIVED_BYTES_MAX, PORT_RECEIVED_BYTES_MAX = 64 * MIB, 256 * MIB
 """The bounds on the memory for open calls and their requests, whether complete or partial."""
 CONNECTION_UNSENT_BYTES_MAX, PORT_UNSENT_BYTES_MAX = 384 * MIB, 768 * MIB
@@ -30,7 +34,7 @@ ROOM_BYTES = 256 * 1024
 REQUEST_TIMEOUT_MS = 30_000
 """The time that a client has to finish a preface, a frame or a request that it has begun."""
 STALL_TIMEOUT_MS = 60_000
-"""A client that reads nothing from its socket, or nothing of an ended call's response, for this long is disconnected."""
+"""A client that does not read from its socket for this long is disconnected. An ended call whose responses it does not read is reset."""
 CLOSE_TIMEOUT_MS = 500
 """The time that a client has to read the last bytes of a connection that is closing."""
 UNPARSED_BYTES_MAX = 128 * 1024
@@ -59,8 +63,16 @@ class Scheduler:
         self._loop = asyncio.get_running_loop()
         self._jobs: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
-        self.turn_end_s = 0.0
-        """The value of `perf_counter` at which the running job has to return. A job that has more to do adds itself again."""
+        self._charged_s = 0.0
+        self._turn_end_s = 0.0
+
+    def now_s(self) -> float:
+        """Returns the time, including the work that has been charged in advance in this turn."""
+        return perf_counter() + self._charged_s
+
+    def end_s(self) -> float:
+        """Returns the value of `now_s` at which the running job has to stop one kind of work. If more is left, it adds itself again."""
+        return max(self._turn_end_s, self.now_s() + PHASE_S_MIN)
 
     def add(self, job: Callable[[], None]) -> None:
         self._jobs.append(job)
@@ -72,7 +84,7 @@ class Scheduler:
         """Wakes the task that awaits `waiter`, and charges the present turn for the task's work."""
         if not waiter.done():
             waiter.set_result(None)
-            self.turn_end_s -= WAKE_S + work_s
+            self._charged_s += WAKE_S + work_s
 
     async def turn(self, work_s: float = 0.0) -> None:
         """Waits until the calling task may do one slice of work, which it expects to take at most `work_s`."""
@@ -81,10 +93,10 @@ class Scheduler:
         await waiter
 
     def _run(self) -> None:
-        self.turn_end_s = perf_counter() + TURN_S_MAX
+        self._charged_s, self._turn_end_s = 0.0, perf_counter() + TURN_S_MAX
         try:
             self._jobs.popleft()()
-            while self._jobs and perf_counter() < self.turn_end_s:
+            while self._jobs and self.now_s() < self._turn_end_s:
                 self._jobs.popleft()()
         finally:
             self._is_scheduled = bool(self._jobs)

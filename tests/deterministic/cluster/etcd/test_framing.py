@@ -1,0 +1,143 @@
+"""The shortcuts through h2 give the same results as plain h2 and hpack. These tests fail if a new version changes what they rely on."""
+
+from random import Random
+
+import hpack
+import pytest
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.exceptions import ProtocolError
+from hyperframe.exceptions import HyperframeError
+
+from quorate.cluster.etcd.framing import CACHED_BLOCKS_MAX, CONNECTION_WINDOW_BYTES, HeaderDecoder, ServerConnection, literal_field
+from tests.support.etcd.fuzzing import damaged
+from tests.support.etcd.transports import PREFACE, raw_frame, request_headers
+
+SEEDS = [(0, 100), *(pytest.param(seed, 4_000, marks=pytest.mark.full) for seed in (1, 2))]
+START = PREFACE + raw_frame(4, 0, 0)
+
+
+def encoder_without_table() -> hpack.Encoder:
+    encoder = hpack.Encoder()
+    encoder.header_table_size = 0
+    return encoder
+
+
+@pytest.mark.parametrize("huffman", [False, True])
+def test_requests_that_differ_only_in_their_timeout_share_their_headers(huffman: bool) -> None:
+    encoder, decoder, found = encoder_without_table(), HeaderDecoder(), []
+    for timeout in ("1S", "2S", "4999871u", "3m"):
+        decoder.decode(encoder.encode(request_headers("Put", grpc_timeout=timeout, token="a"), huffman))
+        assert (timeout.encode(), b"a") == (decoder.timeout, decoder.headers.fields[b"token"])
+        found.append(decoder.headers)
+
+    assert found[1] is found[2] is found[3]
+
+
+def test_a_value_that_looks_like_a_timeout_is_not_taken_for_one() -> None:
+    encoder, decoder = encoder_without_table(), HeaderDecoder()
+    for secret in ("1S", "2S", "3S"):
+        token = f"@\x0cgrpc-timeout\x02{secret}"
+        decoder.decode(encoder.encode(request_headers("Put", token=token, grpc_timeout="9S"), huffman=False))
+        assert (b"9S", token.encode()) == (decoder.timeout, decoder.headers.fields[b"token"])
+
+
+def test_a_client_that_keeps_its_header_table_is_not_served_from_the_cache() -> None:
+    encoder, decoder = hpack.Encoder(), HeaderDecoder()
+    for token in "aabbcc":  # The second block of each pair consists of indexes, which mean something else each time.
+        decoder.decode(encoder.encode([*request_headers("Put"), ("token", token)]))
+        assert token.encode() == decoder.headers.fields[b"token"]
+
+
+def test_a_connection_remembers_a_bounded_number_of_blocks_and_settings() -> None:
+    server, encoder = ServerConnection(100), encoder_without_table()
+    for number in range(2 * CACHED_BLOCKS_MAX):
+        server.decoder.decode(encoder.encode(request_headers("Put", token=str(number))))
+    server.feed(PREFACE + raw_frame(4, 0, 0, b"".join(code.to_bytes(2) + bytes(4) for code in range(100, 200))))
+    server.next_events()
+
+    assert len(server.decoder._cache) <= CACHED_BLOCKS_MAX and len(server.remote_settings) < 10
+
+
+def test_a_client_of_plain_h2_accepts_the_frames_that_the_server_writes_itself() -> None:
+    client, server = H2Connection(), ServerConnection(100)
+    client.initiate_connection()
+    client.update_settings({1: 0})
+    client.send_headers(1, request_headers("Put"), end_stream=True)
+    server.feed(client.data_to_send())
+    list(iter(server.next_events, None))
+    stream = server.streams[1]
+    server.write_headers(1, literal_field(b":status", b"200"))
+    server.write_data(stream, b"data")
+    server.write_headers(1, literal_field(b"long", b"x" * 300), ends_stream=True)
+    server.forget(stream)
+    response, data, trailers, ended = client.receive_data(server.take_output())[-4:]
+
+    assert ([(b":status", b"200")], b"data", [(b"long", b"x" * 300)]) == (response.headers, data.data, trailers.headers)
+    assert (events.StreamEnded, CONNECTION_WINDOW_BYTES) == (type(ended), client.outbound_flow_control_window)
+    assert (65_531, 65_531, {}) == (server.outbound_flow_control_window, stream.outbound_flow_control_window, server.streams)
+
+
+def random_frames(random: Random) -> list[bytes]:
+    encoder, frames = encoder_without_table() if random.random() < 0.8 else hpack.Encoder(), []
+    huffman, more = random.random() < 0.5, random.choice([{}, {"token": "a"}, {"content_length": "3"}])
+    for stream_id in range(1, 9, 2):
+        block = encoder.encode(request_headers("Put", grpc_timeout=f"{random.randrange(999)}m", **more), huffman)
+        whole, continued = (
+            [raw_frame(1, 4, stream_id, block)],
+            [raw_frame(1, 0, stream_id, block[:9]), raw_frame(9, 4, stream_id, block[9:])],
+        )
+        frames += random.choice([whole, whole, continued])
+        frames += [raw_frame(0, 0, stream_id, b"a"), raw_frame(0, 1, stream_id, b"bc")]
+        frames += random.choice([[], [raw_frame(8, 0, stream_id, b"\0\0\0\1")], [raw_frame(6, 0, 0, bytes(8))]])
+    return frames
+
+
+def summary(event: events.Event, headers: object) -> object:
+    if isinstance(event, events.RequestReceived):
+        return event.stream_id, headers, event.stream_ended is None
+    if isinstance(event, events.DataReceived):
+        return event.stream_id, event.data, event.stream_ended is None
+    return isinstance(event, events.StreamReset) and event.stream_id
+
+
+def requests_seen_by_plain_h2(data: bytes) -> list[object]:
+    server, found = H2Connection(H2Configuration(client_side=False, normalize_inbound_headers=False)), []
+    server.initiate_connection()
+    server.receive_data(START)
+    try:
+        while data:
+            if data[3] == 1 and data[4] & 4 and int.from_bytes(data[5:9]) % 2**31 in server.streams:
+                raise ProtocolError("gRPC has no trailers in a request")
+            end = 9 + int.from_bytes(data[:3])
+            found += [summary(event, dict(getattr(event, "headers", ()))) for event in server.receive_data(data[:end])]
+            data = data[end:]
+    except (ProtocolError, HyperframeError, KeyError):
+        found.append("error")
+    return list(filter(None, found))
+
+
+def requests_seen_by_the_server(data: bytes) -> list[object]:
+    server, found = ServerConnection(100), []
+    server.feed(START + data)
+    try:
+        for batch in iter(server.next_events, None):
+            timeout = {} if server.decoder.timeout is None else {b"grpc-timeout": server.decoder.timeout}
+            found += [summary(event, server.decoder.headers.fields | timeout) for event in batch]
+    except ProtocolError:
+        found.append("error")
+    return list(filter(None, found))
+
+
+@pytest.mark.parametrize(("seed", "count"), SEEDS)
+def test_damaged_frames_are_accepted_or_rejected_exactly_as_by_plain_h2(seed: int, count: int) -> None:
+    random = Random(seed)
+    for _ in range(count):
+        frames = random_frames(random)
+        frame = frames[index := random.randrange(len(frames))]
+        changed = damaged(random, frame[3:]).ljust(6, b"\0")
+        frames[index] = random.choice([(len(changed) - 6).to_bytes(3) + changed] * 4 + [b"", frame * 2, random.choice(frames)])
+        data = b"".join(frames)
+
+        assert requests_seen_by_plain_h2(data) == requests_seen_by_the_server(data), data.hex()
