@@ -1,19 +1,18 @@
-"""A program that runs Patroni's etcd3 layer for one member: `patroni_member.py NAME TTL_S HOST:PORT...`.
+"""A program that runs Patroni's etcd3 layer for one member: `patroni_member.py NAME TTL_S ETCD3_SECTION_AS_JSON`.
 
 It reads the name of a step from each line of its input, and prints the step's result as JSON. It is a process of its own because Patroni's
-watch thread cannot be stopped. The variable ETCD3 can hold more settings of the `etcd3` section, as JSON.
+watch thread cannot be stopped.
 """
 
 import json
-import os
 import sys
 
 from patroni.dcs import get_dcs
 
 
-def main(name: str, ttl_s: str, *hosts: str) -> None:
+def main(name: str, ttl_s: str, section: str) -> None:
     settings = {"scope": "orders", "name": name, "ttl": int(ttl_s), "loop_wait": 1, "retry_timeout": 20}
-    dcs = get_dcs(settings | {"etcd3": {"hosts": list(hosts), **json.loads(os.environ.get("ETCD3", "{}"))}})
+    dcs = get_dcs(settings | {"etcd3": json.loads(section)})
 
     def renew_with_a_new_lease() -> bool:
         """A Patroni that has restarted has a new lease, and moves the leader key to it by a nested transaction."""

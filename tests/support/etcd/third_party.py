@@ -1,13 +1,19 @@
 """Finds the users of etcd that .ci/full installs outside the development environment, and starts the servers that they are tried on."""
 
+import shlex
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.cluster.processes import follower, running_cluster
+from quorate.cluster.security.tls import authority
+from tests.support.cluster.processes import follower, running_cluster, wait_complete
+from tests.support.cluster.secured_cluster import PASSWORD
+from tests.support.documentation.pages import blocks, page
 from tests.support.etcd.servers import running_etcd
+from tests.support.terminal import Terminal, succeeded
 
 CACHE = Path("~/.cache/quorate").expanduser()
 
@@ -32,6 +38,27 @@ def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
     """A cluster with the etcd port, for a test that disturbs it."""
     with running_cluster(tmp_path / "quorate", etcd=True, engine=engine) as cluster:
         yield cluster
+
+
+@contextmanager
+def cluster_with_user(directory: Path, user: str, **options: object) -> Iterator[LocalCluster]:
+    """Yields a cluster that requires TLS. It has `user`, created by the commands of the guide, with a certificate and PASSWORD."""
+    [commands] = [block.body for block in blocks(page("docs/guides/etcd.md"), "sh") if f"quorate user add {user} " in block.body]
+    with LocalCluster.create(directory, etcd=True, **options) as cluster:
+        cluster.secure()
+        authority.create(cluster.record.certificates, nodes={}, users=[user])
+        cluster.start()
+        wait_complete(cluster)
+        terminal = Terminal(directory)
+        for command in commands.splitlines():
+            succeeded(terminal(*shlex.split(command)[1:]))
+        succeeded(terminal("user", "password", user, typed=PASSWORD.encode()))
+        yield cluster
+
+
+def tls_files(cluster: LocalCluster, user: str) -> list[str]:
+    """Returns the paths of the authority's certificate, the user's certificate and the user's key."""
+    return [str(cluster.record.certificates / name) for name in ("authority.pem", f"{user}.pem", f"{user}.key")]
 
 
 @pytest.fixture(scope="module", params=["etcd", "quorate"])

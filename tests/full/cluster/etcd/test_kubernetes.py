@@ -1,4 +1,4 @@
-"""Kubernetes keeps its state in our cluster, which is configured as the guide says."""
+"""Kubernetes keeps its state in our cluster, which has TLS and is configured as the guide says."""
 
 import json
 import tomllib
@@ -9,9 +9,9 @@ import httpx
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.cluster.processes import running_cluster
 from tests.support.documentation.pages import blocks, page
 from tests.support.etcd.servers import Etcdctl, running_etcd
+from tests.support.etcd.third_party import cluster_with_user, tls_files
 from tests.support.kubernetes import ControlPlane, unstarted_control_plane
 from tests.support.terminal import Terminal, succeeded
 from tests.support.waiting import until, wait_until
@@ -29,8 +29,8 @@ MAP_COUNT, MAP_BYTES = 30, 100_000
 def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
     [settings] = [tomllib.loads(block.body) for block in blocks(page("docs/guides/etcd.md"), "toml") if "kubernetes" in block.body]
     del settings["services"]["etcd"]["listen"]  # Each node gets a free port of the loopback interface instead.
-    with running_cluster(tmp_path / "quorate", etcd=True, engine=engine, settings=settings) as cluster:
-        wait_until(lambda: 0 == Etcdctl(cluster.etcd_endpoints).run("endpoint", "health").returncode, "the group serves")
+    with cluster_with_user(tmp_path / "quorate", "kubernetes", engine=engine, settings=settings) as cluster:
+        wait_until(lambda: 0 == etcdctl(cluster).run("endpoint", "health").returncode, "the group serves")
         yield cluster
 
 
@@ -39,8 +39,14 @@ def plane(cluster: LocalCluster, unstarted_control_plane: ControlPlane) -> Contr
     return unstarted_control_plane
 
 
+def etcdctl(cluster: LocalCluster) -> Etcdctl:
+    flags = (f"--{name}={path}" for name, path in zip(("cacert", "cert", "key"), tls_files(cluster, "kubernetes")))
+    return Etcdctl(cluster.etcd_endpoints, *flags)
+
+
 async def start(plane: ControlPlane, cluster: LocalCluster, options: dict[str, object]) -> None:
-    await plane.start_api_server({"etcd-servers": ",".join(f"http://{address}" for address in cluster.etcd_endpoints)} | options)
+    files = dict(zip(("etcd-cafile", "etcd-certfile", "etcd-keyfile"), tls_files(cluster, "kubernetes")))
+    await plane.start_api_server({"etcd-servers": ",".join(f"https://{address}" for address in cluster.etcd_endpoints)} | files | options)
     await until(lambda: plane.api.get(CORE).is_success, "the default namespace exists", blocking=True)
 
 
@@ -60,7 +66,7 @@ def changes(watch: httpx.Response) -> Iterator[tuple[str, str]]:
 
 
 def kill_the_leader(cluster: LocalCluster) -> None:
-    statuses = Etcdctl(cluster.etcd_endpoints).json("endpoint", "status")
+    statuses = etcdctl(cluster).json("endpoint", "status")
     [address] = [one["Endpoint"] for one in statuses if one["Status"]["leader"] == one["Status"]["header"]["member_id"]]
     cluster.kill(*(name for name in cluster.names if cluster.etcd_address(name) == address))
 
@@ -89,14 +95,14 @@ async def test_the_api_server_without_its_cache_pages_watches_expires_and_compac
     create(plane, f"{CORE}/events", "brief", involvedObject={"namespace": "default"})
     await until(lambda: 404 == plane.api.get(f"{CORE}/events/brief").status_code, "the event expires with its lease", blocking=True)
 
-    Etcdctl(cluster.etcd_endpoints)("compaction", largest["metadata"]["resourceVersion"])
+    etcdctl(cluster)("compaction", largest["metadata"]["resourceVersion"])
     await until(lambda: 410 == plane.api.get(f"{MAPS}?limit=1&{since}").status_code, "the old revision is gone", blocking=True)
     with plane.api.stream("GET", f"{MAPS}?watch=1&{since}") as watch:
         assert ("ERROR", "Expired") == next(changes(watch))
 
 
 async def test_the_control_plane_schedules_pods_before_and_after_a_failover(plane: ControlPlane, cluster: LocalCluster) -> None:
-    await start(plane, cluster, {})
+    await start(plane, cluster, {"etcd-compaction-interval": "3s"})
     plane.start_controllers()
     plane.add_machine("machine")
     labels = {"app": "web"}
@@ -122,6 +128,7 @@ async def test_the_control_plane_schedules_pods_before_and_after_a_failover(plan
         await until(lambda: "scaled" in plane.tour.run(scale), "a write succeeds again", blocking=True)
         assert ("ADDED", "web-2") == next(changes(watch))
     await until(lambda: is_scheduled(3), "the third pod is scheduled", blocking=True, patience_s=120)
+    await until(lambda: "compacted" in etcdctl(cluster).run("get", "a", "--rev=2").stderr, "the API server has compacted", blocking=True)
 
 
 async def test_the_api_server_moves_from_etcd_with_its_objects(tmp_path: Path, plane: ControlPlane, cluster: LocalCluster) -> None:

@@ -17,9 +17,10 @@ import yaml
 
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.ports import free_ports
+from tests.support.cluster.secured_cluster import PASSWORD
 from tests.support.databases import PostgreSQL
 from tests.support.documentation.pages import blocks, page
-from tests.support.etcd.third_party import cluster, python_clients
+from tests.support.etcd.third_party import cluster, cluster_with_user, python_clients, tls_files
 from tests.support.paths import ROOT
 from tests.support.waiting import PATIENCE_S, wait_until
 
@@ -49,13 +50,14 @@ class Member:
 
 
 @pytest.fixture
-def member(cluster: LocalCluster) -> Iterator[Callable[..., Member]]:
-    """Starts a member that is given one node, and learns of the others from the member list."""
+def member() -> Iterator[Callable[..., Member]]:
+    """Starts a member that is given one address, and learns the others from the member list. `section` is added to its etcd3 settings."""
     environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(python_clients())}
     with ExitStack() as running:
 
-        def start(name: str, node: str, ttl_s: int = LONG_TTL_S) -> Member:
-            program = [sys.executable, "-P", ROOT / "tests/support/etcd/patroni_member.py", name, str(ttl_s), cluster.etcd_address(node)]
+        def start(name: str, address: str, ttl_s: int = LONG_TTL_S, **section: str) -> Member:
+            arguments = [name, str(ttl_s), json.dumps({"hosts": [address]} | section)]
+            program = [sys.executable, "-P", ROOT / "tests/support/etcd/patroni_member.py", *arguments]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
             process = running.enter_context(subprocess.Popen(program, env=environment, text=True, **pipes))
             running.callback(process.kill)
@@ -70,7 +72,7 @@ def wait_for_leader(name: str | None, *members: Member) -> None:
 
 
 def test_one_member_wins_the_race_renews_and_hands_over(cluster: LocalCluster, member: Callable[..., Member]) -> None:
-    members = {name: member(name, node) for name, node in zip("abc", cluster.names)}
+    members = {name: member(name, address) for name, address in zip("abc", cluster.etcd_endpoints)}
     assert [True] * 3 == [one("join") for one in members.values()]
     wait_until(lambda: ["a", "b", "c"] == members["a"]("members"), "all members are listed")
 
@@ -92,7 +94,7 @@ def test_one_member_wins_the_race_renews_and_hands_over(cluster: LocalCluster, m
 
 
 def test_the_key_of_a_dead_leader_expires(cluster: LocalCluster, member: Callable[..., Member]) -> None:
-    survivor, dying = member("a", cluster.names[0]), member("b", cluster.names[1], ttl_s=5)
+    survivor, dying = member("a", cluster.etcd_endpoints[0]), member("b", cluster.etcd_endpoints[1], ttl_s=5)
     assert survivor("join") and dying("acquire")
     wait_until(lambda: dying("acquire") or "b" == survivor("leader"), "the survivor sees the leader")
 
@@ -103,18 +105,21 @@ def test_the_key_of_a_dead_leader_expires(cluster: LocalCluster, member: Callabl
 
 
 @pytest.mark.every_engine
-def test_the_leader_keeps_its_key_when_our_leader_dies(cluster: LocalCluster, member: Callable[..., Member]) -> None:
-    node = cluster.wait_leader()
-    leader, standby = member("a", node), member("b", node)
-    assert leader("acquire") and standby("join")
+def test_the_leader_keeps_its_key_when_our_leader_dies(tmp_path: Path, engine: str, member: Callable[..., Member]) -> None:
+    """One member logs in with a password and the other has a certificate."""
+    with cluster_with_user(tmp_path / "quorate", "patroni", engine=engine) as secured:
+        node, (authority, certificate, key) = secured.wait_leader(), tls_files(secured, "patroni")
+        leader = member("a", secured.etcd_address(node), protocol="https", cacert=authority, username="patroni", password=PASSWORD)
+        standby = member("b", secured.etcd_address(node), protocol="https", cacert=authority, cert=certificate, key=key)
+        assert leader("acquire") and standby("join")
 
-    cluster.kill(node)
+        secured.kill(node)
 
-    assert leader("renew")
-    assert not standby("acquire")
-    assert leader("release")
-    wait_for_leader(None, standby)
-    assert standby("acquire")
+        assert leader("renew")
+        assert not standby("acquire")
+        assert leader("release")
+        wait_for_leader(None, standby)
+        assert standby("acquire")
 
 
 class Patroni:
