@@ -145,8 +145,9 @@ async def test_curl_gets_the_json_gateway_although_it_offers_http2(cluster):
 async def test_patroni_keeps_its_leader_key_with_a_password_while_its_token_expires(cluster):
     await cluster.change(Change.ALLOW, "shop", may("read,write", "/service/orders/") + may("read", "other/"))
     settings = {"protocol": "https", "cacert": str(cluster.directory / "authority.pem"), "username": "shop", "password": PASSWORD}
-    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(python_clients()), "ETCD3": json.dumps(settings)}
-    program = sys.executable, "-P", ROOT / "tests/support/etcd/patroni_member.py", "one", "600", cluster.endpoint()
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(python_clients())}
+    section = json.dumps(settings | {"hosts": [cluster.endpoint()]})
+    program = sys.executable, "-P", ROOT / "tests/support/etcd/patroni_member.py", "one", "600", section
     process = await asyncio.create_subprocess_exec(*program, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
 
     async def step(name):
