@@ -198,7 +198,7 @@ def test_a_service_brings_workloads_for_chaos_runs(install_tally: Install) -> No
     install_tally({"quorate.services": {"tally": "tally:Busy"}})
 
     assert (KeysWorkload, "Busy") == (named("keys"), named("busy").__name__)
-    with pytest.raises(BadRequest, match="unknown workload 'lazy'; the available workloads are busy, idle, keys"):
+    with pytest.raises(BadRequest, match="unknown workload 'lazy'; the available workloads are busy, etcd, idle, keys"):
         named("lazy")
     with pytest.raises(BadRequest, match="workload 'idle' must be a subclass"):
         named("idle")
@@ -214,7 +214,7 @@ def test_a_service_has_a_section_of_the_configuration_and_of_the_environment(
         load(None, plain, services)
     with pytest.raises(ConfigError, match=r"services\.tally\.stop: no such setting; accepted: step, names, password"):
         load(None, {**plain, "services": {"tally": {"step": 1, "stop": 2}}}, services)
-    with pytest.raises(ConfigError, match=r"services\.taly: no such setting; accepted: keyvalue, access, tally"):
+    with pytest.raises(ConfigError, match=r"services\.taly: no such setting; accepted: keyvalue, access, etcd, tally"):
         load(None, {**plain, "services": {"taly": {}}}, services)
     monkeypatch.setenv("QUORATE_SERVICES__TALLY__STEP", "3")
     monkeypatch.setenv("QUORATE_SERVICES__TALLY__NAMES", '["a", "b"]')
