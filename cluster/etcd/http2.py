@@ -37,6 +37,7 @@ from quorate.cluster.etcd.resources import (
     REQUEST_TIMEOUT_MS,
     ROOM_BYTES,
     STALL_TIMEOUT_MS,
+    TURN_S_MAX,
     UNPARSED_BYTES_MAX,
     Account,
     Resources,
@@ -573,7 +574,8 @@ class _GrpcCall(Call):
 
     def _wake_receiver(self) -> None:
         if self._receiver is not None:
-            self._connection._defer(partial(self._connection._scheduler.wake, self._receiver, RECEIVE_S))
+            may_be_large = self._admitted_bytes or self.headers.get(b"grpc-encoding") == b"gzip"
+            self._connection._defer(partial(self._connection._scheduler.wake, self._receiver, TURN_S_MAX if may_be_large else RECEIVE_S))
             self._receiver = None
 
     async def receive(self) -> list[Message]:

@@ -50,6 +50,15 @@ def test_a_client_that_keeps_its_header_table_is_not_served_from_the_cache() -> 
         assert token.encode() == decoder.headers.fields[b"token"]
 
 
+def test_a_cached_block_still_fills_the_table_of_a_client_that_has_turned_it_on_again() -> None:
+    decoder, request = HeaderDecoder(), b"\x83\x86\x84\x01\x01a"
+    no_table, table, indexed_token, newest_entry = b"\x20", b"\x3f\x70", b"\x40\x05token\x01b", b"\xbe"
+    for block in (no_table + request, request + indexed_token, table + request, request + indexed_token, request + newest_entry):
+        decoder.decode(block)
+
+    assert b"b" == decoder.headers.fields[b"token"]
+
+
 def test_a_connection_remembers_a_bounded_number_of_blocks_and_settings() -> None:
     server, encoder = ServerConnection(100), encoder_without_table()
     for number in range(2 * CACHED_BLOCKS_MAX):

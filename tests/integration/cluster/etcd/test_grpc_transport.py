@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import itertools
+from collections.abc import Callable
 
 import grpc
 import pytest
@@ -358,6 +359,17 @@ async def test_responses_obey_the_window_of_the_stream_and_keep_their_order(serv
     assert responses == stream.messages(pb.WatchResponse)
 
 
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_a_small_response_does_not_overtake_a_queued_one(served: Served, is_large: bool) -> None:
+    client = await served.grpc()
+    stream_id = client.open("Watch")
+    call = await served.next_call()
+    call.send(event(20_000), is_large=is_large)
+    call.finish(event(1))
+
+    assert [event(20_000), event(1)] == (await client.end_of(stream_id)).messages(pb.WatchResponse)
+
+
 async def test_responses_obey_the_window_of_the_connection(served: Served) -> None:
     client = await served.grpc(window_bytes=WINDOW_BYTES)
     streams = [client.streams[client.start("Put", pb.PutRequest(value=bytes(15_000)))] for _ in range(5)]
@@ -480,14 +492,19 @@ async def test_a_client_that_does_not_read_its_socket_is_not_served_and_is_event
     assert 1 == served.cancelled_count
 
 
+async def most_per_turn(progress: Callable[[], int], total: int) -> int:
+    """Waits until `progress` reaches `total`, and returns its largest increase in one turn of the event loop."""
+    seen = [progress()]
+    async with asyncio.timeout(PATIENCE_S):
+        while seen[-1] < total:
+            await asyncio.sleep(0)
+            seen.append(progress())
+    return max(after - before for before, after in itertools.pairwise(seen))
+
+
 async def test_no_kind_of_work_of_a_connection_holds_the_loop(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     readings = itertools.count()
     monkeypatch.setattr(resources, "perf_counter", lambda: next(readings) * resources.TURN_S_MAX / 20)
-
-    async def most_per_turn(progress, total: int) -> int:
-        seen = [progress()]
-        await until(lambda: seen.append(progress()) or seen[-1] >= total)
-        return max(after - before for before, after in itertools.pairwise(seen))
 
     client = await served.grpc(window_bytes=0)
     for _ in range(60):
@@ -497,6 +514,20 @@ async def test_no_kind_of_work_of_a_connection_holds_the_loop(served: Served, mo
     assert await most_per_turn(lambda: served.unsent_bytes, 10_000_000) <= 4_500_000
     client.close()
     assert await most_per_turn(lambda: served.cancelled_count, 59) <= 20
+
+
+@pytest.mark.parametrize(("encoding", "count_max"), [("identity", 20), ("gzip", 1)])
+async def test_only_a_few_streams_decode_their_requests_in_one_turn(
+    served: Served, monkeypatch: pytest.MonkeyPatch, encoding: str, count_max: int
+) -> None:
+    monkeypatch.setattr(resources, "perf_counter", lambda: 0.0)
+    client = await served.grpc()
+    for _ in range(40):
+        client.start("Watch", pb.WatchRequest(), grpc_encoding=encoding)
+    await client.sync()
+    receiving = [asyncio.create_task(call.receive()) for call in served.calls]
+
+    assert await most_per_turn(lambda: sum(task.done() for task in receiving), 40) <= count_max
 
 
 async def test_closing_the_port_ends_calls_with_unavailable_and_sends_goaway(served: Served) -> None:

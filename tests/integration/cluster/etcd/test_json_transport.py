@@ -3,6 +3,7 @@
 import asyncio
 from base64 import b64encode
 
+import aiohttp
 import pytest
 
 from quorate.cluster.etcd import gateway, resources, status
@@ -48,7 +49,8 @@ async def test_pipelined_requests_upgrade_offers_and_expect_are_handled(served: 
     assert 100 == await client.status()
     client.send_chunk(b'{"key":"YQ=="}'), client.send_chunk(b"")
     assert ECHO == await client.response()
-    assert ECHO == await client.call(PUT, KEY, Connection="Upgrade, HTTP2-Settings", Upgrade="h2c", HTTP2_Settings="")
+    if not aiohttp.__version__.startswith(("3.9.", "3.10.")):  # Early versions mistake this body for another protocol.
+        assert ECHO == await client.call(PUT, KEY, Connection="Upgrade, HTTP2-Settings", Upgrade="h2c", HTTP2_Settings="")
 
 
 async def test_version_and_health_report_what_the_api_says(served: Served) -> None:
@@ -289,4 +291,5 @@ async def test_calls_and_connections_leave_no_reference_cycles(served: Served) -
         while served.closers:
             served.closers.pop()()
         await until(lambda: served.port.connection_count == 0 and len(asyncio.all_tasks()) == 1)
+        assert not any(timer.callback for _, _, timer in served.clock._timers)
         await served.pass_time(100)
