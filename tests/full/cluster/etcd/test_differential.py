@@ -18,7 +18,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory, engine: str) -> Iterator[S
 
 
 @pytest.mark.failover  # Log shipping does not promise that a follower reads the latest write.
-@pytest.mark.parametrize("seed", campaign_seeds(range(100, 112), first_count=3))
+@pytest.mark.parametrize("seed", campaign_seeds(range(100, 112)))
 @pytest.mark.parametrize("route", ROUTES)
 async def test_random_requests_get_the_same_responses_and_events(servers: Servers, route: str, seed: int) -> None:
     async with aligned_twins(servers, route) as twins:
