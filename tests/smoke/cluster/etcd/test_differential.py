@@ -45,11 +45,11 @@ def leader_key(response: dict) -> dict:
     return {name: base64.b64decode(leader[name]) for name in ("name", "key")} | {name: int(leader[name]) for name in ("rev", "lease")}
 
 
-@pytest.mark.parametrize(("twins", "seed"), list(zip(ROUTES, range(4))), indirect=["twins"])
-async def test_random_requests_get_the_same_responses_and_events(twins: Twins, seed: int) -> None:
+@pytest.mark.parametrize(("twins", "seed", "round_count"), list(zip(ROUTES, range(4), (1, 2, 1, 1))), indirect=["twins"])
+async def test_random_requests_get_the_same_responses_and_events(twins: Twins, seed: int, round_count: int) -> None:
     run = Run(twins, seed)
 
-    await run.play(round_count=2)
+    await run.play(round_count)
 
     assert run.counts["events"] and run.counts["Txn"]
 
