@@ -13,9 +13,9 @@ from quorate.cluster.etcd.leases import Leases
 from quorate.cluster.etcd.locks import Locks
 from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Members
 from quorate.cluster.etcd.messages import METHODS, Message, pb
-from quorate.cluster.etcd.port import EtcdPort
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
+from quorate.cluster.etcd.transport.port import EtcdPort
 from quorate.cluster.etcd.watches import Watches
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of

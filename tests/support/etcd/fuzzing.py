@@ -2,8 +2,8 @@
 
 from random import Random
 
-from quorate.cluster.etcd.encoding import is_repeated
 from quorate.cluster.etcd.messages import Message
+from quorate.cluster.etcd.transport.encoding import is_repeated
 
 _SPLICES = (b"\0", b"\xff", b"\x80" * 9, b"\x7f\xff\xff\xff", b"{", b"}", b"[", b'"', b"\\", b",", b"null", b"1e999", b"\\ud800", b"\r\n")
 

@@ -18,7 +18,7 @@ from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFr
 from quorate.clock import ManualClock
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.messages import METHODS, Message, pb
-from quorate.cluster.etcd.port import EtcdPort
+from quorate.cluster.etcd.transport.port import EtcdPort
 from tests.support.waiting import PATIENCE_S, until
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

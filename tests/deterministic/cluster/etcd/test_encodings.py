@@ -7,10 +7,10 @@ from random import Random
 import pytest
 from google.protobuf import json_format
 
-from quorate.cluster.etcd.encoding import SLICE_BYTES, in_slices, protobuf_slices
-from quorate.cluster.etcd.json_format import DEPTH_MAX, STREAM_TOKENS_MAX, VALUES_MAX, Splitter, from_json, json_parts, to_json
 from quorate.cluster.etcd.messages import METHODS, pb
 from quorate.cluster.etcd.status import REQUEST_TOO_LARGE, Code, RpcError
+from quorate.cluster.etcd.transport.encoding import SLICE_BYTES, in_slices, protobuf_slices
+from quorate.cluster.etcd.transport.json_format import DEPTH_MAX, STREAM_TOKENS_MAX, VALUES_MAX, Splitter, from_json, json_parts, to_json
 from tests.support.etcd.fuzzing import damaged, random_message
 
 SEEDS = [(0, 3), *(pytest.param(seed, 100, marks=pytest.mark.full) for seed in (1, 2))]

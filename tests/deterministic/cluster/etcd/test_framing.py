@@ -10,7 +10,13 @@ from h2.connection import H2Connection
 from h2.exceptions import ProtocolError
 from hyperframe.exceptions import HyperframeError
 
-from quorate.cluster.etcd.framing import CACHED_BLOCKS_MAX, CONNECTION_WINDOW_BYTES, HeaderDecoder, ServerConnection, literal_field
+from quorate.cluster.etcd.transport.framing import (
+    CACHED_BLOCKS_MAX,
+    CONNECTION_WINDOW_BYTES,
+    HeaderDecoder,
+    ServerConnection,
+    literal_field,
+)
 from tests.support.etcd.fuzzing import damaged
 from tests.support.etcd.transports import PREFACE, raw_frame, request_headers
 

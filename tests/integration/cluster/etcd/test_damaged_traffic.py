@@ -6,8 +6,8 @@ from random import Random
 import hpack
 import pytest
 
-from quorate.cluster.etcd.json_format import to_json
 from quorate.cluster.etcd.messages import METHODS, pb
+from quorate.cluster.etcd.transport.json_format import to_json
 from tests.support.etcd.fuzzing import damaged, random_message
 from tests.support.etcd.transports import PREFACE, Served, framed, no_reference_cycles, raw_frame, request_headers, served
 from tests.support.waiting import until

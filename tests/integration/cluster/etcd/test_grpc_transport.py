@@ -10,11 +10,11 @@ import pytest
 from h2.errors import ErrorCodes
 from hyperframe.frame import DataFrame, GoAwayFrame, PingFrame, RstStreamFrame, SettingsFrame, WindowUpdateFrame
 
-from quorate.cluster.etcd import http2, resources
-from quorate.cluster.etcd.framing import HEADER_BYTES_MAX
 from quorate.cluster.etcd.messages import METHODS, pb
-from quorate.cluster.etcd.resources import MESSAGE_BYTES_MAX, ROOM_BYTES
 from quorate.cluster.etcd.status import TOO_MANY_REQUESTS, Code, RpcError
+from quorate.cluster.etcd.transport import http2, resources
+from quorate.cluster.etcd.transport.framing import HEADER_BYTES_MAX
+from quorate.cluster.etcd.transport.resources import MESSAGE_BYTES_MAX, ROOM_BYTES
 from tests.support.etcd.transports import (
     HELD,
     PREFACE,

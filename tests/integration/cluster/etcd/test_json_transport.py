@@ -6,10 +6,11 @@ from base64 import b64encode
 import aiohttp
 import pytest
 
-from quorate.cluster.etcd import gateway, resources, status
-from quorate.cluster.etcd.json_format import TEXT_BYTES_MAX
+from quorate.cluster.etcd import status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.transport import gateway, resources
+from quorate.cluster.etcd.transport.json_format import TEXT_BYTES_MAX
 from tests.support.etcd.transports import HELD, Served, no_reference_cycles, served, serving
 from tests.support.waiting import until
 

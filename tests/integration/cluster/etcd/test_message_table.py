@@ -2,8 +2,8 @@
 
 from aetcd.rpc import rpc_pb2
 
-from quorate.cluster.etcd.encoding import is_repeated
 from quorate.cluster.etcd.messages import METHODS
+from quorate.cluster.etcd.transport.encoding import is_repeated
 
 THEIR_METHODS = {
     f"/{service.full_name}/{method.name}".encode(): method

@@ -8,9 +8,9 @@ from typing import cast
 
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.etcd.calls import Api, Peer, PeerObserver
-from quorate.cluster.etcd.gateway import Gateway, HostCheck, JsonConnection
-from quorate.cluster.etcd.http2 import Http2Connection
-from quorate.cluster.etcd.resources import REQUEST_TIMEOUT_MS, Resources
+from quorate.cluster.etcd.transport.gateway import Gateway, HostCheck, JsonConnection
+from quorate.cluster.etcd.transport.http2 import Http2Connection
+from quorate.cluster.etcd.transport.resources import REQUEST_TIMEOUT_MS, Resources
 
 HTTP2_START = b"PRI "
 STOPPING = "the node is stopping"

@@ -20,10 +20,11 @@ from aiohttp.http import HttpProcessingError
 from quorate.clock import Cancellable
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Peer, PeerObserver, timeout_ms
-from quorate.cluster.etcd.encoding import in_slices
-from quorate.cluster.etcd.json_format import TEXT_BYTES_MAX, Splitter, from_json, json_parts, to_json
 from quorate.cluster.etcd.messages import METHODS, Message, Method
-from quorate.cluster.etcd.resources import (
+from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.transport.encoding import in_slices
+from quorate.cluster.etcd.transport.json_format import TEXT_BYTES_MAX, Splitter, from_json, json_parts, to_json
+from quorate.cluster.etcd.transport.resources import (
     CLOSE_TIMEOUT_MS,
     MESSAGES_PER_RECEIVE_MAX,
     RECEIVE_S,
@@ -37,7 +38,6 @@ from quorate.cluster.etcd.resources import (
     message_too_large,
     response_dropped,
 )
-from quorate.cluster.etcd.status import Code, RpcError
 
 PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
 CALLS_MAX = 20_000

@@ -25,10 +25,11 @@ from h2.stream import H2Stream
 from quorate.clock import Cancellable
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Peer, timeout_ms
-from quorate.cluster.etcd.encoding import protobuf_slices
-from quorate.cluster.etcd.framing import FRAME_BYTES_MAX, STREAM_WINDOW_BYTES, ServerConnection, literal_field
 from quorate.cluster.etcd.messages import METHODS, Message, Method
-from quorate.cluster.etcd.resources import (
+from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.transport.encoding import protobuf_slices
+from quorate.cluster.etcd.transport.framing import FRAME_BYTES_MAX, STREAM_WINDOW_BYTES, ServerConnection, literal_field
+from quorate.cluster.etcd.transport.resources import (
     CLOSE_TIMEOUT_MS,
     MESSAGE_BYTES_MAX,
     MESSAGES_PER_RECEIVE_MAX,
@@ -45,7 +46,6 @@ from quorate.cluster.etcd.resources import (
     message_too_large,
     response_dropped,
 )
-from quorate.cluster.etcd.status import Code, RpcError
 
 CALLS_MAX = 10_000
 """The maximum number of calls on one connection. A Go program multiplexes all of its calls and streams on one connection to each node."""

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 from google.protobuf.descriptor import FieldDescriptor
 
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.encoding import can_be_large, is_repeated
 from quorate.cluster.etcd.messages import Message
-from quorate.cluster.etcd.resources import MESSAGE_BYTES_MAX, MIB, message_too_large
 from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.transport.encoding import can_be_large, is_repeated
+from quorate.cluster.etcd.transport.resources import MESSAGE_BYTES_MAX, MIB, message_too_large
 
 TEXT_BYTES_MAX = 3 * MIB
 """The maximum size of a request as JSON. It holds the base64 of the largest message."""
