@@ -48,6 +48,8 @@ _COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
 _WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
 _WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader"}
 """The methods that must work without a quorum, and therefore do not wait for the store's first revision."""
+_WAITING = frozenset({"Lock", "Campaign"})
+"""The methods that have a single response, but can wait for it indefinitely."""
 
 
 class EtcdApi:
@@ -118,7 +120,7 @@ class EtcdApi:
                 group = self._usable_group()
             if call.headers.get(b"hasleader") == b"true" and group.replica.core.leader is None:
                 raise RpcError(*status.NO_LEADER)
-            if call.method.streams_responses:
+            if call.method.streams_responses or name in _WAITING:
                 self._streams[call] = None
             store = group.machine.store
             if store.revision == store.history.compacted and name not in _WITHOUT_REVISION:
@@ -225,7 +227,7 @@ class EtcdApi:
                 led_ms = clock.now_ms()
             is_leaderless = clock.now_ms() - led_ms >= LEADERLESS_TIMEOUTS * self._node.election_timeout_ms
             for call in list(self._streams) if problem or is_leaderless else ():
-                if problem or call.headers.get(b"hasleader") == b"true":
+                if problem or (call.method.streams_responses and call.headers.get(b"hasleader") == b"true"):
                     abort(call, RpcError(Code.UNAVAILABLE, problem) if problem else RpcError(*status.NO_LEADER))
 
 

@@ -26,7 +26,7 @@ from quorate.cluster.etcd.calls import Call, Caller
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id, with_leases
 from quorate.cluster.etcd.status import RpcError
-from quorate.cluster.etcd.tasks import Tasks, fail, room
+from quorate.cluster.etcd.tasks import Tasks, fail
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
@@ -168,7 +168,7 @@ class Group:
     def read(self, call: Call, work: Callable[[], None], *, is_serializable: bool) -> None:
         """Runs `work`, which must end the call, once this node's store is recent enough and the client has room for the response."""
         if is_serializable:
-            _Read(self, call, work).reply(0, None)
+            _Read(self, call, work).run()
         else:
             self.replica.read_for(_Read(self, call, work), 0, _nothing, _LINEARIZABLE)
 
@@ -240,11 +240,15 @@ class Group:
     async def write(self, operation: Operation) -> Result:
         """Applies an authorized command, and waits until this node has applied it too."""
         result = await self._forward(commands.encode(operation))
+        await self.barrier_after_write()
+        return result
+
+    async def barrier_after_write(self) -> None:
+        """Does the same as `barrier` for a call that has already had an effect, and therefore must not fail with a definite error."""
         try:
             await self.barrier()
         except QuorateError as error:
             raise Uncertain(f"the write was applied, but {self.node.name} could not catch up with it: {error}") from None
-        return result
 
     async def write_keys(self, command: bytes, caller: Caller | None = None) -> Result:
         """Does the same as `write` for a put, a delete or a transaction, whose revision makes a read barrier unnecessary. An error omits
@@ -299,12 +303,16 @@ class _Read:
     def defer(self, work: Callable[[], None]) -> None:
         work()
 
-    def reply(self, request_id: int = 0, result: object = None) -> None:
+    def reply(self, request_id: int, result: object) -> None:
+        # Thousands of reads can share a barrier. The transport runs its callbacks for a bounded time in each turn of the event loop.
+        self._call.when_room(self.run)
+
+    def run(self) -> None:
         call = self._call
         if not call.is_open:
             call.finish()
         elif not call.has_room:
-            call.when_room(self.reply)
+            call.when_room(self.run)
         else:
             try:
                 self._work()
@@ -319,8 +327,7 @@ class _Read:
 
     async def _retry(self) -> None:
         await self._group.barrier()
-        await room(self._call)
-        self.reply()
+        self._call.when_room(self.run)
 
 
 class _Write:

@@ -4,6 +4,7 @@ Both use the same keys as the `concurrency` package of etcd's Go client. A conte
 holds the lock or leads once no key with that prefix is older. Each contender waits only for the key before its own.
 """
 
+import asyncio
 from contextlib import suppress
 
 from quorate.cluster.etcd.calls import Call
@@ -19,11 +20,15 @@ from quorate.cluster.kv.reads import Selected, read_in_slices
 from quorate.cluster.kv.store import fields
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import Operation, Relation, Target, compare
+from quorate.cluster.kv_api.decoding import error_of
+from quorate.cluster.kv_api.limits import Refusal
 from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import Compacted, QuorateError
 
 DEFAULT_TTL_S = 60
 """The TTL of the lease that a contender gets if it names none, as in etcd."""
+SEARCHES_MAX = 8
+"""The number of searches of a queue that run at the same time. Each takes up to 1 ms of a turn of the event loop."""
 SESSION_EXPIRED = Code.UNKNOWN, "mutex: session is expired"
 NOT_LEADER = Code.UNKNOWN, "election: not leader"
 NO_LEADER = Code.UNKNOWN, "election: no leader"
@@ -39,6 +44,7 @@ class Locks:
         self._group = group
         self._watches = watches
         self._leases = leases
+        self._searches = asyncio.Semaphore(SEARCHES_MAX)
 
     async def lock(self, call: Call, request: Message) -> None:
         holder = await self._acquire(call, request.name, request.lease, b"")
@@ -97,14 +103,12 @@ class Locks:
         operation: Operation = codes.EXTENDED_TXN, [], [put(pb.PutRequest(key=key, value=value, lease=lease)), commands.get(key)], []
         command = commands.encode(await group.authorized(call, operation))
         _, (_, (_, _, (_, (_, created, modified, *_)))) = (await group.write_keys(command))[3]
-        is_holding = created != modified and await self._predecessor(contenders, created) is None
         try:
             stop_with(call)
             await self._wait_for_turn(call, contenders, key, created)
-            is_holding = True
-        finally:
-            if not is_holding:
-                group.tasks.start(self._withdraw(key, modified))
+        except BaseException:
+            group.tasks.start(self._withdraw(contenders, key, created, modified))
+            raise
         return pb.LeaderKey(name=name, key=key, rev=created, lease=lease)
 
     async def _wait_for_turn(self, call: Call, contenders: Bounds, key: bytes, created: int) -> None:
@@ -123,14 +127,28 @@ class Locks:
                 break
             with suppress(Compacted):
                 await self._watches.next_change(call, [commands.single(before[0]), commands.single(key)], revision)
-        await self._group.barrier()
+        await self._group.barrier_after_write()
         check_key()
 
-    async def _withdraw(self, key: bytes, modified: int) -> None:
+    async def _withdraw(self, contenders: Bounds, key: bytes, created: int, modified: int) -> None:
         """Deletes the key of a contender that gave up. If this fails, the key still ends with its lease."""
-        operation = commands.transaction([compare(key, Target.MOD_REVISION, Relation.EQUAL, modified)], [commands.delete(key)])
+
+        async def delete_if(*conditions: Operation) -> bool:
+            is_unchanged = compare(key, Target.MOD_REVISION, Relation.EQUAL, modified)
+            operation = commands.transaction([is_unchanged, *conditions], [commands.delete(key)])
+            return bool((await self._group.write_keys(commands.encode(operation)))[1])
+
         with suppress(QuorateError):
-            await self._group.write_keys(commands.encode(operation))
+            if created == modified:
+                await delete_if()
+                return
+            # Another call created the key, and can acquire the lock as soon as no older key is left.
+            while (before := await self._predecessor(contenders, created)) is not None:
+                record = self._group.machine.store.records.get(key)
+                if record is None or fields(record)[2] != modified:
+                    return
+                if await delete_if(compare(before[0], Target.CREATE_REVISION, Relation.EQUAL, fields(before[1])[1])):
+                    return
 
     async def _predecessor(self, contenders: Bounds, created: int) -> Pair | None:
         return await self._find(contenders, sort_order="DESCEND", max_create_revision=created - 1)
@@ -138,7 +156,12 @@ class Locks:
     async def _find(self, contenders: Bounds, **options: object) -> Pair | None:
         """Returns the first contender in the order of creation, with the given options of a RangeRequest."""
         request = pb.RangeRequest(key=contenders[0], range_end=contenders[1], limit=1, sort_target="CREATE", **options)
-        found = await run_steps(read_in_slices(self._group.machine.store, select(request), RESPONSE_BYTES_MAX))
+        async with self._searches:
+            await asyncio.sleep(0)  # A search that needs only one slice must use up a place in this turn too.
+            try:
+                found = await run_steps(read_in_slices(self._group.machine.store, select(request), RESPONSE_BYTES_MAX))
+            except Refusal as refusal:
+                raise error_of(refusal.result) or refusal from None
         assert isinstance(found, Selected), found
         return found.pairs[0] if found.pairs else None
 

@@ -77,7 +77,7 @@ class Transaction:
     def __init__(self, request: Message) -> None:
         self.is_read_only = True
         self.is_serializable = not request.compare or bool(request.success or request.failure)
-        """True if every range allows a stale read. A transaction that only compares is linearizable."""
+        """True if every range allows a stale read. A transaction that only compares, or that has a nested one, is linearizable."""
         self._count = 0
         self._has_duplicate = False
         self.operation = self._transaction(request, set(), [])
@@ -114,6 +114,7 @@ class Transaction:
                 self._has_duplicate |= _any_within(puts, deletes[-1:])
                 return delete(request)
             case "request_txn":
+                self.is_serializable = False
                 return self._transaction(step.request_txn, puts, deletes)
             case _:
                 raise RpcError(*status.KEY_NOT_FOUND)  # etcd reports an empty operation with this error.

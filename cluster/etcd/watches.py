@@ -3,7 +3,8 @@
 A response never ends within a revision, unless it is marked as a fragment, because clients resume after the revision of the last event.
 
 Events are not buffered. A watch whose stream is full drops its batch and leaves the hub. It rejoins the hub at the first dropped revision
-once the client has read its responses, or is cancelled if that revision has been compacted by then.
+once the client has read its responses, or is cancelled if that revision has been compacted by then. A watch is paused in the
+same way if one change has so many recipients that serving all of them at once would block the event loop.
 """
 
 import asyncio
@@ -34,6 +35,9 @@ DELETE = 1
 """The event type of a deletion, and the number of the filter that drops deletions. The number 0 stands for puts in the same way."""
 RESUMES_PER_TURN = 16
 """The number of paused watches of one stream that are resumed before the event loop runs again."""
+ADVANCE_WEIGHT = 16 << 20
+DELIVERY_WEIGHT, SPLIT_REVISION_WEIGHT = 1_000, 4 << 20
+"""The work of one call of `advance`, of one delivery, and of joining a revision for one watch, in copied bytes."""
 NOTIFICATIONS_PER_TURN = 100
 """The number of progress notifications that are sent before the event loop runs again."""
 EMPTY_RANGE = "mvcc: watcher range is empty"
@@ -49,6 +53,11 @@ class _Batch(NamedTuple):
     """A WatchResponse with the events up to `revision`."""
     rest: Sequence[Message]
     """The first events of a later revision, which the next batch continues."""
+
+    @property
+    def first_revision(self) -> int:
+        revision: int = (self.whole.events or self.rest)[0].kv.mod_revision
+        return revision
 
 
 def _convert(encoded: bytes) -> _Batch:
@@ -73,6 +82,8 @@ class Watches:
         self.hub = WatchHub(group.machine)
         self.count = 0
         """The number of watches, including the paused ones."""
+        self.weight = 0
+        """The work that the current call of `advance` has done."""
         self._counts_by_owner: Counter[bytes] = Counter()
         self._streams: dict[_Stream, None] = {}
         self._last: tuple[bytes, _Batch] | None = None
@@ -103,7 +114,7 @@ class Watches:
         """Waits until a key in one of the ranges has changed after a revision, and returns the revision of such a change. Raises Compacted
         if the history no longer reaches back that far.
         """
-        change = _Change()
+        change = _Change(self)
         watchers: list[Watcher] = []
         self.count_for_user(call, len(ranges))
         try:
@@ -118,7 +129,7 @@ class Watches:
 
     def advance(self) -> None:
         """Delivers pending events."""
-        self._is_advance_due = False
+        self._is_advance_due, self.weight = False, 0
         if self.hub.advance():
             self.advance_soon()
         self._last = None
@@ -145,12 +156,13 @@ class Watches:
 class _Change:
     """A sink that reports the revision of the first event."""
 
-    def __init__(self) -> None:
+    def __init__(self, service: Watches) -> None:
+        self._service = service
         self.revision: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     def deliver(self, batch: bytes) -> bool:
         if not self.revision.done():
-            self.revision.set_result(unpackb(batch)[1][0][0])
+            self.revision.set_result(self._service.converted(batch).first_revision)
         return False
 
     def end(self, error: QuorateError) -> None:
@@ -312,13 +324,15 @@ class _Watch:
         self._was_idle = True
 
     def deliver(self, encoded: bytes) -> bool:
-        stream = self._stream
-        revision, whole, rest = stream.service.converted(encoded)
-        if not stream.call.has_room:
-            self._resume_revision = (self._held or whole.events or rest)[0].kv.mod_revision
+        stream, service = self._stream, self._stream.service
+        revision, whole, rest = batch = service.converted(encoded)
+        # A revision that has begun is finished regardless of its weight, or a very large one could never be delivered.
+        if not stream.call.has_room or (service.weight >= ADVANCE_WEIGHT and not self._held):
+            self._resume_revision = self._held[0].kv.mod_revision if self._held else batch.first_revision
             self._held = []
             stream.pause(self)
             return False
+        service.weight += len(encoded) + (SPLIT_REVISION_WEIGHT if rest and not self._held else DELIVERY_WEIGHT)
         if whole.events and (self._held or self._dropped_types):
             self._send_events(revision, [event for event in (*self._held, *whole.events) if event.type not in self._dropped_types])
             self._held = []

@@ -45,6 +45,8 @@ can still resume until three quarters of the history has been overwritten.
 """
 PROGRESS_BATCHES_MAX = 500
 """The maximum number of empty batches that one call of `advance` sends. Sending this many takes about 1 ms."""
+BYTES_PER_SCANNED_CHANGE = 50
+"""The size of the events that can be delivered in the time that it takes to scan one change."""
 
 
 class Sink(Protocol):
@@ -249,7 +251,7 @@ class WatchHub:
 
     def _catch_up(self) -> None:
         """Delivers changes from the history to one lagging watcher after another, until WATCH_SCAN_MAX changes have been
-        scanned in total.
+        scanned in total. Delivered events count by their size.
         """
         scanned = 0
         for _ in range(len(self._behind)):
@@ -264,7 +266,7 @@ class WatchHub:
                 watcher.sink.end(_compacted(watcher.cursor + 1, history.compacted))
                 continue
             events, upto, cost = self._read(watcher)
-            scanned += cost
+            scanned += cost + sum(map(event_size, events)) // BYTES_PER_SCANNED_CHANGE
             if not self._deliver(watcher, events, upto):
                 self._fall_behind(watcher)
             elif watcher.cursor >= self._seen:

@@ -1,11 +1,12 @@
 """Reads and writes while leaders change: what is retried, what is waited for, and what the client is told."""
 
 import asyncio
+from itertools import pairwise
 
 import msgpack
 import pytest
 
-from quorate.cluster.etcd import keys, status
+from quorate.cluster.etcd import keys, locks, status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.translation import Transaction, bounds
@@ -150,9 +151,31 @@ async def test_a_transaction_that_only_compares_is_linearizable(node):
     call = await node.call("Txn", compare=[{"key": b"a", "target": "VERSION", "version": 0}])
     await node.do(commands.put("a", "1"))
     await node.barrier()
+    await settle()
 
     assert not call.responses[0].succeeded
     assert [] == node.leader.proposals
+
+
+async def test_a_nested_transaction_that_only_compares_is_linearizable(node):
+    call = await node.call("Txn", success=[{"request_txn": {"compare": [{"key": b"a", "target": "VERSION", "version": 0}]}}])
+    await node.do(commands.put("a", "1"))
+    await node.barrier()
+    await settle()
+
+    assert not call.responses[0].responses[0].response_txn.succeeded
+
+
+async def test_the_reads_of_one_barrier_are_built_in_the_turns_of_the_transport(node):
+    calls, turns = [await node.call("Range", key=b"a") for _ in range(3)], []
+    for call in calls:
+        call.when_room = turns.append
+    await node.barrier()
+    await settle()
+    assert not any(call.is_ended for call in calls)
+
+    turns[0]()
+    assert [True, False, False] == [call.is_ended for call in calls]
 
 
 async def test_a_read_is_not_built_while_its_client_has_no_room(node):
@@ -253,6 +276,84 @@ async def test_a_contender_gives_up_its_place_when_cancelled_and_fails_when_its_
 
     await node.do(commands.lease_revoke(3))
     assert "mutex: session is expired" == expired.error[1]
+
+
+async def test_the_cleanup_of_a_cancelled_lock_call_spares_a_lock_that_its_lease_has_acquired_meanwhile(node):
+    await node.do(*(commands.lease_grant_with_id(60_000, id) for id in (1, 2)), commands.put("lock/1", "", lease=1))
+    retry, late = await node.call("Lock", name=b"lock", lease=2), await node.call("Lock", name=b"lock", lease=2)
+    await node.commit_forwarded()
+    await node.commit_forwarded()
+    await late.cancel()
+    await node.do(commands.delete("lock/1"))
+    await node.barrier()
+    await settle()
+    assert b"lock/2" == retry.responses[0].key
+
+    await node.commit_forwarded()
+    assert [b"lock/2"] == list(node.machine.store.records)
+
+
+async def test_a_cancelled_retry_of_a_lock_call_gives_up_its_place_although_the_queue_moves(node):
+    await node.do(*(commands.lease_grant_with_id(60_000, id) for id in (1, 2, 3)))
+    await node.do(*(commands.put(f"lock/{id}", "", lease=id) for id in (1, 2, 3)))
+    retry = await node.call("Lock", name=b"lock", lease=3)
+    await node.commit_forwarded()
+    await retry.cancel()
+    await node.do(commands.delete("lock/2"))
+    while node.leader.proposals:
+        await node.commit_forwarded()
+
+    assert [b"lock/1"] == list(node.machine.store.records)
+
+
+async def test_a_lock_call_whose_key_is_written_is_not_told_no_leader(node):
+    await node.do(commands.lease_grant_with_id(60_000, 1))
+    call = await node.call("Lock", name=b"lock", lease=1)
+    await node.commit_forwarded()
+    node.world.clock.pass_ms(8_000)
+    await node.no_barrier()
+    await settle()
+
+    assert status.TIMED_OUT == call.error
+
+
+@pytest.mark.parametrize("method", ["Lock", "Campaign"])
+async def test_a_contender_does_not_wait_on_a_stopped_replica(node, method):
+    await node.do(*(commands.lease_grant_with_id(60_000, id) for id in (1, 2)), commands.put("lock/1", "", lease=1))
+    call = await node.call(method, {b"hasleader": b"true"}, name=b"lock", lease=2)
+    await node.commit_forwarded()
+    node.world.core.leader = None
+    node.world.clock.pass_ms(10_000)
+    await asyncio.sleep(1)
+    assert call.is_open, "its key is written, so it cannot be told that there is no leader"
+
+    node.world.replica.fail(OSError("the disk is gone"))
+    await asyncio.sleep(1)
+    assert "the disk is gone" in call.error[1]
+
+
+async def test_only_a_few_contenders_search_their_queue_in_one_turn_of_the_event_loop(node, monkeypatch):
+    searches, read = [], locks.read_in_slices
+    monkeypatch.setattr(locks, "read_in_slices", lambda *arguments: searches.append(None) or read(*arguments))
+    calls = [await node.call("Leader", name=b"e") for _ in range(40)]
+    await node.barrier()
+    counts = [0]
+    while not all(call.is_ended for call in calls):
+        counts.append(len(searches))
+        await asyncio.sleep(0)
+
+    assert max(after - before for before, after in pairwise([*counts, len(searches)])) <= 8
+
+
+async def test_an_observer_outlasts_a_compaction_of_the_revision_that_it_reads(node):
+    call = await node.call("Observe", name=b"e")
+    await node.do(commands.put("e/1", "a"), commands.compact(2))
+    await node.barrier()
+    await settle()
+    assert call.is_open
+
+    await node.commit_forwarded()
+    assert [b"a"] == [response.kv.value for response in call.responses]
 
 
 async def test_an_observer_sees_every_value_of_the_leader_and_nothing_of_the_others(node):

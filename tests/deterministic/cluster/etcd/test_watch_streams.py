@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.kv_api import commands
@@ -78,6 +80,28 @@ async def test_a_watch_that_is_paused_within_a_revision_repeats_that_whole_revis
     await call.make_room()
 
     assert [1, WATCH_EVENTS_MAX + 5] == [len(response.events) for response in call.responses]
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+async def test_a_large_change_reaches_only_some_streams_at_once_and_the_others_in_their_turns(node, is_split):
+    await fill(node, WATCH_EVENTS_MAX + 5 if is_split else 1)
+    calls, turns = [await node.watch(**EVERYTHING) for _ in range(24)], []
+    for call in calls:
+        call.when_room = turns.append
+    await node.do(commands.delete_range(prefix="k") if is_split else commands.put("a", b"v" * 1_000_000))
+    assert 0 < sum(len(call.responses) for call in calls) < 20
+
+    while turns:
+        turns.pop(0)()
+    assert [[WATCH_EVENTS_MAX + 5 if is_split else 1]] * 24 == [[len(each.events) for each in call.responses] for call in calls]
+
+
+async def test_watches_catch_up_with_large_values_one_in_each_step(node):
+    await node.do(commands.put("a", b"v" * 1_200_000))
+    call = await node.call("Watch")
+    await call.request(*[pb.WatchRequest(create_request={"key": b"a", "start_revision": 2})] * 3, PROGRESS)
+
+    assert [(0, 1), (1, 1), (2, 1)] == [(each.watch_id, len(each.events)) for each in call.responses[3:]]
 
 
 async def test_a_paused_watch_is_cancelled_if_its_events_are_compacted(node):
