@@ -133,7 +133,7 @@ class Locks:
     async def _withdraw(self, contenders: Bounds, key: bytes, created: int, modified: int) -> None:
         """Deletes the key of a contender that gave up. If this fails, the key still ends with its lease."""
 
-        async def delete_if(*conditions: Operation) -> bool:
+        async def delete_if(*conditions: commands.Comparison) -> bool:
             is_unchanged = compare(key, Target.MOD_REVISION, Relation.EQUAL, modified)
             operation = commands.transaction([is_unchanged, *conditions], [commands.delete(key)])
             return bool((await self._group.write_keys(commands.encode(operation)))[1])

@@ -13,7 +13,7 @@ from quorate.cluster.kv.encoding import PartialResult, get_result, pack_pair, pa
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.queues import Queues
 from quorate.cluster.kv.selection import Path, Reader, Selected, Selection, Work, check_transaction, checked_selection, results_too_large
-from quorate.cluster.kv.store import Store, fields, pack, without_value
+from quorate.cluster.kv.store import Overlay, Store, fields, pack, without_value
 from quorate.cluster.kv.views import Layer, View
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.limits import EXTENDED_RESULT_BYTES_MAX, KEPT_BYTES_MAX, Refusal, checked_key, checked_number, checked_value
@@ -84,6 +84,12 @@ class _ExtendedDraft(Draft):
     def _select(self, selection: Selection) -> PartialResult:
         pending = Layer(self._changed_keys(), self.record) if self.changes else None
         return self._count_result(_partial_result(selection, _finished(self._reader.select(selection, pending))))
+
+    def _within(self, start: bytes, end: bytes) -> Overlay:
+        # Without this limit, hundreds of deletions of one large range would block every replica for seconds.
+        overlay = {key: self.changes[key] for key in self._changed_keys().ascending(start, end)}
+        self._reader.count_scan(len(overlay))
+        return overlay
 
     def _changed_keys(self) -> KeyIndex:
         if self._changed is None:

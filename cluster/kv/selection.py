@@ -224,7 +224,7 @@ class Reader:
         total = self._view.index.count(start, end)
         yield STEP_EFFORT + total // BATCH_KEYS // STEP_EFFORT
         changed_count = 0 if layer is None else layer.changed.count(start, end)
-        self._count_scan(changed_count)
+        self.count_scan(changed_count)
         if layer is not None and changed_count:
             total += yield from self._count_difference(layer, start, end)
         else:
@@ -232,7 +232,7 @@ class Reader:
         if flags & COUNT_ONLY or not total:
             return Selected(total, False, [])
         limit = min(limit or total, total)
-        self._count_scan(max(0, (total if selection.sort_target or selection.has_filter else limit) - changed_count))
+        self.count_scan(max(0, (total if selection.sort_target or selection.has_filter else limit) - changed_count))
         collect = self._sorted if selection.sort_target else self._in_key_order
         pairs, more = yield from collect(selection, layer, limit, total)
         return Selected(total, more, pairs)
@@ -254,7 +254,7 @@ class Reader:
         total = self._view.index.count(condition.start, end)
         if not total:
             return condition.holds(None)
-        self._count_scan(total)
+        self.count_scan(total)
         for pairs, effort in self._batches(None, condition.start, end, BATCH_KEYS, reads_values=condition.reads_values):
             if not all(map(condition.holds, map(_pair, pairs))):
                 return False
@@ -295,7 +295,7 @@ class Reader:
         held_count = passed_count = 0
         for pairs, effort in self._batches(layer, selection.start, selection.end, BATCH_KEYS, reads_values=reads_values):
             if reads_values:
-                self._count_scan(sum([len(record) // SORTED_BYTES_PER_KEY for _, record in pairs]))
+                self.count_scan(sum([len(record) // SORTED_BYTES_PER_KEY for _, record in pairs]))
             passed = selection.filtered(pairs) if selection.has_filter else pairs
             if limit == total:  # Every pair will be in the result, so a result that is too large can be refused before it is sorted.
                 self._count_pairs(selection, passed)
@@ -346,7 +346,7 @@ class Reader:
                 return
             start, end = (start, last) if descending else (last + b"\0", end)
 
-    def _count_scan(self, key_count: int) -> None:
+    def count_scan(self, key_count: int) -> None:
         self._scanned_count += key_count
         if self._limits_scans and self._scanned_count > SCANNED_KEYS_MAX:
             raise _scan_too_large()

@@ -37,7 +37,8 @@ TXN_DEPTH_MAX = 32
 
 SCANNED_KEYS_MAX = 10_000
 """The maximum total number of keys that the range comparisons and selections of an extended transaction, or one SELECT query, can examine.
-Examining this many keys takes about 20 ms. A comparison, a filter and a sort examine the whole range, regardless of a limit.
+Examining this many keys takes about 20 ms. A comparison, a filter and a sort examine the whole range, regardless of a limit. A range
+deletion examines the keys in its range that the transaction has already changed.
 """
 
 SORTED_BYTES_PER_KEY = 16_384

@@ -57,6 +57,16 @@ def test_a_scan_of_ten_thousand_keys_is_served_and_a_longer_one_is_refused() -> 
     assert (2, SCANNED_KEYS_MAX + 1) == (len(page.items), count.total)
 
 
+def test_deletions_that_examine_the_same_keys_again_count_as_scans(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selection, "SCANNED_KEYS_MAX", 10)
+    everything = commands.delete_range(prefix="k/")
+    commit(filled(20), *(commands.delete_range(prefix=f"k/{number:05}") for number in range(20)))
+    commit(filled(10), everything, everything)
+
+    with pytest.raises(TooLarge):
+        commit(filled(10), everything, everything, everything)
+
+
 def test_the_scans_of_a_transaction_share_one_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selection, "SCANNED_KEYS_MAX", 10)
     commit(filled(5), OLDEST, OLDEST)
