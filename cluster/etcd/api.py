@@ -23,7 +23,7 @@ from quorate.cluster.kv_api import codes
 from quorate.cluster.node.services import HostingNode, ServicePort
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.wire.tcp import split_address
-from quorate.errors import QuorateError
+from quorate.errors import QuorateError, Unavailable
 from quorate.logs import logger
 
 Handler = Callable[[Call, Message], Work | None]
@@ -142,15 +142,16 @@ class EtcdApi:
         try:
             replica = self._node.replica(self._group_name)
             version = machine_of(replica).version or 0
+        except Unavailable:  # The node has not joined its cluster yet. Only this text tells a client that its write had no effect.
+            raise RpcError(*status.NO_LEADER) from None
         except QuorateError as error:
             raise RpcError(Code.UNAVAILABLE, f"services.etcd.group: {error.message}") from None
         if replica.failure:
             raise RpcError(Code.UNAVAILABLE, f"{self._node.name} stopped: {replica.failure}; fix the cause and restart the node")
-        if not version and replica.core.leader is None:
+        if not version:  # The node has not applied the start of its log yet.
             raise RpcError(*status.NO_LEADER)
         if version < _COMMANDS_VERSION:
-            reason = UNFINISHED_UPGRADE if version else f"{self._node.name} is still starting"
-            raise RpcError(Code.UNAVAILABLE, f"etcd's API cannot be used yet, because {reason}")
+            raise RpcError(Code.UNAVAILABLE, f"etcd's API cannot be used yet, because {UNFINISHED_UPGRADE}")
         if self._group is None:
             self._group = Group(self._node, replica, self._tasks, self._routes)
             self._set_up_handlers(self._group)

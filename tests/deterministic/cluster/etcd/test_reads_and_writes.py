@@ -237,6 +237,17 @@ async def test_calls_are_refused_until_the_upgrade_is_finished(tmp_path):
     assert (False, call.error[1]) == (is_healthy, reason)
 
 
+async def test_a_node_that_is_still_starting_refuses_a_write_with_a_definite_error(node, monkeypatch):
+    def not_hosted(group):
+        raise Unavailable("n1 is not serving yet")
+
+    node.api._group, node.machine.version = None, 0
+    before_the_log = await node.call("Put", key=b"a")
+    monkeypatch.setattr(node, "replica", not_hosted)
+
+    assert status.NO_LEADER == before_the_log.error == (await node.call("Put", key=b"a")).error
+
+
 async def test_the_term_in_the_header_is_that_of_the_applied_entries(node):
     node.world.core.term = 9  # The node is a candidate.
     assert 1 == (await node.call("Status")).responses[0].header.raft_term
