@@ -133,7 +133,7 @@ def _check_put(store: Store, operation: Sequence[object]) -> None:
 
 
 def _key_not_found(key: bytes) -> Refusal:
-    return Refusal(codes.KEY_NOT_FOUND, StoredMessage.KEY_NOT_FOUND.format(key=key))
+    return Refusal(codes.KEY_NOT_FOUND, StoredMessage.KEY_NOT_FOUND.format(key=f"{key!r:.80}"))
 
 
 def _finished(work: Work[_T]) -> _T:

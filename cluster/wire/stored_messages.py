@@ -120,7 +120,7 @@ class StoredMessage(Enum):
     )
 
     # Extended transactions and selections
-    KEY_NOT_FOUND = "the key {key!r:.80} does not exist, but a put requires it to exist; nothing was written"
+    KEY_NOT_FOUND = "the key {key} does not exist, but a put requires it to exist; nothing was written"
     NESTED_TOO_DEEPLY = "transactions can be nested at most {limit} levels deep"
     INVALID_SELECTION = "a selection must consist of a range, a limit, a revision, flags, a sort target from 0 to 4, and four filters"
     SELECTION_TOO_LARGE = "the results exceed {limit} bytes; set a limit, or read less data in one request"

@@ -48,7 +48,7 @@ def test_elections_are_compared_with_and_without_a_log(quorate: Command, tmp_pat
         (("--live-only", "--quick"), "--live-only cannot be combined with --simulated-only or --quick"),
         (("--elections", "--live-only"), "--elections runs in the simulator"),
         (("--quick", "--workload", "keys"), "--workload applies to live nodes"),
-        (("--live-only", "--workload", "orders"), "unknown workload 'orders'; the available workloads are keys"),
+        (("--live-only", "--workload", "orders"), "unknown workload 'orders'; the available workloads are etcd, keys"),
         (("--quick", "--html", "nowhere/page.html"), "cannot write nowhere/page.html: specify a file in an existing directory"),
         (("--quick", "--json", "."), "cannot write .:"),
     ],

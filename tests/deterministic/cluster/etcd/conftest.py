@@ -1,3 +1,5 @@
+"""The scripted node that the tests of the etcd port share."""
+
 import pytest
 
 from tests.deterministic.cluster.etcd.scripted import ScriptedNode

@@ -70,7 +70,7 @@ def test_after_the_mark_an_unknown_command_stops_the_replica() -> None:
         ),
         (
             version_mark(COMMANDS_VERSION, 7),
-            "commands of version 7 for KeyValueMachine, but this node supports only versions up to 2; stop all nodes",
+            "commands of version 7 for KeyValueMachine, but this node supports only versions up to 3; stop all nodes",
         ),
     ],
 )
@@ -86,7 +86,7 @@ def test_a_snapshot_of_a_version_that_is_not_known_is_refused_before_it_changes_
     run(newer, [version_mark(COMMANDS_VERSION, KEYS_VERSION + 1), plain(encode(put("x", "1")))])
     before = image(machine)
 
-    with pytest.raises(UnknownCommands, match="commands of version 3 for KeyValueMachine"):
+    with pytest.raises(UnknownCommands, match="commands of version 4 for KeyValueMachine"):
         restore(machine, [image(newer)])
     assert before == image(machine)
 

@@ -52,6 +52,7 @@ TABLE = [
     (USERS, ("identity",)),
     (USERS, ("status_of", "default")),
     (USERS, ("access_catch_up",)),
+    (USERS, ("etcd_url",)),
     (USERS, ("keep_alive", "default", 1)),  # of no lease: whose a lease is, see test_users.py
     (USERS, ("locks_subscribe", 1, "default", 1)),
     (USERS, ("locks_unsubscribe", 1)),
@@ -100,6 +101,7 @@ TABLE = [
     (READERS, read(c.get("app/x", revision=1))),
     (READERS, read(c.range(prefix="app/"))),
     (READERS, read(c.stats())),
+    (READERS, ("lease_remaining", "default", 1)),
     (NONE, read(c.get("app0"))),
     (NONE, read(c.range("app/", "", limit=1))),
     (NONE, read(c.range("app/x", "a", count_only=True))),
