@@ -1,5 +1,6 @@
 """The shortcuts through h2 give the same results as plain h2 and hpack. These tests fail if a new version changes what they rely on."""
 
+from collections import defaultdict
 from random import Random
 
 import hpack
@@ -119,6 +120,8 @@ def summary(event: events.Event, headers: object) -> object:
 
 def requests_seen_by_plain_h2(data: bytes) -> list[object]:
     server, found = H2Connection(H2Configuration(client_side=False, normalize_inbound_headers=False)), []
+    # RFC 9113 says to ignore unknown frames, but h2 raises KeyError for an extension that only hyperframe knows, such as ORIGIN.
+    server._frame_dispatch_table = defaultdict(lambda: lambda frame: ([], []), server._frame_dispatch_table)
     server.initiate_connection()
     server.receive_data(START)
     try:
@@ -128,7 +131,7 @@ def requests_seen_by_plain_h2(data: bytes) -> list[object]:
             end = 9 + int.from_bytes(data[:3])
             found += [summary(event, dict(getattr(event, "headers", ()))) for event in server.receive_data(data[:end])]
             data = data[end:]
-    except (ProtocolError, HyperframeError, KeyError):
+    except (ProtocolError, HyperframeError):
         found.append("error")
     return list(filter(None, found))
 
