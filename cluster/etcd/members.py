@@ -70,7 +70,7 @@ class Members:
         )
         if not state.leader:
             response.errors.append(status.NO_LEADER[1])
-        if replica.is_restricted:
+        if self._is_out_of_space():
             response.errors.append(f"memberID:{response.header.member_id} alarm:NOSPACE ")
         call.finish(response)
 
@@ -79,9 +79,12 @@ class Members:
         if request.action == ACTIVATE:
             raise RpcError(Code.UNIMPLEMENTED, "Quorate raises and clears the NOSPACE alarm by itself; see `quorate status`")
         response = pb.AlarmResponse(header=self._group.header())
-        if self._group.replica.is_restricted and not request.action:
+        if self._is_out_of_space() and not request.action:
             response.alarms.add(memberID=response.header.member_id, alarm=NOSPACE)
         call.finish(response)
+
+    def _is_out_of_space(self) -> bool:
+        return self._group.replica.is_restricted or self._group.node.is_over_quota
 
     def defragment(self, call: Call, request: Message) -> None:
         require(call, OPERATOR)

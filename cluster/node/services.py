@@ -105,6 +105,11 @@ class HostingNode(ABC):
         return 1000
 
     @property
+    def is_over_quota(self) -> bool:
+        """True while the data on this node has reached the storage quota."""
+        return False
+
+    @property
     def uses_tls(self) -> bool:
         """True if the node's ports accept TLS, which is the case unless `tls.mode` is "off"."""
         return False

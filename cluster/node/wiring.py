@@ -195,6 +195,10 @@ class WiredNode(ServingNode):
         return self.security.credentials
 
     @property
+    def is_over_quota(self) -> bool:
+        return self.quota.is_exceeded
+
+    @property
     def uses_tls(self) -> bool:
         return self.security.tls is not None
 

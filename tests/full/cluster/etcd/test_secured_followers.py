@@ -102,6 +102,7 @@ async def refusals_and_deletes(cluster, callers):
     admin = cluster.caller(certificate="ada")
     for number, caller in enumerate(callers):
         assert status.NO_SPACE == await caller.error("Put", **KEY) == await caller.error("Txn", success=[{"request_put": KEY}])
+        assert 1 == len((await caller("Alarm")).alarms) == len((await caller("Status")).errors)
         assert 1 == (await caller("DeleteRange", key=b"app/single/%d" % number)).deleted
         assert 1 == (await caller("DeleteRange", key=b"app/range/%d" % number, range_end=b"app/range/%d0" % number)).deleted
         assert (await caller("Txn", compare=[KEY], success=[{"request_delete_range": {"key": b"app/txn/%d" % number}}])).succeeded
@@ -129,6 +130,7 @@ async def test_over_the_quota_the_leader_and_a_follower_refuse_new_data_until_so
         await callers[1]("DeleteRange", key=b"app/large")
         for caller in callers:
             await until(lambda caller=caller: is_writable(caller))
+            assert not (await caller("Alarm")).alarms
 
 
 async def test_low_on_disk_the_leader_and_a_follower_refuse_new_data_until_space_is_freed(tmp_path, monkeypatch):
@@ -141,10 +143,10 @@ async def test_low_on_disk_the_leader_and_a_follower_refuse_new_data_until_space
 
         await refusals_and_deletes(cluster, callers)
         assert await cluster.log_in("shop")  # Otherwise nobody with a password could delete anything.
-        assert [1, 1] == [len((await caller("Alarm")).alarms) for caller in callers]
         cluster.free_bytes = 1 << 40
         for caller in callers:
             await until(lambda caller=caller: is_writable(caller))
+            assert not (await caller("Alarm")).alarms
 
 
 async def is_writable(caller):
