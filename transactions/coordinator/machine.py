@@ -92,7 +92,8 @@ def extends_transaction(command: bytes) -> bool:
 class CoordinatorMachine(Decisions, StateMachine):
     """One replica of the coordinator."""
 
-    newest_version, older_version = BATCH_VERSION, 0
+    newest_version = BATCH_VERSION
+    earlier_versions: Mapping[int, int] = {3: BATCH_VERSION}
     version: int | None = None
 
     # Commands

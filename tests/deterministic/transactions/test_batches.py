@@ -124,9 +124,9 @@ def test_commands_are_sent_separately_to_a_leader_that_does_not_know_batches(clu
 def test_a_batch_is_an_unknown_command_until_the_log_allows_it() -> None:
     machine, command = CoordinatorMachine(), stamped(1, packb([Command.BATCH, [[Command.IDENTIFY, "id"], 7]]))
     entry = Entry(1, 1, 1, Kind.COMMAND, command)
-    assert machine.older_version < machine.version_of(command) <= machine.newest_version
+    assert 0 < machine.version_of(command) <= machine.newest_version
 
-    machine.version = machine.older_version
+    machine.version = 0
     assert [ResultTag.REFUSED, "not a command of the coordinator: KeyError(10)"] == unpackb(machine.apply(entry))
     machine.version = machine.newest_version
     _, (identity, invalid) = unpackb(machine.apply(entry))
