@@ -22,21 +22,39 @@ ACCESS_GROUP = "_access"
 BUILT_IN_GROUPS = (ACCESS_GROUP, "_topics", "_transactions")
 """The groups of Quorate's built-in services. Other groups with the OWN_GROUP prefix belong to third-party services."""
 
-COMMANDS_VERSION = 3
-"""The version of the replicated commands in this release. It covers the key-value commands and the command wrappers in
-replica/group_machine.py.
 
-A release that adds commands or groups, or changes the effect of a command, must increment this version together with PROTOCOL_VERSION
-(peers/hello.py).
+class Formats(NamedTuple):
+    """The versions of the other formats that belong to one command version."""
+
+    protocol: int
+    """The oldest peer protocol whose nodes can apply the commands (peers/hello.py)."""
+    directory: int
+    """The format of a data directory whose logs are allowed to contain the commands (storage/directory.py)."""
+
+
+FORMATS = {
+    1: Formats(protocol=5, directory=2),
+    2: Formats(protocol=6, directory=3),
+    3: Formats(protocol=7, directory=4),
+    4: Formats(protocol=8, directory=5),
+}
+"""Maps each command version to its formats. A command version covers the commands of the built-in state machines and the command wrappers
+in replica/group_machine.py.
+
+A release that adds commands or groups, or changes the effect of a command, must add a row in which all three versions are new.
 
 - Version 0 represents the releases that predate versioning.
 - Version 1 added transaction branches and the groups in `FIRST_OWN_GROUPS`.
 - Version 2 added lease owners and all other service groups.
 - Version 3 added batches, which hold several writes of one client in one log entry.
+- Version 4 changed the effect of the commands of distributed transactions.
 """
 
-OLDER_COMMANDS_VERSION = 2
-"""The command version of the previous release. Newer commands are not used until the rolling upgrade is finished (node/upgrade.py)."""
+COMMANDS_VERSION = max(FORMATS)
+"""The command version of this release. A cluster keeps its earlier version until the rolling upgrade is finished (node/upgrade.py).
+
+A feature must compare the log's version with the version that introduced the feature, never with this constant.
+"""
 
 FIRST_COMMANDS_VERSION = 1
 """The command version of a cluster that has never finished an upgrade, and of a node that has not learned its cluster's version yet."""

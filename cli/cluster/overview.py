@@ -88,6 +88,8 @@ def _lines(view: View) -> Iterator[str]:
         yield groups
     yield from low_disks(view)
     yield from store_size(view)
+    if any(node.reported and node.reported.ready and not node.reported.upgrade_finished for node in view.nodes):
+        yield "An upgrade is not finished, so the cluster still behaves like the earlier release. See `quorate upgrade status`."
     if view.last_backup_unix_ms:
         yield f"Last backup: {format_duration(max(0, unix_ms() - view.last_backup_unix_ms))} ago."
 

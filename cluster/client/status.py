@@ -158,6 +158,8 @@ class NodeStatus:
     """The size of the file system that holds the data directory."""
     protocol: int = 0
     """The newest protocol version that the node supports."""
+    upgrade_finished: bool = True
+    """False while the node can still be downgraded to an earlier release."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +199,9 @@ class NodeIdentity:
     cluster_id: str = ""
     """The ID that distinguishes the cluster from others with the same name. It is empty until the node learns the ID."""
     upgrade_finished: bool = False
-    """True if the node can no longer be downgraded to the previous release."""
+    """True if the node can no longer be downgraded to an earlier release."""
+    oldest_protocol: int = 0
+    """The oldest protocol version that the node accepts from its peers, or 0 if its release does not report it."""
 
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ commands must stay the same across releases (see wire/stored_messages.py).
 to keys are staged first (see drafts.py).
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 
 from msgpack import unpackb
 
@@ -78,8 +78,8 @@ class KeyValueMachine:
     """
 
     newest_version = max(codes.VERSIONS.values())
-    older_version = codes.VERSIONS[codes.LEASE_GRANT_TO]
-    """The newest version that the previous release supports."""
+    earlier_versions: Mapping[int, int] = {1: 1, 2: 2, 3: 3}
+    """The version of this state machine at each earlier command version."""
 
     def __init__(self, rules: Rules | None = None) -> None:
         self._rules = rules

@@ -19,9 +19,9 @@ import asyncio
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.peers.dialing import HELLO_S_MAX, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
-from quorate.cluster.peers.hello import OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Welcome
+from quorate.cluster.peers.hello import PROTOCOL_VERSION, Welcome
 from quorate.cluster.peers.member_discovery import MemberDiscovery
-from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERSION, OLDER_COMMANDS_VERSION
+from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.storage.directory import BACKUP_SEPARATOR
 from quorate.cluster.wire.tcp import Resolve, resolve
 from quorate.errors import QuorateError
@@ -162,7 +162,7 @@ class Bootstrapper:
 
 def _commands_version_of(protocol: int) -> int:
     """Returns the command version that every node with this peer protocol version supports."""
-    return {PROTOCOL_VERSION: COMMANDS_VERSION, OLDER_PROTOCOL_VERSION: OLDER_COMMANDS_VERSION}.get(protocol, FIRST_COMMANDS_VERSION)
+    return max((version for version, formats in FORMATS.items() if formats.protocol <= protocol), default=FIRST_COMMANDS_VERSION)
 
 
 def _backup_of(storage: str) -> str:

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-from quorate.cluster.peers.hello import ANY_NODE, OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
-from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERSION
+from quorate.cluster.peers.hello import ANY_NODE, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
+from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.security.tls.node import NodeTls
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
@@ -53,8 +53,8 @@ class PeerIdentity:
 
     @property
     def protocols(self) -> range:
-        """The protocol versions that this node currently supports."""
-        return range(PROTOCOL_VERSION if self.commands_version == COMMANDS_VERSION else OLDER_PROTOCOL_VERSION, PROTOCOL_VERSION + 1)
+        """The protocol versions that this node currently supports. They exclude the releases that cannot apply the cluster's commands."""
+        return range(max(FORMATS[self.commands_version].protocol, OLDEST_PROTOCOL_VERSION), PROTOCOL_VERSION + 1)
 
     def hello_to(self, destination: NodeId) -> Hello:
         return Hello(
@@ -112,8 +112,8 @@ class PeerIdentity:
         highest = min(ours.stop, theirs.stop) - 1
         if highest in ours and highest in theirs:
             return highest
-        remedy = "only two consecutive releases can run in one cluster, and only until `quorate upgrade finish`"
-        if highest < ours.start == PROTOCOL_VERSION:
+        remedy = "their releases cannot run in one cluster; run `quorate upgrade status` from the newer release"
+        if highest < ours.start and ours.start > OLDEST_PROTOCOL_VERSION:
             remedy = f"the cluster of {self.node} has finished its upgrade, so install the same release on {peer}. {_leftover_advice(peer)}"
         raise BadRequest(f"{peer} speaks peer protocol {_versions(theirs)}, {self.node} speaks {_versions(ours)}: {remedy}")
 

@@ -8,10 +8,11 @@ import dataclasses
 from dataclasses import dataclass
 from typing import TypeVar, get_origin
 
+from quorate.cluster.replicated_log import COMMANDS_VERSION, FORMATS
 from quorate.errors import ProtocolError
 from quorate.protocols.core import NodeId
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 """The version of the peer protocol.
 
 - Version 2 added the engine name to `Hello`.
@@ -19,13 +20,10 @@ PROTOCOL_VERSION = 7
 - Version 4 added the term in which each of those configurations was proposed.
 - Version 5 added command versions to logs.
 - Version 6 added a range of versions, the cluster id and the client address to `Hello`.
-- Version 7 has the same messages as version 6, and shows that the node supports command version 3.
-
-A release that increases `COMMANDS_VERSION` (cluster/replicated_log.py) must increase this version too, because the leader uses the protocol
-version to determine which members can read the new commands.
+- Versions 7 and 8 have the same messages as version 6. The leader uses them to determine which commands a member can apply.
 """
-OLDER_PROTOCOL_VERSION = 6
-"""The protocol version of the previous release, which is supported until the upgrade is finished (upgrade.py)."""
+OLDEST_PROTOCOL_VERSION = 6
+"""The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""
 
 ANY_NODE = ""
 """The `destination` of a `Hello` that is sent only to find out which node is at an address."""

@@ -133,7 +133,7 @@ class GroupMachine(Sessions):
     def _refuse(self, versioned: VersionedMachine, required_version: int | None) -> None:
         if required_version is None or required_version > versioned.newest_version:
             raise BadRequest(f"this node does not support the command; if the client is from a newer release, {UPGRADE_ADVICE}")
-        if self.version and self._allowed_version < COMMANDS_VERSION:
+        if self.version and required_version > self._machine_version_at(self._allowed_version):
             raise BadRequest(f"the command cannot be used yet, because {UNFINISHED_UPGRADE}")
         raise Unavailable(
             "the command cannot be accepted yet, because the leader is still recording which command versions the cluster "
@@ -169,20 +169,22 @@ class GroupMachine(Sessions):
         return self.allowed_version()
 
     def mark(self, version: int) -> bytes:
-        """Returns the version marker that raises the log's command version to `version`.
+        """Returns the version marker that raises the log's command version to `version`."""
+        return version_mark(version, self._machine_version_at(version))
 
-        A marker for the version of an earlier release does not enable any command that the state machine lacked in that release.
+    def _machine_version_at(self, version: int) -> int:
+        """Returns the version that the state machine has in the release with this command version.
+
+        A built-in state machine declares `earlier_versions`, which maps each earlier command version to the machine's version at that time.
+        A missing entry means 0.
         """
-        newest = self._newest_machine_version
         if version == COMMANDS_VERSION:
-            return version_mark(version, newest)
-        older: int | None = getattr(self.inner, "older_version", None)
-        if older is not None:
-            # A built-in machine declares its version in the previous release. Its version in an even earlier release did not exceed the
-            # command version of that release.
-            return version_mark(version, min(older, version))
+            return self._newest_machine_version
+        earlier_versions: Mapping[int, int] | None = getattr(self.inner, "earlier_versions", None)
+        if earlier_versions is not None:
+            return earlier_versions.get(version, 0)
         # The version that another state machine had in the earlier release is known only from the log.
-        return version_mark(version, self._machine_version if self.version else newest)
+        return self._machine_version if self.version else self._newest_machine_version
 
     def _wanted(self) -> Iterator[bytes]:
         """Yields the control commands that the leader still needs to propose: a version marker, or the creation of service groups."""

@@ -29,22 +29,20 @@ from random import Random, SystemRandom
 from typing import NamedTuple
 from zlib import crc32
 
-from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION
+from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.storage.errors import DamagedDirectory, DirectoryInUse, NewerFormat, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles, make_directory, read_file, replace_file
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
-FORMAT = 4
+FORMAT = FORMATS[COMMANDS_VERSION].directory
 """The newest format version of the data directory.
 
 - 1: The log has no command versions, and there is no groups.json. Such a directory is opened as it is and becomes format 2.
-- 2 to 4: The files are the same, but each format allows a newer command version in the logs (`FORMATS`). A release that cannot read those
+- 2 to 5: The files are the same, but each format allows a newer command version in the logs (`FORMATS`). A release that cannot read those
   commands therefore refuses to open the directory.
 """
-FORMATS = {1: 2, 2: 3, 3: FORMAT}
-"""Maps each command version (cluster/replicated_log.py) to the format of a directory whose logs are allowed to use that version."""
 
 BACKUP_SEPARATOR = "@"
 """In a storage id, this separator precedes the identifier of the backup that the disk was restored from."""
@@ -100,11 +98,11 @@ class DataDirectory:
     def commands_version(self) -> int:
         """The newest command version that the logs in this directory are allowed to use."""
         stored = self._identity.get("format")
-        return next((version for version, format in FORMATS.items() if format == stored), FIRST_COMMANDS_VERSION)
+        return next((version for version, formats in FORMATS.items() if formats.directory == stored), FIRST_COMMANDS_VERSION)
 
     @property
     def is_upgraded(self) -> bool:
-        """True if the directory is allowed to contain data that the previous release cannot read."""
+        """True if the directory is allowed to contain data that no earlier release can read."""
         return self._identity.get("format") == FORMAT
 
     @staticmethod
@@ -212,7 +210,7 @@ class DataDirectory:
 
     def record_commands_version(self, version: int) -> None:
         """Durably raises the directory's format, so that the logs are allowed to use this command version. The format is never lowered."""
-        self._amend_identity(format=FORMATS[max(version, self.commands_version)])
+        self._amend_identity(format=FORMATS[max(version, self.commands_version)].directory)
 
     def record_addresses(self, addresses: str) -> bool:
         """Records the node's current addresses. Returns True if the node has ever been started with different addresses."""
@@ -321,7 +319,8 @@ class DataDirectory:
                 )
             self._sync_parent()
             self.storage = self._rng.randbytes(16).hex()
-            self._amend_identity(format=FORMATS[FIRST_COMMANDS_VERSION], cluster=cluster, engine=engine, node=node, storage=self.storage)
+            first_format = FORMATS[FIRST_COMMANDS_VERSION].directory
+            self._amend_identity(format=first_format, cluster=cluster, engine=engine, node=node, storage=self.storage)
             return
         for name, ours in (("cluster", cluster), ("engine", engine), ("node", node)):
             theirs = _text(identity, name, path)

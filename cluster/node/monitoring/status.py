@@ -18,6 +18,7 @@ def identity(node: WiredNode) -> dict[str, object]:
         "storage": node.opened.directory.storage,
         "protocol": PROTOCOL_VERSION,
         "upgrade_finished": node.opened.directory.is_upgraded,
+        "oldest_protocol": node.opened.network.identity.protocols.start,
         "engine": node.config.engine,
         "version": VERSION,
         "peer_address": node.config.peer_address,

@@ -5,7 +5,7 @@ results in snapshots, so these messages must stay the same across releases (see 
 returns all users and roles, without the digests of the users' secrets and without the keys that sign tokens (signed_tokens.py).
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from msgpack import Unpacker, packb, unpackb
@@ -48,7 +48,8 @@ class User(NamedTuple):
 class Accounts(StateMachine):
     """The state machine that stores the users and roles. `on_changed` is called after each change."""
 
-    newest_version, older_version = SIGNING_KEYS_VERSION, 0
+    newest_version = SIGNING_KEYS_VERSION
+    earlier_versions: Mapping[int, int] = {3: SIGNING_KEYS_VERSION}
     version: int | None = None
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ from quorate.cluster.kv.history import DEFAULT_LIMITS, HistoryLimits
 from quorate.cluster.kv.settings import MIB, KeyValueSettings
 from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api.commands import encode, limit_history
-from quorate.cluster.replicated_log import DEFAULT_GROUP, OLDER_COMMANDS_VERSION
+from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
@@ -104,8 +104,16 @@ def test_lower_limits_discard_the_excess_at_once_and_free_it_in_steps(monkeypatc
             do(cluster, client.get("key-0", revision=first))
 
 
-def test_the_settings_take_effect_only_after_the_upgrade_is_finished() -> None:
-    with unfinished_cluster(RunSettings(nodes=1), OLDER_COMMANDS_VERSION) as cluster:
+def test_the_settings_take_effect_during_an_upgrade_from_version_3() -> None:
+    with unfinished_cluster(RunSettings(nodes=1), 3) as cluster:
+        configure(cluster.hosts["n1"], {"history_mib": 8})
+        restart(cluster)
+
+        assert cluster.run_until(lambda: {SMALL} == limits(cluster), LIMIT)
+
+
+def test_the_settings_take_effect_only_after_an_upgrade_from_version_2_is_finished() -> None:
+    with unfinished_cluster(RunSettings(nodes=1), 2) as cluster:
         client, _ = cluster.client("c1")
         configure(cluster.hosts["n1"], {"history_mib": 8})
         restart(cluster)

@@ -8,7 +8,7 @@ from quorate.cluster.kv_api.commands import encode, lease_grant_to
 from quorate.cluster.kv_api.decoding import decode_lease_grant
 from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
 from quorate.cluster.replica.group_machine import VERSION, version_mark
-from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS, OLDER_COMMANDS_VERSION
+from quorate.cluster.replicated_log import COMMANDS_VERSION, DEFAULT_GROUP, FIRST_COMMANDS_VERSION, FIRST_OWN_GROUPS
 from quorate.cluster.wire.batches import BATCH
 from quorate.errors import ChangeRefused, TooLarge, Unavailable
 from quorate.testkit.engine_simulator.world.schedule import SECOND
@@ -27,6 +27,9 @@ from tests.deterministic.cluster.node.steps import (
     unfinished_cluster,
     versions,
 )
+
+RELEASED_VERSIONS = {1: {DEFAULT_GROUP: 1}, 2: {DEFAULT_GROUP: 2}, 3: {DEFAULT_GROUP: 3, "_transactions": 1}}
+"""The version of each group's state machine, if it is not 0, in the release with each earlier command version."""
 
 
 def told(cluster: SimulatedCluster, field: str) -> set[object]:
@@ -57,23 +60,25 @@ def test_nothing_new_is_written_until_the_upgrade_is_finished_with_all_members(i
         do(cluster, client.call("finish_upgrade"))
 
 
-def test_a_cluster_of_the_previous_release_keeps_its_version_and_its_features_until_the_finish(install_words) -> None:  # noqa: F811
+@pytest.mark.parametrize(("earlier", "oldest_protocol"), [(2, 6), (3, 7)])
+def test_a_cluster_keeps_its_version_and_its_features_until_the_finish(install_words, earlier: int, oldest_protocol: int) -> None:  # noqa: F811
     install_words()
-    with unfinished_cluster(RunSettings(nodes=1, joining=1), OLDER_COMMANDS_VERSION) as cluster:
+    with unfinished_cluster(RunSettings(nodes=1, joining=1), earlier) as cluster:
         client, _ = cluster.client("c1")
         do(cluster, client.add_member("n2", peer_address="n2:7000", client_address="n2:7001"))
         do(cluster, client.group(GROUP).propose(b"word", timeout=20))
         decode_lease_grant(do(cluster, client.propose(encode(lease_grant_to(b"an owner", 60_000, id=0)), timeout=20)))
         assert cluster.run_until(lambda: is_quiet(cluster) and 2 == len([*cluster.replicas()]), LIMIT)
 
-        assert {OLDER_COMMANDS_VERSION} == {version for _, version in versions(cluster)}
-        assert {OLDER_COMMANDS_VERSION} == {host.node.opened.directory.commands_version for host in cluster.hosts.values()}
+        assert {earlier} == {version for _, version in versions(cluster)}
+        assert {earlier} == {host.node.opened.directory.commands_version for host in cluster.hosts.values()}
+        assert {oldest_protocol} == told(cluster, "oldest_protocol")
         assert {False} == told(cluster, "upgrade_finished")
         do(cluster, client.call("finish_upgrade"))
         assert cluster.run_until(lambda: {COMMANDS_VERSION} == {version for _, version in versions(cluster)}, LIMIT)
 
 
-@pytest.mark.parametrize("version", [FIRST_COMMANDS_VERSION, OLDER_COMMANDS_VERSION])
+@pytest.mark.parametrize("version", range(FIRST_COMMANDS_VERSION, COMMANDS_VERSION))
 def test_every_version_marker_before_the_finish_is_one_that_the_earlier_release_writes(version: int) -> None:
     """After a restart, a leader proposes a marker before it has applied the markers that are already in its log."""
     with unfinished_cluster(RunSettings(nodes=1), version) as cluster:
@@ -81,17 +86,29 @@ def test_every_version_marker_before_the_finish_is_one_that_the_earlier_release_
         assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
 
         markers = {group: {data for data in logged(cluster, group) if data[0] == VERSION} for group in cluster.groups}
-        assert {group: {version_mark(version, version if group == DEFAULT_GROUP else 0)} for group in markers} == markers
+        assert {group: {version_mark(version, RELEASED_VERSIONS[version].get(group, 0))} for group in markers} == markers
 
 
-def test_the_writes_of_a_connected_client_are_batched_only_after_the_finish() -> None:
+def test_a_cluster_of_version_3_has_batches_and_large_values_before_the_finish() -> None:
+    async def write() -> None:
+        await asyncio.gather(*(client.put(f"key-{number}", "value") for number in range(10)))
+
+    with unfinished_cluster(RunSettings(nodes=1, timeout_ms=20_000), 3) as cluster:
+        client, _ = cluster.client("c1")
+        do(cluster, client.put("large", bytes(VALUE_BYTES_MAX)))
+        do(cluster, write())
+
+        assert 1 == sum(data[0] == BATCH for data in logged(cluster, DEFAULT_GROUP))
+
+
+def test_the_writes_of_a_connected_client_are_batched_only_after_an_upgrade_from_version_2() -> None:
     async def write() -> None:
         await asyncio.gather(*(client.put(f"key-{number}", "value") for number in range(10)))
 
     def batch_count() -> int:
         return sum(data[0] == BATCH for data in logged(cluster, DEFAULT_GROUP))
 
-    with unfinished_cluster(RunSettings(nodes=1), OLDER_COMMANDS_VERSION) as cluster:
+    with unfinished_cluster(RunSettings(nodes=1), 2) as cluster:
         client, _ = cluster.client("c1")
         do(cluster, client.put("session", "opened"))
         do(cluster, write())
@@ -133,9 +150,9 @@ def test_a_cluster_whose_first_members_left_under_the_older_release_gets_an_id_a
         assert cluster_id
 
 
-def test_a_value_above_one_mebibyte_is_stored_and_watched_only_after_the_finish() -> None:
+def test_a_value_above_one_mebibyte_is_stored_and_watched_only_after_an_upgrade_from_version_2() -> None:
     first, second = b"1" * VALUE_BYTES_MAX, b"2" * VALUE_BYTES_MAX
-    with unfinished_cluster(RunSettings(nodes=1, timeout_ms=20_000), OLDER_COMMANDS_VERSION) as cluster:
+    with unfinished_cluster(RunSettings(nodes=1, timeout_ms=20_000), 2) as cluster:
         client, _ = cluster.client("c1")
         with pytest.raises(TooLarge, match="at most 1048576 bytes"):
             do(cluster, client.put("large", first))

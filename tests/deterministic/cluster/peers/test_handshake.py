@@ -4,7 +4,7 @@ import pytest
 
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import PROTOCOL_VERSION, Hello, from_row, to_row
-from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
+from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, Member
 
@@ -144,12 +144,17 @@ def test_the_highest_common_version_is_spoken_and_the_older_one_only_until_the_u
     later = from_row(Hello, [*to_row(hello(protocol=PROTOCOL_VERSION + 1, oldest_protocol=PROTOCOL_VERSION)), "a later field"])
     assert PROTOCOL_VERSION == node.welcome(later).protocol
     assert 6 == node.welcome(hello(protocol=6, oldest_protocol=5)).protocol
-    with pytest.raises(BadRequest, match="only two consecutive releases"):
+    with pytest.raises(BadRequest, match="their releases cannot run in one cluster"):
         node.welcome(hello(protocol=5))
+
+    node.commands_version = 3
+    assert 7 == node.welcome(hello(protocol=7)).protocol
+    with pytest.raises(BadRequest, match="has finished its upgrade"):
+        node.welcome(hello(protocol=6))
 
     node.commands_version = COMMANDS_VERSION
     with pytest.raises(BadRequest, match="has finished its upgrade"):
-        node.welcome(hello(protocol=6))
+        node.welcome(hello(protocol=7, oldest_protocol=6))
 
 
 @pytest.mark.parametrize("source", ["n2", "n4"])
@@ -164,7 +169,7 @@ def test_no_later_configuration_lets_a_node_of_the_old_cluster_into_the_restored
 
 def test_a_member_of_an_unknown_cluster_is_refused_during_a_rolling_upgrade() -> None:
     node = identity()
-    node.cluster_id, node.commands_version = "ours", OLDER_COMMANDS_VERSION
+    node.cluster_id, node.commands_version = "ours", 2
 
     with pytest.raises(BadRequest, match="appears to belong to another cluster"):
         node.welcome(hello(source="n4", storage="disk-9", claim=[7, 99]))

@@ -1,12 +1,14 @@
 """What a group's log says besides commands: the version of those, and groups that begin in it. An unknown command never diverges."""
 
+from collections.abc import Mapping
+
 import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api.codes import PREPARE
-from quorate.cluster.kv_api.commands import encode, put
+from quorate.cluster.kv_api.commands import encode, limit_history, put
 from quorate.cluster.replica.group_machine import RETRY_MS, GroupMachine, UnknownCommands, create_group_envelope, version_mark
-from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
+from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.errors import BadRequest, Unavailable
 from quorate.protocols.core import Configuration, Member
 from quorate.protocols.shared.sessions import Sessions, Status, in_session, open_session, plain
@@ -70,7 +72,7 @@ def test_after_the_mark_an_unknown_command_stops_the_replica() -> None:
         ),
         (
             version_mark(COMMANDS_VERSION, 7),
-            "commands of version 7 for KeyValueMachine, but this node supports only versions up to 3; stop all nodes",
+            f"commands of version 7 for KeyValueMachine, but this node supports only versions up to {KEYS_VERSION}; stop all nodes",
         ),
     ],
 )
@@ -86,7 +88,7 @@ def test_a_snapshot_of_a_version_that_is_not_known_is_refused_before_it_changes_
     run(newer, [version_mark(COMMANDS_VERSION, KEYS_VERSION + 1), plain(encode(put("x", "1")))])
     before = image(machine)
 
-    with pytest.raises(UnknownCommands, match="commands of version 4 for KeyValueMachine"):
+    with pytest.raises(UnknownCommands, match=f"commands of version {KEYS_VERSION + 1} for KeyValueMachine"):
         restore(machine, [image(newer)])
     assert before == image(machine)
 
@@ -139,8 +141,8 @@ def test_a_command_of_this_release_waits_for_its_mark() -> None:
 
 def test_a_newer_version_of_the_machine_waits_for_the_end_of_the_upgrade() -> None:
     machine = GroupMachine(NextRelease())
-    machine.allowed_version = lambda: OLDER_COMMANDS_VERSION
-    older = version_mark(OLDER_COMMANDS_VERSION, OLDER_COMMANDS_VERSION)
+    machine.allowed_version = lambda: 3
+    older = version_mark(3, 3)
     machine.apply(entry(1, older))
 
     assert ([], [older]) == (list(machine.due(0, 1)), list(machine.opening(0, 2)))
@@ -148,13 +150,49 @@ def test_a_newer_version_of_the_machine_waits_for_the_end_of_the_upgrade() -> No
         machine.check(plain(UNKNOWN))
 
 
-@pytest.mark.parametrize(("logged", "allowed"), [(0, 1), (0, 2), (1, 2)])
+@pytest.mark.parametrize(("logged", "allowed"), [(0, 1), (0, 2), (1, 2), (0, 3), (2, 3)])
 def test_a_marker_for_an_earlier_release_enables_exactly_the_key_value_commands_of_that_release(logged: int, allowed: int) -> None:
     machine = GroupMachine(NextRelease())
     machine.allowed_version = lambda: allowed
     machine.apply(entry(1, version_mark(logged, logged)))
 
     assert [version_mark(allowed, allowed)] == list(machine.due(0, 1))
+
+
+def test_a_command_of_a_finished_upgrade_waits_for_its_marker_while_the_next_upgrade_is_unfinished() -> None:
+    machine = GroupMachine(KeyValueMachine())
+    machine.allowed_version = lambda: 3
+    machine.apply(entry(1, version_mark(2, 2)))
+
+    with pytest.raises(Unavailable, match="retry shortly"):
+        machine.check(plain(encode(limit_history(1_000, 1 << 20))))
+
+
+class NewlyVersioned(Words):
+    """A built-in state machine that has no versions in earlier releases."""
+
+    newest_version = 1
+    earlier_versions: Mapping[int, int] = {}
+    version: int | None = None
+
+    def version_of(self, command: bytes) -> int:
+        return int(command == b"new")
+
+
+def test_a_machine_that_had_no_versions_keeps_version_0_until_the_upgrade_is_finished() -> None:
+    machine = GroupMachine(NewlyVersioned())
+    machine.allowed_version = lambda: 3
+    run(machine, list(machine.opening(0, 1)))
+    assert (3, 0) == (machine.version, machine.inner.version)
+    machine.check(plain(b"old"))
+    with pytest.raises(BadRequest, match="quorate upgrade finish"):
+        machine.check(plain(b"new"))
+
+    machine.allowed_version = lambda: COMMANDS_VERSION
+    machine.apply(entry(2, *machine.due(0, 1)))
+
+    assert (COMMANDS_VERSION, 1) == (machine.version, machine.inner.version)
+    machine.check(plain(b"new"))
 
 
 def test_the_leader_marks_the_log_then_founds_what_is_missing_with_the_members_of_that_moment() -> None:

@@ -5,7 +5,7 @@ from msgpack import packb
 
 from quorate import BadRequest
 from quorate.cluster.replica.group_machine import GroupMachine
-from quorate.cluster.replicated_log import COMMANDS_VERSION, OLDER_COMMANDS_VERSION
+from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.cluster.security.access import signed_tokens
 from quorate.cluster.security.access.accounts import Accounts
 from quorate.cluster.security.access.changes import Change
@@ -76,17 +76,18 @@ def test_only_the_first_of_two_concurrent_keys_is_stored():
     assert (KEY,) == accounts.signing_keys
 
 
-def test_a_key_is_refused_and_leaves_no_trace_until_the_upgrade_is_finished():
+@pytest.mark.parametrize("version", [3, COMMANDS_VERSION])
+def test_a_key_is_refused_and_leaves_no_trace_until_the_log_has_version_3(version):
     machine = GroupMachine(accounts := Accounts())
-    apply(machine, machine.mark(OLDER_COMMANDS_VERSION))
-    machine.allowed_version = lambda: OLDER_COMMANDS_VERSION
+    apply(machine, machine.mark(2))
+    machine.allowed_version = lambda: 2
 
     with pytest.raises(BadRequest, match="upgrade"):
         machine.check(plain(adding(KEY)))
     assert apply(Accounts(), packb(("unknown",))) == apply(accounts, adding(KEY))
     assert packb((1, 0, 0)) == image(accounts)
 
-    apply(machine, machine.mark(COMMANDS_VERSION))
+    apply(machine, machine.mark(version))
     machine.check(plain(adding(KEY)))
     apply(machine, plain(adding(KEY)))
     assert (KEY,) == accounts.signing_keys
