@@ -18,7 +18,7 @@ from quorate.cluster.kv.encoding import get_result, range_result, result_of
 from quorate.cluster.kv.extended import select, transact_extended
 from quorate.cluster.kv.history import History, HistoryLimits, Segment
 from quorate.cluster.kv.leases import Deadlines, Lease, Leases
-from quorate.cluster.kv.locks import Rules
+from quorate.cluster.kv.locks import NO_ROLLBACK_HORIZON_VERSION, Rules
 from quorate.cluster.kv.prepared import finish, prepare
 from quorate.cluster.kv.records import SHARD_MASK
 from quorate.cluster.kv.snapshot import encoder, renumbered, restored, revision_in
@@ -77,7 +77,7 @@ class KeyValueMachine:
     expiry times, which only the leader tracks.
     """
 
-    newest_version = max(codes.VERSIONS.values())
+    newest_version = max(NO_ROLLBACK_HORIZON_VERSION, *codes.VERSIONS.values())
     earlier_versions: Mapping[int, int] = {1: 1, 2: 2, 3: 3}
     """The version of this state machine at each earlier command version."""
 
@@ -106,6 +106,7 @@ class KeyValueMachine:
     def version(self, version: int | None) -> None:
         self._version = version
         self.store.value_bytes_max = VALUE_BYTES_MAX if version is None or version >= LARGE_VALUES_VERSION else OLDER_VALUE_BYTES_MAX
+        self.store.has_rollback_horizon = version is not None and version < NO_ROLLBACK_HORIZON_VERSION
 
     @property
     def revision(self) -> int:

@@ -5,7 +5,7 @@ This module maintains three invariants. Each corresponds to a method of `Rules`,
 - A branch is prepared only if everything that it has read is unchanged (`validates_reads`).
 - Until a branch is finished, no other request can write the keys that the branch has read or will write. In addition, another branch cannot
   be prepared if it uses a key that the first branch will write (`locks`).
-- A branch that has been rolled back can never be prepared, no matter how late the PREPARE command arrives (`remembers_rollbacks`).
+- A branch cannot be prepared while its rollback is remembered, so a late PREPARE command leaves no lock behind (`remembers_rollbacks`).
 
 A command never waits for a lock. A command that conflicts with a lock is rejected. Plain reads ignore locks and see the state before the
 transaction.
@@ -30,8 +30,13 @@ ROLLBACKS_MAX = 100_000
 """The maximum number of remembered rollbacks of branches that were never prepared in this store (about 20 MB).
 
 Such rollbacks are rare. They occur when a caller crashes or gives up during a request. Above the limit, the oldest rollbacks are evicted.
-From then on, the store prepares a transaction only if it started later than every evicted transaction. A PREPARE that arrives after its
-rollback is therefore always rejected.
+A PREPARE that arrives even later succeeds, but its branch cannot commit: the nodes roll back a prepared branch whose transaction is rolled
+back or unknown (transactions/coordinator/groups.py).
+"""
+NO_ROLLBACK_HORIZON_VERSION = 4
+"""The version of the state machine from which PREPARE ignores `Outcomes.forgotten_rolled_back`.
+
+Earlier versions refuse every branch that did not start later. One wrong ID or clock can move that horizon far into the future.
 """
 OLDEST_COUNT = 1_000
 """The number of branch IDs that are selected at once for eviction from the remembered outcomes. The oldest branches are selected first."""

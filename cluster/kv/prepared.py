@@ -39,7 +39,7 @@ def prepare(store: Store, id: object, began: object, reads: object, ranges: obje
         return _DONE
     if outcome is not None:
         raise Refusal(ROLLED_BACK, StoredMessage.ROLLED_BACK.format(branch=id))
-    if began <= locks.outcomes.forgotten_rolled_back:
+    if store.has_rollback_horizon and began <= locks.outcomes.forgotten_rolled_back:
         raise Refusal(ROLLED_BACK, StoredMessage.BRANCH_TOO_OLD.format(branch=id))
     branch = _checked(began, reads, ranges, writes, store.value_bytes_max)
     if locks.byte_count + branch.size > PREPARED_BYTES_MAX:

@@ -114,6 +114,8 @@ class Store:
         """The total size of all keys and records."""
         self.value_bytes_max = VALUE_BYTES_MAX
         """The size of the largest value that a command can write. The state machine derives it from the log's command version."""
+        self.has_rollback_horizon = False
+        """True if the log's command version is below `NO_ROLLBACK_HORIZON_VERSION`. The state machine sets it."""
         self.views: list[SavedRecords] = []
         """The original records that the store has saved for each open `FrozenView`."""
 

@@ -21,7 +21,7 @@ from quorate.cluster.kv_api.results import (
     PutResult,
 )
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Refused, TooLarge
-from tests.contracts.machine import image
+from tests.contracts.machine import image, restore
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 from tests.support.cluster.commands import decode
 
@@ -166,7 +166,8 @@ def test_a_branch_that_was_rolled_back_cannot_be_prepared_any_more(world: World,
     assert world.do(commands.put(b"a", b"free")) == PutResult(4)
 
 
-def test_a_rollback_holds_even_after_it_was_forgotten(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_up_to_version_3_a_rollback_holds_even_after_it_was_forgotten(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    world.machine.version = 3
     monkeypatch.setattr(locks, "ROLLBACKS_MAX", 2)
     for number in range(1, 5):
         world.apply(finish(f"t{number}", commit=False, began=number))
@@ -174,6 +175,21 @@ def test_a_rollback_holds_even_after_it_was_forgotten(world: World, monkeypatch:
     assert len(world.machine.store.locks.outcomes.rolled_back) == 2
     assert [Refused] * 4 == [world.do(prepare(f"t{number}", (b"a", b"1", 0), began=number)) for number in range(1, 5)]
     assert world.do(prepare("t5", (b"a", b"1", 0), began=5)) is None
+
+
+def test_from_version_4_a_forgotten_rollback_from_the_future_does_not_affect_other_branches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "ROLLBACKS_MAX", 1)
+    world = World()
+    world.machine.version = 3
+    world.apply(finish("mistyped", commit=False, began=1 << 47))
+    world.apply(finish("remembered", commit=False))
+    restore(world.machine, [image(world.machine)])
+    assert world.do(prepare("t1", (b"a", b"1", 0))) is Refused
+
+    world.machine.version = world.machine.newest_version
+
+    assert world.do(prepare("t1", (b"a", b"1", 0))) is None
+    assert world.do(prepare("remembered")) is Refused
 
 
 def test_a_commit_of_what_was_never_prepared_is_told(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
