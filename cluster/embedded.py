@@ -34,6 +34,7 @@ from quorate.cluster.config.settings import (
 from quorate.cluster.node import engines
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
+from quorate.cluster.node.upgrade import wait_for_marker
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Address
 from quorate.errors import BadRequest
@@ -63,6 +64,8 @@ def embedded(data: str | PathLike[str], *, timeout: float = TIMEOUT_S, exactly_o
     Use the result in `async with`, or await it and call `close` when you are done. The node runs until the client is closed. The data
     directory is created on the first start, and its contents survive restarts and crashes. Only one process can use the directory at a
     time. In any other process, starting the client raises `DirectoryInUse`, which identifies the owning process.
+
+    A directory that an earlier release wrote is upgraded when the client starts. The earlier release cannot open it afterwards.
 
     Args:
         data: The data directory. A leading `~` is expanded to the home directory, and a relative path is resolved against the working
@@ -125,13 +128,23 @@ class EmbeddedClient(Client):
         elif self._running is not None:
             return await super().start(timeout=timeout)
         try:
-            await self._start_node()
-            return await super().start(timeout=timeout)
+            node = await self._start_node()
+            await super().start(timeout=timeout)
+            if not node.opened.directory.is_upgraded:
+                await self._finish_upgrade(node, timeout)
+            return self
         except BaseException:
             await self._stop_node()
             raise
 
-    async def _start_node(self) -> None:
+    async def _finish_upgrade(self, node: Node, timeout: float | None) -> None:
+        """Upgrades every group before the program uses it. The node has no port through which an operator could finish the upgrade."""
+        await self.call("finish_upgrade", timeout=timeout, repeatable=True)
+        for replica in list(node.replicas):
+            if not replica.failure:
+                await wait_for_marker(replica)
+
+    async def _start_node(self) -> Node:
         if not self._data.is_absolute():
             _warn_of_relative_path(_configuration(self._data, self._store_settings))
             self._data = self._data.absolute()  # The program may change its working directory before it reopens the client.
@@ -152,6 +165,7 @@ class EmbeddedClient(Client):
         await started_or_exited
         if running.done():
             running.result()
+        return node
 
     async def close(self) -> None:
         """Closes the session and the connection, and stops the node. Another process can then use the data directory."""

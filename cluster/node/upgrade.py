@@ -1,14 +1,14 @@
-"""Rolling upgrades. This release and the previous one can run in the same cluster until an operator finishes the upgrade.
+"""Rolling upgrades. This release and the two before it can run in the same cluster until an operator finishes the upgrade.
 
 Until the upgrade is finished, nodes send, log and store only data that the older release can read, so any node can be downgraded. Finishing
 the upgrade appends a version marker to the default group's log. The marker is an entry that contains this release's command version.
 
-When a node applies the marker, it raises the format version of its data directory and stops accepting the older protocol. The node also
+When a node applies the marker, it raises the format version of its data directory and stops accepting older protocols. The node also
 appends a marker to the log of every group that it leads. Commands and groups that do not exist in the older release are used only after
 the marker has been applied (group_machine.py). A cluster whose initial members all run this release starts out fully upgraded.
 
 The format of the data directory records the command version that the cluster has reached, and only a marker raises it. A cluster that has
-not finished an earlier upgrade therefore keeps its earlier version, and a single marker finishes both upgrades.
+not finished an earlier upgrade therefore keeps its earlier version, and a single marker finishes all of them.
 """
 
 import asyncio
@@ -61,8 +61,6 @@ class Upgrade:
 
     async def _finish(self) -> None:
         replica = self._node.replica(DEFAULT_GROUP)
-        machine = replica.applier.machine
-        assert isinstance(machine, GroupMachine), machine
         await replica.barrier(timeout=FINISH_TIMEOUT_S)
         if self._directory.is_upgraded:
             return
@@ -73,17 +71,8 @@ class Upgrade:
             # No member knows the cluster id, because all initial members were replaced while running a release that had no cluster ids.
             self._network.identity.adopt_cluster_id(cluster_id_of(replica.core.configuration))
             self._network.repeat_handshakes()
-        replica.propose_own(machine.mark(COMMANDS_VERSION))
-        try:
-            async with asyncio.timeout(FINISH_TIMEOUT_S):
-                async for _ in replica.changes():
-                    if machine.version == COMMANDS_VERSION:
-                        return
-        except TimeoutError:
-            raise Uncertain(
-                f"timed out after {FINISH_TIMEOUT_S:g} s waiting for the upgrade to finish, but it may still finish; see "
-                "`quorate upgrade status`"
-            ) from None
+        replica.propose_own(_machine_of(replica).mark(COMMANDS_VERSION))
+        await wait_for_marker(replica)
 
     def _check_members(self, replica: Replica) -> None:
         """Checks that all members run this release. Learners are included, because every recipient of the log must be able to read it."""
@@ -99,3 +88,23 @@ class Upgrade:
                 f"cannot finish the upgrade: {', '.join(obstacles)}; start each listed member with this release, or remove the "
                 "member with `quorate member remove`"
             )
+
+
+async def wait_for_marker(replica: Replica) -> None:
+    """Waits until the replica has applied the version marker of this release. Raises `Uncertain` after `FINISH_TIMEOUT_S`."""
+    try:
+        async with asyncio.timeout(FINISH_TIMEOUT_S):
+            async for _ in replica.changes():
+                if _machine_of(replica).version == COMMANDS_VERSION:
+                    return
+    except TimeoutError:
+        raise Uncertain(
+            f"timed out after {FINISH_TIMEOUT_S:g} s waiting for the upgrade to finish, but it may still finish; see "
+            "`quorate upgrade status`"
+        ) from None
+
+
+def _machine_of(replica: Replica) -> GroupMachine:
+    machine = replica.applier.machine
+    assert isinstance(machine, GroupMachine), machine
+    return machine

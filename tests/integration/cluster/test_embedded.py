@@ -16,6 +16,7 @@ import uvloop
 
 from quorate import embedded
 from quorate.cluster.node.services import groups_of_services
+from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.cluster.storage.errors import DirectoryInUse
 from tests.support.forks import in_child
 from tests.support.waiting import until
@@ -205,3 +206,23 @@ async def test_a_program_that_is_started_elsewhere_is_warned_of_its_new_director
 
     assert [first == "other", False, True] == [bool(each) for each in warnings]
     assert f"existing data was found in {tmp_path / first / 'data'}" in warnings[2]
+
+
+@pytest.mark.parametrize("version", [2, 3])
+async def test_a_directory_of_an_earlier_release_is_upgraded_before_the_program_uses_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int
+) -> None:
+    async def nothing(*_: object) -> None: ...
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("quorate.cluster.peers.bootstrap._commands_version_of", lambda protocol: version)
+        earlier_release.setattr("quorate.cluster.embedded.EmbeddedClient._finish_upgrade", nothing)
+        async with embedded(tmp_path) as client:
+            await client.put("x", "1")
+            await client.group("_topics").members()
+            assert not (await client.status()).upgrade_finished
+
+    async with embedded(tmp_path) as client:
+        assert {COMMANDS_VERSION} == {replica.applier.machine.version for replica in client._node.replicas}
+        assert (await client.status()).upgrade_finished
+        assert "1" == (await client.get("x")).text
