@@ -1,0 +1,294 @@
+"""Encodes the values that the log stores for confirm and cancel handlers, so that the handlers receive equal values of the same types.
+
+A value that consists only of msgpack's own types is stored as plain msgpack. Any other value is stored as `TYPED` followed by a msgpack
+tree, in which every array starts with the name of its kind.
+
+Invariant: decoding imports no module and calls no function that the data names. A class is looked up among the imported modules, must be of
+the recorded kind, and is instantiated without its `__init__`.
+"""
+
+import dataclasses
+import sys
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, Flag
+from functools import cached_property, reduce
+from inspect import getattr_static
+from operator import or_
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from msgpack import ExtType, Timestamp, packb, unpackb
+
+from quorate.cluster.wire.request_limits import UNENCODABLE
+from quorate.errors import BadRequest
+from quorate.logs import application_logger
+
+TYPED = b"\xc1"
+"""The first byte of the typed encoding. msgpack never uses this byte, so the two encodings cannot be confused."""
+MSGPACK_INTEGERS = range(-(2**63), 2**64)
+SCALARS = (type(None), bool, float, str, bytes, bytearray, memoryview, ExtType, Timestamp)
+COLLECTIONS: Mapping[str, type] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
+BUILT_IN: Mapping[type, Callable[[Any], object]] = {
+    str: str.__str__,
+    int: int.__int__,
+    float: float.__float__,
+    bytes: lambda value: bytes(memoryview(value)),
+    dict: lambda value: dict(value.items()),
+    **{base: base for base in COLLECTIONS.values()},
+}
+"""The built-in types whose subclasses are accepted, each with the function that converts an instance of a subclass to that type."""
+
+
+def pack_value(value: object) -> bytes:
+    """Encodes a value. Raises BadRequest if `unpack_value` could not restore it."""
+    with suppress(*UNENCODABLE):
+        return packb(value, strict_types=True)
+    try:
+        tree = packb(_encode(value))
+        _decode(unpackb(tree))
+    except RecursionError:
+        raise BadRequest("a value contains itself or is nested too deeply") from None
+    except UnicodeError as error:
+        raise BadRequest(f"a string is not valid Unicode: {error}") from None
+    except (*UNENCODABLE, AttributeError, LookupError) as error:
+        raise BadRequest(str(error)) from None
+    return TYPED + tree
+
+
+def unpack_value(data: bytes) -> Any:
+    """Decodes the result of `pack_value`. Raises BadRequest if this process lacks one of its classes, or has an incompatible version."""
+    try:
+        return _decode(unpackb(data[1:])) if data.startswith(TYPED) else unpackb(data, strict_map_key=False)
+    except Exception as error:
+        raise BadRequest(f"a value in the log cannot be decoded in this process: {str(error) or type(error).__name__}") from error
+
+
+def _encode(value: Any) -> object:
+    cls = type(value)
+    if cls in SCALARS or (cls is int and value in MSGPACK_INTEGERS):
+        return value
+    if cls is int:
+        return ["int", value.to_bytes(value.bit_length() // 8 + 1, signed=True)]
+    if cls is dict:
+        return ["dict", *(_encode(each) for pair in value.items() for each in pair)]
+    if cls in COLLECTIONS.values():
+        return [cls.__name__, *map(_encode, value)]
+    if hasattr(cls, "__mapper__") or isinstance(value, _imported("django.db.models", "Model") or ()):
+        raise TypeError(f"{value.__class__.__name__} is a model instance; pass its primary key, and load the row in the function")
+    if (base := next((each for each in BUILT_IN if issubclass(cls, each)), None)) is not None:
+        return _encode_subclass(value, BUILT_IN[base](value))
+    if isinstance(value, Enum):
+        return _encode_member(value, None)
+    if dataclasses.is_dataclass(cls):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(cls) if hasattr(value, field.name)}
+        others = {  # `__post_init__` may have set attributes that are not fields.
+            name: each
+            for name, each in getattr(value, "__dict__", {}).items()
+            if name not in fields and not name.startswith("__") and not isinstance(getattr(cls, name, None), cached_property)
+        }
+        return ["dataclass", _reference(cls), _encode(fields), _encode(others)]
+    if isinstance(value, _imported("pydantic.main", "BaseModel") or ()):
+        fields = {name: getattr(value, name) for name in cls.model_fields}
+        return ["pydantic", _reference(cls), *map(_encode, (fields, value.model_extra, value.model_fields_set, value.__pydantic_private__))]
+    return _encode_standard(value)
+
+
+def _encode_standard(value: object) -> object:
+    """Encodes a value class of the standard library. A subclass, such as asyncpg's UUID, is stored as the standard class."""
+    match value:
+        case UUID():
+            return ["uuid", value.bytes]
+        case Decimal():
+            return ["decimal", str(value)]
+        case datetime():
+            return ["datetime", _encode_standard(value.date()), _encode_time(value)]
+        case date():
+            return ["date", value.toordinal()]
+        case time():
+            return _encode_time(value)
+        case timedelta():
+            return ["timedelta", value.days, value.seconds, value.microseconds]
+    raise TypeError(
+        f"the type {type(value).__qualname__} is not supported; use numbers, strings, bytes, UUIDs, dates and times, enumerations, "
+        "dataclasses, pydantic models or collections of these"
+    )
+
+
+def _encode_time(value: datetime | time) -> object:
+    """Encodes a time of day. A time zone that is not a named `ZoneInfo` is stored as its current offset."""
+    zone: object = None
+    if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
+        zone = ["zoneinfo", value.tzinfo.key]
+    elif (offset := value.utcoffset()) is not None:
+        zone = ["timezone", _encode_standard(offset), value.tzname()]
+    return ["time", value.hour, value.minute, value.second, value.microsecond, zone, value.fold]
+
+
+def _encode_subclass(value: Any, plain: object) -> object:
+    """Encodes an instance of a subclass of a built-in type. If its class cannot be restored, the equal value `plain` is stored instead."""
+    cls, encoded = type(value), _encode(plain)
+    with suppress(TypeError):
+        if isinstance(value, Enum):
+            return _encode_member(value, encoded)
+        if _is_named_tuple(cls):
+            return ["namedtuple", _reference(cls), encoded, _encode(cls._fields)]
+        if not object.__getstate__(value) and _as_subclass(cls, plain) == value:
+            return ["subclass", _reference(cls), encoded]
+    return encoded
+
+
+def _encode_member(member: Enum, plain: object) -> object:
+    """Encodes a member of an enumeration by name if it has one, because `auto()` renumbers the values when a member is inserted."""
+    names = (member.name or "").split("|") if isinstance(member, Flag) else [member.name]
+    is_named = all(name in type(member).__members__ for name in names)
+    return ["enum", _reference(type(member)), plain, *((None, *names) if is_named else (_encode(member.value),))]
+
+
+def _decode(node: Any) -> Any:
+    if not isinstance(node, list):
+        return node
+    kind, *parts = node
+    if kind in CLASS_KINDS:
+        return _decode_instance(kind, parts[0], *map(_decode, parts[1:]))
+    values = [_decode(part) for part in parts]
+    if kind in COLLECTIONS:
+        return COLLECTIONS[kind](values)
+    if kind not in CONSTRUCTORS:
+        raise ValueError(f"the kind {kind!r:.40} is unknown; upgrade Quorate")
+    return CONSTRUCTORS[kind](*values)
+
+
+def _decode_instance(kind: str, reference: list[Any], *parts: Any) -> object:
+    cls, name = _find(*reference), ".".join(reference[:2])
+    if cls is None and kind in ("enum", "namedtuple", "subclass") and parts[0] is not None:
+        # Handlers that were written for the built-in type work in a process that never imports the subclass.
+        application_logger().warning("a class is not imported, so a handler receives an equal value of its built-in type", name=name)
+        return parts[0]
+    if cls is None:
+        raise LookupError(f"the class {name} is not imported; import it where the action is declared, or keep its old name as an alias")
+    is_of_kind, restore = CLASS_KINDS[kind]
+    if not is_of_kind(cls):
+        raise TypeError(f"{name} is no longer the kind of class that was stored ({kind})")
+    return restore(cls, *parts)
+
+
+def _as_member(cls: Any, plain: object, value: object, *names: str) -> object:
+    if missing := [name for name in names if name not in cls.__members__]:
+        raise LookupError(f"{cls.__qualname__} has no member {missing[0]}; keep the old name as an alias")
+    return reduce(or_, [cls[name] for name in names]) if names else cls(value)
+
+
+def _as_named_tuple(cls: Any, values: tuple[object, ...], names: tuple[str, ...]) -> object:
+    fields = dict(zip(names, values, strict=True))
+    _check_fields(cls, fields, {name: name not in cls._field_defaults for name in cls._fields})
+    return tuple.__new__(cls, [fields[name] if name in fields else cls._field_defaults[name] for name in cls._fields])
+
+
+def _as_subclass(cls: Any, plain: Any) -> object:
+    base: Any = OrderedDict if issubclass(cls, OrderedDict) else type(plain)
+    instance = base.__new__(cls, plain)
+    if isinstance(plain, dict | list | set):
+        base.__init__(instance, plain)
+    return instance
+
+
+def _as_dataclass(cls: Any, fields: dict[str, object], others: dict[str, object]) -> object:
+    for field in dataclasses.fields(cls):
+        if field.name not in fields and field.default is not dataclasses.MISSING:
+            fields[field.name] = field.default
+        elif field.name not in fields and field.default_factory is not dataclasses.MISSING:
+            fields[field.name] = field.default_factory()
+    _check_fields(cls, fields, {field.name: field.init for field in dataclasses.fields(cls)})
+    instance = object.__new__(cls)  # `__post_init__` must not transform the fields a second time.
+    for name, value in (fields | others).items():
+        object.__setattr__(instance, name, value)
+    return instance
+
+
+def _as_pydantic(cls: Any, fields: dict[str, object], extra: dict[str, object] | None, fields_set: set[str], private: object) -> object:
+    _check_fields(cls, fields, {name: field.is_required() for name, field in cls.model_fields.items()})
+    instance = cls.model_construct(_fields_set=fields_set, **fields, **extra or {})  # Validators must not run a second time.
+    if private:
+        instance.__pydantic_private__.update(private)
+    return instance
+
+
+def _check_fields(cls: type, stored: Mapping[str, object], is_required: Mapping[str, bool]) -> None:
+    """Raises TypeError unless the stored fields fit today's class. Ignoring a field could make a handler act on a renamed one's default."""
+    if unknown := [name for name in stored if name not in is_required]:
+        raise TypeError(f"{cls.__qualname__} has no field {unknown[0]}; keep the field until earlier transactions have finished")
+    if missing := [name for name in is_required if is_required[name] and name not in stored]:
+        raise TypeError(f"the field {missing[0]} of {cls.__qualname__} was not stored; give the field a default")
+
+
+def _is_named_tuple(cls: type) -> bool:
+    return issubclass(cls, tuple) and hasattr(cls, "_fields") and hasattr(cls, "_field_defaults")
+
+
+CONSTRUCTORS: Mapping[str, Callable[..., object]] = {
+    "int": lambda data: int.from_bytes(data, signed=True),
+    "dict": lambda *items: dict(zip(items[::2], items[1::2], strict=True)),
+    "uuid": lambda data: UUID(bytes=data),
+    "decimal": Decimal,
+    "datetime": datetime.combine,
+    "date": date.fromordinal,
+    "time": lambda hour, minute, second, microsecond, zone, fold: time(hour, minute, second, microsecond, zone, fold=fold),
+    "timedelta": timedelta,
+    "timezone": lambda offset, name: timezone(offset) if name in (None, timezone(offset).tzname(None)) else timezone(offset, name),
+    "zoneinfo": ZoneInfo,
+}
+"""The function that restores each kind of standard value from its decoded parts."""
+CLASS_KINDS: Mapping[str, tuple[Callable[[type], bool], Callable[..., object]]] = {
+    "enum": (lambda cls: issubclass(cls, Enum), _as_member),
+    "namedtuple": (_is_named_tuple, _as_named_tuple),
+    "subclass": (lambda cls: issubclass(cls, tuple(BUILT_IN)) and not issubclass(cls, Enum), _as_subclass),
+    "dataclass": (dataclasses.is_dataclass, _as_dataclass),
+    "pydantic": (lambda cls: issubclass(cls, _imported("pydantic.main", "BaseModel") or ()), _as_pydantic),
+}
+"""For each kind of application class, the function that recognizes such a class and the function that restores an instance."""
+
+
+def _reference(cls: type) -> tuple[str, str, bool]:
+    """Returns the arguments with which `_find` finds a class. Raises TypeError if no other process could find it."""
+    is_main = sys.modules.get(cls.__module__) is sys.modules["__main__"]  # multiprocessing calls that module `__mp_main__`.
+    reference = (_main_name() if is_main else cls.__module__, cls.__qualname__, is_main)
+    if _find(*reference) is not cls:
+        raise TypeError(f"another process could not find the class {cls.__qualname__} by its name; define it at the top level of a module")
+    return reference
+
+
+def _find(module: str, name: str, was_main: bool) -> type | None:
+    return next((cls for each in _module_names(module, was_main) if (cls := _imported(each, name)) is not None), None)
+
+
+def _module_names(module: str, was_main: bool) -> Iterator[str]:
+    """Yields the names that a module may have here, best first. One process can run as a script what another one imports."""
+    main = _main_name()
+    if was_main and module == main:
+        yield "__main__"
+    yield module
+    if was_main and len(in_packages := [name for name in list(sys.modules) if name.endswith(f".{module}")]) == 1:
+        yield in_packages[0]  # A script does not know its package.
+    if was_main or f".{module}".endswith(f".{main}"):
+        yield "__main__"
+
+
+def _main_name() -> str:
+    """Returns the name under which another process would import this process's main module."""
+    main = sys.modules["__main__"]
+    spec = getattr(main, "__spec__", None)
+    return str(spec.name) if spec is not None else PurePath(getattr(main, "__file__", None) or "__main__").stem
+
+
+def _imported(module: str, name: str) -> Any:
+    """Returns a class of an imported module, or None. The lookup is static, because a module's `__getattr__` might import something."""
+    found: object = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr_static(found, part, None)
+    return found if issubclass(type(found), type) else None
