@@ -16,12 +16,11 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Generic, ParamSpec, TypeVar
 
-from msgpack import packb, unpackb
-
 from quorate.backoff import Backoff
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.transactions.actions.functions import Function, as_function
+from quorate.transactions.actions.values import pack_value, unpack_value
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.errors import RolledBack
@@ -71,12 +70,6 @@ def _with_branch_key(branch: BranchId) -> Iterator[None]:
         yield
     finally:
         _branch.reset(token)
-
-
-def unpack_arguments(arguments: bytes) -> tuple[list[object], dict[str, object]]:
-    """Decodes the positional and keyword arguments that the log stores for a call."""
-    args, kwargs = unpackb(arguments, strict_map_key=False)
-    return args, kwargs
 
 
 class Action(ABC, Generic[P, T]):
@@ -133,7 +126,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
         return handler
 
     async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
-        args, kwargs = unpack_arguments(arguments)
+        args, kwargs = unpack_value(arguments)
         try:
             return await self._finish(branch, args, kwargs, commit=commit)
         except TimeoutError as error:
@@ -167,13 +160,10 @@ class CompensableAction(Action[P, T], BranchFinisher):
     def _packed(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         check_size((args, kwargs), f"the argument list of {self.name}")
         try:
-            packed: bytes = packb((args, kwargs))
-            unpack_arguments(packed)
-        except (TypeError, ValueError, OverflowError) as error:
-            raise BadRequest(
-                f"the arguments of {self.name} are stored in the log, so they must be numbers, strings, bytes, booleans, None, "
-                f"lists or dicts: {error}"
-            ) from None
+            packed = pack_value([list(args), dict(kwargs)])
+        except BadRequest as error:
+            raise BadRequest(f"the arguments of {self.name} are stored in the log, but {error.message}") from None
+        check_size(packed, f"the argument list of {self.name}")
         return packed
 
 

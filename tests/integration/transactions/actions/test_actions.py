@@ -3,8 +3,10 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from decimal import Decimal
 from pathlib import Path
 from random import Random
+from uuid import UUID
 
 import pytest
 
@@ -21,7 +23,8 @@ def declared(tx: Coordinator, book: Callable[..., object], give_back: Callable[.
     return action
 
 
-async def test_arguments_come_back_as_they_were(tmp_path: Path) -> None:
+@pytest.mark.parametrize("seats", [{12: "A", None: [1.5, b"x"]}, {(1, 2): 2**70, UUID(int=7): Decimal("9.90")}], ids=["plain", "typed"])
+async def test_arguments_come_back_as_they_were(tmp_path: Path, seats: dict[object, object]) -> None:
     given_back: list[object] = []
     tx = Coordinator(data=tmp_path)
 
@@ -34,13 +37,14 @@ async def test_arguments_come_back_as_they_were(tmp_path: Path) -> None:
     async with tx:
         with pytest.raises(LookupError):
             async with tx.begin():
-                await action({12: "A", None: [1.5, b"x"]})
+                await action(passed := dict(seats))
+                passed.clear()
                 raise LookupError
 
-    assert [{12: "A", None: [1.5, b"x"]}] == given_back
+    assert [seats] == given_back
 
 
-@pytest.mark.parametrize("argument", [object(), {(1, 2): 3}, 2**70, "\ud800"], ids=["object", "tuple as a key", "large", "surrogate"])
+@pytest.mark.parametrize("argument", [object(), {(1, 2): object()}, "\ud800"], ids=["object", "nested object", "surrogate"])
 async def test_arguments_that_the_log_cannot_give_back_are_refused_before_anything_is_done(tmp_path: Path, argument: object) -> None:
     calls: list[object] = []
     tx = Coordinator(data=tmp_path)
