@@ -9,6 +9,7 @@ from .client.keys import Keys as Keys
 from .client.transaction import Transaction as Transaction
 from .errors import (
     Closed as Closed,
+    DuplicateTransaction as DuplicateTransaction,
     InDoubt as InDoubt,
     Mixed as Mixed,
     NotJoined as NotJoined,

@@ -1,17 +1,34 @@
 """An administrative client for the coordinator. It lists unfinished transactions, retries branches and resolves heuristic outcomes."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.commands import Begin, Decision, GetOutcome, ListLocks, ListLocksResult, Resolve
+from quorate.transactions.commands import (
+    Begin,
+    Decision,
+    FindLabel,
+    GetLabels,
+    GetOutcome,
+    Labels,
+    ListLocks,
+    ListLocksResult,
+    ListUnfinished,
+    Resolve,
+)
 from quorate.transactions.encoding import Done, ResultTag
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog
+from quorate.transactions.owners import plain_name
 from quorate.transactions.records import describe_row
 from quorate.transactions.status_report import StatusReport
+from quorate.transactions.verdicts import wait_for_verdict
 
 LOCKS_SHOWN_MAX = 1_000
+UNDO_WAIT_S = 2.0
+"""How long a request for a rollback waits for the rollback to complete. After this time, the outcome is reported as "rolling back"."""
+PAGE_COUNT = 100
+"""The number of transactions that one query reads. It is small, because the records include the arguments of actions."""
 
 
 def _describe_rows(count: int, keys: Sequence[bytes]) -> str:
@@ -24,17 +41,17 @@ class OutcomeLookup(NamedTuple):
 
     tag: ResultTag
     """The result of looking up the transaction in the log. It is `OK` if the transaction is unfinished, `CLOSED` if it has ended, `UNKNOWN`
-    if it never committed, or `FORGOTTEN` if its outcome is no longer retained.
+    if there is no record, or `FORGOTTEN` if its outcome is no longer retained.
     """
     outcome: Outcome
-    """The outcome, which is presumed to be ROLLED_BACK if the log has no record of the transaction."""
+    """The outcome, which is UNKNOWN if the log has no record of the transaction. Otherwise it is the decision."""
     reason: str = ""
 
 
 class Administration(CoordinatorLog):
     """Extends the coordinator's client with administrative operations."""
 
-    async def begin_without_caller(self, *, lasts: float) -> str:
+    async def begin_without_caller(self, *, lasts: float, label: str = "", idempotency_key: str = "") -> str:
         """Begins a transaction that no process owns, and returns its gid.
 
         Such a transaction is not rolled back when a process dies, but it is rolled back when its timeout (`lasts`, in seconds) expires. The
@@ -42,17 +59,46 @@ class Administration(CoordinatorLog):
         """
         if not self.id:
             await self.open()
-        gid = self.new_gid()
-        await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_TIMEOUT_S)
+        opening, gid = await self.opening(label or idempotency_key, idempotency_key), self.new_gid()
+        await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_TIMEOUT_S, opening)
         return gid
 
     async def status(self, *, gid: str = "", limit: int, timeout: float = CALL_TIMEOUT_S) -> StatusReport:
         """Returns the leader's report on one transaction, or on the most urgent transactions if `gid` is empty."""
         reply = await self._client.call("transactions_unfinished", gid, limit, timeout=timeout, repeatable=True)
         try:
-            return StatusReport.from_row(reply)
+            report = StatusReport.from_row(reply)
         except (TypeError, ValueError) as error:
             raise BadRequest(f"invalid response from the coordinator: {error}") from None
+        gids = [gid] if gid else [each.transaction.gid for each in report.shown]
+        return report._replace(labels=await self._labels(GetLabels(gids), timeout)) if gids else report
+
+    async def with_label(self, label: str, *, limit: int, timeout: float = CALL_TIMEOUT_S) -> dict[str, Outcome]:
+        """Returns the outcomes of the newest transactions that have the label, by gid."""
+        return {gid: await self.current_outcome(gid, timeout=timeout) for gid in await self._labels(FindLabel(label, limit), timeout)}
+
+    async def with_action(self, name: str, *, limit: int, timeout: float = CALL_TIMEOUT_S) -> dict[str, Outcome]:
+        """Searches all unfinished transactions for those that may still need a handler of the action, and returns their outcomes by gid."""
+        gids: list[str] = []
+        after = ""
+        while len(gids) < limit and (page := (await self._ask(ListUnfinished(after, PAGE_COUNT), timeout)).transactions):
+            gids += [each.gid for each in page if any(plain_name(branch.action) == name for branch in each.open_branches)]
+            after = page[-1].gid
+        return {gid: await self.current_outcome(gid, timeout=timeout) for gid in gids[:limit]}
+
+    async def _labels(self, query: GetLabels | FindLabel, timeout: float) -> Mapping[str, str]:
+        result = await self._ask(query, timeout)
+        return result.labels if isinstance(result, Labels) else {}
+
+    async def current_outcome(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
+        """Returns the outcome of a transaction according to the log, taking the state of its branches into account."""
+        return await self.outcome_after(gid, (await self.known(gid, timeout=timeout)).outcome, wait_s=0)
+
+    async def outcome_after(self, gid: str, decision: Outcome, *, wait_s: float) -> Outcome:
+        """Returns the outcome that a decision has led to. It waits up to `wait_s` seconds for a rollback to complete."""
+        if decision not in (Outcome.COMMITTED, Outcome.ROLLED_BACK):
+            return decision
+        return (await wait_for_verdict(self, gid, decision, finished={}, wait_s=wait_s)).outcome
 
     async def locks(self, *, timeout: float = CALL_TIMEOUT_S) -> dict[tuple[str, str], str]:
         """Returns a description of the rows that each AT branch has locked, keyed by (gid, branch).
@@ -67,9 +113,7 @@ class Administration(CoordinatorLog):
         result = await self._ask(GetOutcome(gid), timeout)
         if isinstance(result, Decision):
             return OutcomeLookup(ResultTag(result.tag), OUTCOMES[result.state], result.reason)
-        return OutcomeLookup(
-            ResultTag(result.tag), Outcome.ROLLED_BACK, "the coordinator has no record of the transaction, so it was never committed"
-        )
+        return OutcomeLookup(ResultTag(result.tag), Outcome.UNKNOWN, "the coordinator has no record of the transaction")
 
     async def retry(self, *, gid: str = "", database: str = "", timeout: float = CALL_TIMEOUT_S) -> int:
         """Retries open branches immediately, and returns the number of branches that were retried."""

@@ -1,6 +1,6 @@
 """The commands and queries of the coordinator, and their results. coordinator/decisions.py applies the commands."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple, Self
 
@@ -22,6 +22,8 @@ class Command(IntEnum):
     LOCK = 9
     BATCH = 10
     """The array [BATCH, commands]. Its commands are applied in order, and its result is [OK, results]. See batches.py."""
+    START = 11
+    STORE_RESULT = 12
 
 
 BATCH_PREFIX = bytes((0x92, Command.BATCH))
@@ -38,6 +40,8 @@ class Query(IntEnum):
     LIST = 3
     TAKEN = 4
     LOCKS = 5
+    LABELS = 6
+    FIND_LABEL = 7
 
 
 # Rows
@@ -68,6 +72,10 @@ class Expiry(NamedTuple):
 
     gid: str
     worker: str = ""
+
+
+OVERDUE = "*"
+"""The `Expiry.worker` of a transaction whose timeout has passed on the leader's monotonic clock, although the wall clock disagrees."""
 
 
 class LockedRows(NamedTuple):
@@ -120,6 +128,10 @@ class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
     """
 
 
+RESOLVED = "an operator has resolved one of its branches"
+"""The `AlreadyDecided.reason` of a transaction that has ended with an operator's help."""
+
+
 class LockConflict(Record, tag=ResultTag.TAKEN):
     """The result of a request for a row that another transaction has locked. That transaction has changed the row or is undoing
     its change.
@@ -135,6 +147,20 @@ class LockConflict(Record, tag=ResultTag.TAKEN):
     def from_row(cls, row: list[Any]) -> Self:
         _, gid, state, since_ms, key = row
         return cls(gid, STATES_BY_NUMBER[state], since_ms, key)
+
+
+class KeyTaken(Record, tag=ResultTag.DUPLICATE):
+    """The result of `Start` if another transaction has the idempotency key. Nothing was changed."""
+
+    gid: str
+    state: int
+    """The `State` of that transaction. If it is ROLLED_BACK, the rollback is still in progress."""
+
+
+class Labels(Record, tag=ResultTag.OK):
+    """The result of `GetLabels` and `FindLabel`, which holds the label of each transaction that was found, by gid."""
+
+    labels: Mapping[str, str]
 
 
 class ShowResult(Record, tag=ResultTag.OK):
@@ -244,7 +270,7 @@ class Finish(Request[Done], tag=Command.FINISH):
 
 
 class Expire(Request[Done], tag=Command.EXPIRE):
-    """Rolls back transactions that have timed out or been abandoned."""
+    """Rolls back transactions that have timed out or been abandoned, and evicts old idempotency keys."""
 
     transactions: Sequence[Item[Expiry]]
 
@@ -257,10 +283,32 @@ class Resolve(Request[Done | Ended | Unknown], tag=Command.RESOLVE):
     note: str
 
 
-AnyCommand = Identify | Begin | Register | Lock | Decide | Commit | Finish | Expire | Resolve
+class Start(Request[KeyTaken | Forgotten], tag=Command.START):
+    """Carries a `Begin`, `Lock`, `Commit` or `Decide` that may be the first entry of its transaction, and returns that command's result.
+
+    The command is not carried out if the transaction might have ended and been forgotten, or if its idempotency key is taken.
+    """
+
+    recorded_count: int
+    """A value that `Outcomes.recorded_count` had before any node could have heard of the transaction."""
+    label: str
+    idempotency_key: str
+    command: Sequence[object]
 
 
-# Queries. A node whose release predates row locks rejects `FindLockConflict` and `ListLocks`.
+class StoreResult(Request[Done], tag=Command.STORE_RESULT):
+    """Stores the result of an action's function in its branch, unless the branch has been finished."""
+
+    gid: str
+    branch: str
+    value: bytes
+
+
+FirstCommand = Begin | Lock | Commit | Decide
+AnyCommand = Identify | FirstCommand | Register | Finish | Expire | Resolve | Start | StoreResult
+
+
+# Queries. Those that can have the result `Rejected` are unknown to the nodes of some older releases.
 
 
 class GetOutcome(Request[Decision | Ended | Unknown], tag=Query.OUTCOME):
@@ -296,4 +344,17 @@ class ListLocks(Request[ListLocksResult | Rejected], tag=Query.LOCKS):
     limit: int
 
 
-AnyQuery = GetOutcome | Show | ListUnfinished | FindLockConflict | ListLocks
+class GetLabels(Request[Labels | Rejected], tag=Query.LABELS):
+    """Reads the labels of transactions."""
+
+    gids: Sequence[str]
+
+
+class FindLabel(Request[Labels | Rejected], tag=Query.FIND_LABEL):
+    """Finds the newest transactions with a label, including those that have ended."""
+
+    label: str
+    limit: int
+
+
+AnyQuery = GetOutcome | Show | ListUnfinished | FindLockConflict | ListLocks | GetLabels | FindLabel

@@ -81,6 +81,7 @@ class ResultTag(IntEnum):
     FORGOTTEN = 3
     REFUSED = 4
     TAKEN = 5
+    DUPLICATE = 6
 
 
 class Done(Record, tag=ResultTag.OK):
@@ -88,14 +89,14 @@ class Done(Record, tag=ResultTag.OK):
 
 
 class Unknown(Record, tag=ResultTag.UNKNOWN):
-    """The result for a transaction or topic that does not exist.
+    """The result for a transaction or topic of which there is no record.
 
-    In response to a request for a decision, this result means that the transaction is rolled back.
+    In response to a request for a decision, this result means that a rollback has now been recorded.
     """
 
 
 class Forgotten(Record, tag=ResultTag.FORGOTTEN):
-    """The result for a transaction that is so old that its outcome is no longer retained."""
+    """The result for a transaction whose outcome might have been evicted."""
 
 
 class Rejected(Record, tag=ResultTag.REFUSED):

@@ -23,6 +23,10 @@ class Outcome(Enum):
     """A participant did not follow the decision, or that participant's outcome cannot be determined. `quorate transactions show` identifies
     the participant.
     """
+    UNKNOWN = "unknown"
+    """No record of the transaction was found. It may still be running, it may have committed or rolled back without an entry in the
+    coordinator's log, or it may never have existed.
+    """
 
 
 class RolledBack(Refused):
@@ -42,6 +46,20 @@ class RollingBack(RolledBack):
     def gid(self) -> str:
         """The id of the transaction."""
         return str(self.details.get("gid", ""))
+
+
+class DuplicateTransaction(Refused):
+    """Another transaction has the same idempotency key, so the block did not run."""
+
+    @property
+    def gid(self) -> str:
+        """The id of the other transaction."""
+        return str(self.details.get("gid", ""))
+
+    @property
+    def outcome(self) -> Outcome:
+        """`COMMITTED`, or else `UNDECIDED` or `ROLLING_BACK` if the other transaction did not end within this one's timeout."""
+        return Outcome(self.details.get("outcome", Outcome.UNKNOWN.value))
 
 
 class Closed(Refused):

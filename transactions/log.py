@@ -1,13 +1,14 @@
 """The client of the coordinator's log, with one method for each command. Commands are idempotent and are retried until they time out."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from secrets import token_hex
-from typing import Any
+from typing import Any, NamedTuple
 
-from msgpack import unpackb
+from msgpack import packb, unpackb
 
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
@@ -27,6 +28,7 @@ from quorate.transactions.commands import (
     Finish,
     GetOutcome,
     Identify,
+    KeyTaken,
     Lock,
     LockConflict,
     Locked,
@@ -36,10 +38,24 @@ from quorate.transactions.commands import (
     Report,
     Show,
     ShowResult,
+    Start,
+    StoreResult,
 )
-from quorate.transactions.encoding import Forgotten, R, Request, Unknown
-from quorate.transactions.errors import Closed, Outcome
-from quorate.transactions.records import GID_LENGTH, GROUP, Branch, BranchState, State, TransactionRecord, is_gid, pack, registration
+from quorate.transactions.encoding import Forgotten, R, Request, ResultTag, Unknown
+from quorate.transactions.errors import Closed, DuplicateTransaction, Outcome
+from quorate.transactions.owners import Claims
+from quorate.transactions.records import (
+    GID_LENGTH,
+    GROUP,
+    LABEL_LENGTH_MAX,
+    Branch,
+    BranchState,
+    State,
+    TransactionRecord,
+    is_gid,
+    pack,
+    registration,
+)
 from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
 
@@ -63,9 +79,21 @@ With 16 transactions in flight, waiting longer does not reduce the number of rep
 """
 WAIT_S_MAX = 0.02
 """The maximum time that a batch waits for more commands. It is short, because rows stay locked in the meantime."""
+STALE_AFTER_S = 5.0
+"""The age at which the response to a heartbeat is too old for a new transaction, for example after this process has been paused."""
+OWN_OUTCOMES_MAX = 10_000
+"""The maximum number of outcomes that this process remembers because the log might lack them. This many take about 2 MB."""
 
 _DONE = bytes((Status.DONE,))
 OUTCOMES = {State.ACTIVE: Outcome.UNDECIDED, State.COMMITTED: Outcome.COMMITTED, State.ROLLED_BACK: Outcome.ROLLED_BACK}
+
+
+class Opening(NamedTuple):
+    """What the first log entry of a transaction carries besides its command. See `Start`."""
+
+    recorded_count: int
+    label: str
+    idempotency_key: str
 
 
 class GroupCommit:
@@ -126,6 +154,11 @@ class CoordinatorLog(TaskOwner):
         self._batches = Batches(self._send, self)
         self._ahead_ms = 0
         """The offset of the coordinator's clock from the clock of this process's event loop."""
+        self._recorded_count: int | None = None
+        """The count for `Start` from the last heartbeat, or None if the cluster does not accept that command yet."""
+        self._stale_at = 0.0
+        self.own_outcomes: OrderedDict[str, Outcome | Callable[[], Awaitable[Outcome]]] = OrderedDict()
+        """The outcomes of this process's recent transactions. For one that is in doubt, the value is a function that settles it."""
         self._reports: dict[tuple[str, str], PlainReport] = {}
         """The queued reports, by gid and branch."""
         self._reports_in_flight: dict[tuple[str, str], PlainReport] = {}
@@ -144,19 +177,46 @@ class CoordinatorLog(TaskOwner):
         """Returns the current time on the coordinator's clock."""
         return int(asyncio.get_running_loop().time() * 1000) + self._ahead_ms
 
-    async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float) -> None:
+    async def opening(self, label: str, idempotency_key: str) -> Opening | None:
+        """Returns the `Opening` of a transaction that no node has heard of yet, or None if the cluster's upgrade is unfinished."""
+        if asyncio.get_running_loop().time() >= self._stale_at:
+            await self.alive()
+        if self._recorded_count is None and idempotency_key:
+            raise unfinished_upgrade("an idempotency key")
+        return None if self._recorded_count is None else Opening(self._recorded_count, label, idempotency_key)
+
+    @property
+    def is_upgraded(self) -> bool:
+        """True if the cluster accepts this release's commands, according to the last heartbeat."""
+        return self._recorded_count is not None
+
+    def remember(self, gid: str, outcome: Outcome | Callable[[], Awaitable[Outcome]]) -> None:
+        """Stores an entry of `own_outcomes`."""
+        self.own_outcomes[gid] = outcome
+        if len(self.own_outcomes) > OWN_OUTCOMES_MAX:
+            self.own_outcomes.popitem(last=False)
+
+    async def begin(self, gid: str, branches: Sequence[Branch], *, phases: int, lasts: float, opening: Opening | None = None) -> None:
         """Begins a transaction with a timeout in seconds (`lasts`). The transaction is rolled back if it is still undecided when the
-        timeout expires.
+        timeout expires. Raises DuplicateTransaction if the idempotency key is taken.
         """
         await self.group_commit.wait()
-        await self._register(Begin(gid, self.worker, _duration_ms(lasts), phases, list(map(registration, branches))), lasts)
+        await self._register(Begin(gid, self.worker, _duration_ms(lasts), phases, list(map(registration, branches))), lasts, opening)
 
     async def register(self, gid: str, branches: Sequence[Branch], *, timeout: float) -> None:
         """Registers branches. Raises Closed if the transaction has been decided."""
         await self._register(Register(gid, list(map(registration, branches))), timeout)
 
     async def lock(
-        self, gid: str, branch: Branch, keys: Sequence[bytes], *, lasts: float | None, phases: int, timeout: float
+        self,
+        gid: str,
+        branch: Branch,
+        keys: Sequence[bytes],
+        *,
+        lasts: float | None,
+        phases: int,
+        timeout: float,
+        opening: Opening | None = None,
     ) -> "int | LockConflict":
         """Registers a branch and acquires global locks on the rows that it has changed.
 
@@ -165,7 +225,7 @@ class CoordinatorLog(TaskOwner):
         """
         await self.group_commit.wait()
         lasts_ms = _duration_ms(lasts) if lasts is not None else 0
-        result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), list(keys)), timeout)
+        result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), list(keys)), timeout, opening)
         if isinstance(result, Locked):
             return result.branch_index
         if isinstance(result, LockConflict):
@@ -184,37 +244,42 @@ class CoordinatorLog(TaskOwner):
             await self._client.call("transactions_settled", gid, int(timeout * 1000), timeout=timeout + CALL_TIMEOUT_S, repeatable=True)
 
     async def decide(
-        self, gid: str, *, commit: bool, ready: Iterable[str] = (), refused: Iterable[str] = (), reason: str = "", timeout: float
+        self,
+        gid: str,
+        *,
+        commit: bool,
+        ready: Iterable[str] = (),
+        refused: Iterable[str] = (),
+        reason: str = "",
+        timeout: float,
+        opening: Opening | None = None,
     ) -> tuple[Outcome, str]:
         """Requests a decision, and returns the actual decision and its reason.
 
         `ready` lists the branches that voted yes, and `refused` lists those that had no effect.
         """
         self.group_commit.end()
-        return _decision(await self._write(Decide(gid, commit, list(ready), list(refused), reason[:1_000]), timeout))
+        return _decision(await self._write(Decide(gid, commit, list(ready), list(refused), reason[:1_000]), timeout, opening))
 
-    async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float) -> tuple[Outcome, str]:
+    async def commit(self, gid: str, branches: Iterable[Branch], *, timeout: float, opening: Opening | None = None) -> tuple[Outcome, str]:
         """Begins and commits a transaction in one entry, unless it has already been rolled back. See `Commit`."""
-        return _decision(await self._write(Commit(gid, self.worker, list(map(registration, branches))), timeout))
+        return _decision(await self._write(Commit(gid, self.worker, list(map(registration, branches))), timeout, opening))
 
-    async def outcome(self, gid: str, *, timeout: float) -> tuple[Outcome, bool]:
-        """Returns a pair: the transaction's outcome, and whether the log has a record of the transaction.
+    async def store_result(self, gid: str, branch: str, value: bytes, *, timeout: float) -> None:
+        await self._write(StoreResult(gid, branch, value), timeout)
 
-        A transaction without a record was never committed, so it is reported as rolled back.
-        """
+    async def outcome(self, gid: str, *, timeout: float) -> Decision | Forgotten | Unknown:
+        """Returns the state of a transaction according to the log."""
         if not is_gid(gid):
             raise BadRequest(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
-        match await self._ask(GetOutcome(gid), timeout):
-            case Decision() as decision:
-                return OUTCOMES[decision.state], True
-            case Unknown():
-                return Outcome.ROLLED_BACK, False
-            case Forgotten():
-                raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
+        return await self._ask(GetOutcome(gid), timeout)
+
+    async def look_up(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> ShowResult | Ended | Unknown:
+        return await self._ask(Show(gid), timeout)
 
     async def show(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> TransactionRecord | None:
         """Returns an unfinished transaction, or None if it has ended or never existed."""
-        result = await self._ask(Show(gid), timeout)
+        result = await self.look_up(gid, timeout=timeout)
         return result.transaction if isinstance(result, ShowResult) else None
 
     def finished(self, gid: str, branch: str, state: BranchState, note: str = "") -> None:
@@ -262,8 +327,35 @@ class CoordinatorLog(TaskOwner):
         )
 
     async def alive(self) -> bool:
-        """Sends a heartbeat to the leader. Returns False if this process must subscribe again."""
-        return bool(await self._client.call("transactions_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True))
+        """Sends a heartbeat to the leader, and learns its time. Returns False if this process must subscribe again."""
+        loop = asyncio.get_running_loop()
+        match await self._call_if_supported("transactions_heartbeat", self.worker):
+            case [is_registered, int(now_ms), int() | None as recorded_count, *_]:
+                self._ahead_ms, self._recorded_count = now_ms - int(loop.time() * 1000), recorded_count
+            case _:
+                self._recorded_count = None
+                is_registered = await self._client.call("transactions_alive", self.worker, timeout=CALL_TIMEOUT_S, repeatable=True)
+        self._stale_at = loop.time() + STALE_AFTER_S
+        return bool(is_registered)
+
+    async def claim(self, claims: Claims, *, checks: bool, timeout: float = CALL_TIMEOUT_S) -> Claims:
+        """Replaces this process's claims. With `checks`, returns the colliding claims of another process instead, if there are any."""
+        collisions = await self._call_if_supported("transactions_claim", self.worker, packb(claims), checks, timeout=timeout)
+        return collisions if isinstance(collisions, dict) else {}
+
+    async def cleanup_horizon_ms(self) -> int:
+        """Returns the time before which the records of transactions are no longer in use, or 0 if no such time is known yet."""
+        horizon_ms = await self._call_if_supported("transactions_horizon")
+        return horizon_ms if isinstance(horizon_ms, int) else 0
+
+    async def _call_if_supported(self, method: str, *params: object, timeout: float = CALL_TIMEOUT_S) -> object:
+        """Calls an idempotent method of the leader. Returns None if the leader runs an older release that lacks the method."""
+        try:
+            return await self._client.call(method, *params, timeout=timeout, repeatable=True)
+        except BadRequest as error:
+            if repr(method) not in error.message:  # Those releases have no error code for an unknown method, but they quote its name.
+                raise
+            return None
 
     async def failed(self, gid: str, branch: str, error: str) -> None:
         """Reports why a branch could not be finished, so that operators can see the error."""
@@ -272,19 +364,21 @@ class CoordinatorLog(TaskOwner):
 
     # Requests
 
-    async def _register(self, command: Begin | Register, timeout: float) -> None:
-        if not isinstance(result := await self._write(command, timeout), Registered):
+    async def _register(self, command: Begin | Register, timeout: float, opening: Opening | None = None) -> None:
+        if not isinstance(result := await self._write(command, timeout, opening), Registered):
             raise _closed(command.gid, result)
 
-    async def _write(self, command: Request[R], timeout: float) -> R:
+    async def _write(self, command: Request[R], timeout: float, opening: Opening | None = None) -> R:
         """Replicates a command and returns its result. Raises BadRequest if the coordinator rejects it."""
         if timeout > TIMEOUT_S_MAX:  # A transaction may last longer than a request.
             timeout = TIMEOUT_S_MAX
-        packed, loop = pack(command.row), asyncio.get_running_loop()
+        packed, loop = pack(command.row if opening is None else (Start.tag, *opening, command.row)), asyncio.get_running_loop()
         until = loop.time() + timeout
         row = await self._batches.add(packed, timeout)
         if row is None:
             row = await self._send(packed, max(0.001, until - loop.time()))
+        if opening is not None and row[0] == ResultTag.DUPLICATE:
+            raise _duplicate(opening.idempotency_key, KeyTaken.from_row(row))
         return command.result(row)
 
     async def _send(self, command: bytes, timeout: float) -> list[Any]:
@@ -298,10 +392,27 @@ class CoordinatorLog(TaskOwner):
         return query.result(unpackb(await self._client.query(pack(query.row), timeout=timeout)))
 
 
+def check_tag(text: str, argument: str) -> str:
+    """Returns a label or an idempotency key, or raises BadRequest if it is invalid."""
+    if not isinstance(text, str) or not 0 < len(text) <= LABEL_LENGTH_MAX or not text.isprintable():
+        raise BadRequest(f"{argument} must be a string of 1 to {LABEL_LENGTH_MAX} printable characters, got {text!r:.120}")
+    return text
+
+
+def unfinished_upgrade(feature: str) -> BadRequest:
+    return BadRequest(f"{feature} cannot be used until all nodes run this release and `quorate upgrade finish` has been run")
+
+
+def _duplicate(key: str, taken: KeyTaken) -> DuplicateTransaction:
+    outcome = Outcome.ROLLING_BACK if taken.state == State.ROLLED_BACK else OUTCOMES[State(taken.state)]
+    message = f"the idempotency key {key.splitlines()[-1]!r} belongs to transaction {taken.gid}, which is {outcome.value}"
+    return DuplicateTransaction(message, gid=taken.gid, outcome=outcome.value)
+
+
 def _closed(gid: str, result: Ended | Unknown) -> Closed:
     if isinstance(result, AlreadyDecided):
         return Closed(f"transaction {gid} was already {OUTCOMES[result.state].value}{f': {result.reason}' if result.reason else ''}")
-    return Closed(f"transaction {gid} is unknown to the coordinator, so it counts as rolled back")
+    return Closed(f"transaction {gid} is unknown to the coordinator, so no work can be added to it")
 
 
 def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:
@@ -309,7 +420,7 @@ def _decision(result: Decision | Ended | Unknown) -> tuple[Outcome, str]:
         return OUTCOMES[result.state], result.reason
     if isinstance(result, Unknown):
         return Outcome.ROLLED_BACK, "the coordinator has no record of the transaction"
-    raise BadRequest("the transaction is too old; its outcome is no longer retained")
+    raise BadRequest("the coordinator has no record of the transaction; its outcome may no longer be retained")
 
 
 def _duration_ms(seconds: float) -> int:

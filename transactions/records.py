@@ -12,11 +12,15 @@ from typing import Any, NamedTuple
 
 from msgpack import Packer, packb, unpackb
 
+from quorate.transactions.owners import plain_name
+
 GROUP = "_transactions"
 """The group that holds the coordinator's log."""
 
 GID_LENGTH = 32
 """The number of hexadecimal digits in a gid: 12 for the start time in Unix milliseconds, followed by 20 random digits."""
+LABEL_LENGTH_MAX = 100
+"""The maximum length of a label and of an idempotency key, which every node keeps in memory after the transaction has ended."""
 KEY_LENGTH_MAX = 64
 """The maximum length of a locked row's key, in bytes. A longer primary key is replaced by its digest."""
 KEYS_MAX = 10_000
@@ -62,8 +66,8 @@ class BranchState(IntEnum):
 AS_DECIDED = {State.COMMITTED: BranchState.COMMITTED, State.ROLLED_BACK: BranchState.ROLLED_BACK}
 
 
-_OPEN = BranchState.OPEN
-"""An alias of `BranchState.OPEN` that avoids the enum lookup on a path that every node runs for every transaction."""
+_OPEN, _RESOLVED = BranchState.OPEN, BranchState.RESOLVED
+"""Aliases that avoid the enum lookup on a path that every node runs for every transaction."""
 _ENDED = {state: {done, BranchState.RESOLVED, BranchState.REFUSED} for state, done in AS_DECIDED.items()}
 _state_of = attrgetter("state")
 
@@ -91,13 +95,13 @@ class Branch(NamedTuple):
     id: str
     mode: int
     resource: str
-    """The name of the database or service."""
+    """The name of the database or service. In the modes XA and AT, the name is qualified with its owner; see owners.py."""
     action: str = ""
-    """The name of the function, for the modes ACTION and SERVICE."""
+    """The name of the function, for the modes ACTION and SERVICE. In the mode ACTION, the name is qualified."""
     arguments: bytes = b""
     """The function's arguments, encoded by the client."""
     details: bytes = b""
-    """The data that another process needs to finish the branch, encoded by the client."""
+    """The data that another process needs to finish the branch, encoded by the client. For an action, it is the function's result."""
     worker: str = ""
     """The id of the process that runs the branch."""
     trace: str = ""
@@ -105,6 +109,11 @@ class Branch(NamedTuple):
     state: BranchState = BranchState.OPEN
     note: str = ""
     """The reason for a heuristic outcome, or the operator's note on its resolution."""
+
+    @property
+    def resource_name(self) -> str:
+        """The name of the database or service, without its owner."""
+        return plain_name(self.resource)
 
     @property
     def undo_group(self) -> str | None:
@@ -158,6 +167,11 @@ class TransactionRecord(NamedTuple):
         return self.state != ACTIVE and _ENDED[self.state].issuperset(map(_state_of, self.branches))
 
     @property
+    def is_resolved(self) -> bool:
+        """True if an operator has resolved one of the branches."""
+        return _RESOLVED in map(_state_of, self.branches)
+
+    @property
     def awaits_others(self) -> bool:
         """True if the transaction has an open branch in a process other than the one that began it."""
         return bool([branch for branch in self.branches if branch.worker != self.worker and branch.state == _OPEN])
@@ -207,7 +221,7 @@ def is_gid(value: object) -> bool:
 def capability(branch: Branch) -> str:
     """Returns the capability that a process needs in order to finish the branch.
 
-    The capability names a database, action or service that the process must have declared, for example "database:bank".
+    The capability names a database, action or service that the process must have declared, for example "action:book@orders+cancel".
     """
     match branch.mode:
         case Mode.XA | Mode.AT:

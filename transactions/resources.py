@@ -14,6 +14,7 @@ from hashlib import blake2b
 from typing import Any, NamedTuple, TypeVar
 
 from quorate.errors import BadRequest
+from quorate.transactions.records import Mode
 
 T = TypeVar("T")
 
@@ -108,6 +109,8 @@ class ResourceManager(ABC):
     """A database or any other resource that can prepare, commit and roll back."""
 
     name: str
+    identity = ""
+    """What distinguishes a database from others with the same name. It is set by `open`, and is empty for the cluster's own groups."""
     asks_for_decisions = False
     """True if the resource itself queries the coordinator for the outcome of abandoned branches.
 
@@ -153,17 +156,43 @@ class ResourceManager(ABC):
     async def close(self) -> None: ...
 
 
-class DecidingResource(ResourceManager):
+class DatabaseResource(ResourceManager):
+    """A database outside the cluster, which stores its own `identity` and the records of its branches."""
+
+    may_fail_over = False
+    """True if the database must be scanned for branches that a replica has brought back. See client/recovery.py."""
+
+    @abstractmethod
+    async def read_identity(self) -> str:
+        """Returns the identity of the database that the connections reach now."""
+
+    @abstractmethod
+    async def unfinished(self, coordinator: str) -> dict[BranchId, Mode]:
+        """Returns the coordinator's branches that have completed only their first phase in this database."""
+
+    @abstractmethod
+    async def finish_again(self, branch: BranchId, mode: Mode, *, commit: bool) -> str:
+        """Repeats the second phase of an `unfinished` branch. Returns a description of any changes that could not be undone."""
+
+    @abstractmethod
+    async def remove_old(self, horizon_ms: int) -> bool:
+        """Deletes some of the records that had expired by a Unix time. Returns True if more might remain."""
+
+
+class DecidingResource(DatabaseResource):
     """A database whose local commit can decide a transaction."""
 
     settles = False
     """True if this process responds to the broker's status checks, which ask whether a transaction in this database has committed."""
-    identity = ""
-    """The database's identity in the form "name:unique id". It is set by `open`.
 
-    The unique id distinguishes databases with the same name, such as SQLite files on two machines, so that a status check reaches the right
-    database.
-    """
+    @property
+    def deciders(self) -> tuple[str, ...]:
+        """The names by which held messages refer to this database. New messages use the first."""
+        return (f"{self.name}:{self.identity}",)
+
+    @abstractmethod
+    async def recorded_commit(self, branch: BranchId) -> bool | None:
+        """Returns True if the branch has committed, False if `settle` has prevented that, and None if there is no record."""
 
     @abstractmethod
     async def settle(self, branch: BranchId) -> bool:

@@ -3,9 +3,11 @@
 For each transaction, it shows the participants that are pending, how long they have been pending, and their last errors.
 """
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from quorate.transactions.records import Branch, BranchState, State, TransactionRecord, capability
+from quorate.transactions.owners import handlers_of, owner_of, plain_name, qualified
+from quorate.transactions.records import Branch, BranchState, Mode, State, TransactionRecord, capability
 from quorate.transactions.resources import TOPICS
 
 STATES = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled back"}
@@ -28,7 +30,7 @@ class PendingBranch(NamedTuple):
     branch.
     """
     error: str
-    """The error of the last attempt, or the reason for the heuristic outcome."""
+    """The error of the last attempt, the reason for the heuristic outcome, or a description of the process that is missing."""
 
     @property
     def reason(self) -> str:
@@ -36,7 +38,7 @@ class PendingBranch(NamedTuple):
         if self.is_heuristic:
             return f"heuristic: {self.error or 'its outcome cannot be determined'}"
         if self.worker_count == 0:
-            return "no connected process can finish it"
+            return f"no connected process can finish it{f'; {self.error}' if self.error else ''}"
         return self.error or "being finished"
 
 
@@ -86,9 +88,16 @@ class StatusReport(NamedTuple):
     total: int
     """The total number of unfinished transactions."""
     shown: tuple[UnfinishedTransaction, ...]
+    labels: Mapping[str, str] = {}
+    """The labels of the transactions, by gid. They are not part of the leader's response, which older releases must be able to read."""
 
     def as_json(self) -> dict[str, Any]:
-        return {"now_ms": self.now_ms, "total": self.total, "transactions": [each.as_json() for each in self.shown]}
+        transactions = [each.as_json() | {"label": self.labels.get(each.transaction.gid)} for each in self.shown]
+        return {"now_ms": self.now_ms, "total": self.total, "transactions": transactions}
+
+    @property
+    def row(self) -> tuple[object, ...]:
+        return self.now_ms, self.total, self.shown
 
     @classmethod
     def from_row(cls, row: object) -> "StatusReport":
@@ -106,4 +115,14 @@ def participant(branch: Branch) -> str:
     """Describes the participant of a branch, such as "database bank", "keys of orders", "action book", "service stock" or "messages"."""
     if branch.resource == TOPICS:
         return "messages"
-    return capability(branch).replace("database:keys.", "keys of ").replace(":", " ", 1)
+    return plain_name(capability(branch)).replace("database:keys.", "keys of ").replace(":", " ", 1)
+
+
+def missing_process(branch: Branch) -> str:
+    """Describes what a process must have in order to finish the branch, beyond its name. Returns an empty string if nothing is needed."""
+    if branch.mode != Mode.ACTION:
+        return f"it needs the database with the identity {owner}" if (owner := owner_of(branch.resource)) else ""
+    if not (owner := owner_of(branch.action)):
+        return ""
+    handlers = " and ".join(f"a {kind} handler" for kind in handlers_of(branch.action))
+    return f"it needs the action {qualified(plain_name(branch.action), owner)}{f' with {handlers}' if handlers else ''}"

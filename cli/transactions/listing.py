@@ -25,7 +25,11 @@ def printable(text: str) -> str:
 
 def show_all(found: StatusReport) -> None:
     columns = [Column("TRANSACTION"), Column("DECIDED"), Column("SINCE", number=True), Column("WAITS FOR"), Column("WHY")]
-    output.table(columns, [_row(each, found.now_ms) for each in found.shown])
+    rows = [_row(each, found.now_ms) for each in found.shown]
+    if found.labels:
+        columns.insert(1, Column("LABEL"))
+        rows = [[gid, printable(found.labels.get(gid, "")), *cells] for gid, *cells in rows]
+    output.table(columns, rows)
 
 
 def _row(each: UnfinishedTransaction, now_ms: int) -> list[str]:
@@ -86,7 +90,7 @@ def locks_of(found: StatusReport, rows: Mapping[tuple[str, str], str]) -> list[L
     """
     locks = [
         Lock(
-            branch.resource,
+            branch.resource_name,
             branch.id,
             each.transaction.gid,
             STATES[each.transaction.state],

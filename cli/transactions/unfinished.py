@@ -30,6 +30,7 @@ Examples:
 
 - `quorate transactions`
 - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
+- `quorate transactions find --label "order 7"`
 """
 transactions_app = typer.Typer(invoke_without_command=True, help=HELP, rich_markup_mode="markdown")
 
@@ -69,7 +70,7 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
 
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
-    from quorate.cli.transactions.listing import show_one
+    from quorate.cli.transactions.listing import printable, show_one
     from quorate.transactions.encoding import ResultTag
 
     _check(gid)
@@ -79,18 +80,55 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
 
     known, found = _with_log(invocation, ask)
     is_known = bool(found.shown) or known.tag in (ResultTag.OK, ResultTag.CLOSED)
+    label = found.labels.get(gid)
+    if label and not invocation.json:
+        output.line(f"label: {printable(label)}")
     if invocation.json:
         document = found.shown[0].as_json() if found.shown else {"gid": gid, "state": known.outcome.value if is_known else None}
-        output.document(document | {"finished": not found.shown, "known": is_known})
+        output.document(document | {"finished": not found.shown, "known": is_known, "label": label})
     elif found.shown:
         show_one(found.shown[0], found.now_ms)
     elif is_known:
         output.line(f"{known.outcome.value}; all branches have finished")
-    elif known.tag == ResultTag.FORGOTTEN:
-        output.line("the transaction never existed, or its outcome is no longer retained")
     else:
-        output.line("no such transaction; it was never committed")
+        output.line("no record of this transaction; it never existed, did not need the coordinator, or ended too long ago")
     if not is_known:
+        raise ExitWith(Exit.NO)
+
+
+@transactions_app.command("find")
+@common_options()
+def find(
+    invocation: Invocation,
+    label: Annotated[
+        str | None, typer.Option("--label", metavar="TEXT", help="Find the transactions with this label, including those that have ended.")
+    ] = None,
+    action: Annotated[
+        str | None, typer.Option("--action", metavar="NAME", help="Find the transactions that may still need a handler of this action.")
+    ] = None,
+) -> None:
+    """Find transactions by their label, or by an action that they have called, and show their outcomes.
+
+    At most 100 transactions are listed. The exit code is 1 if there are none.
+
+    Examples:
+
+    - `quorate transactions find --label "order 7"`
+    - `quorate transactions find --action shop.reserve`
+    """
+    if label is not None and action is None:
+        found = _with_log(invocation, lambda log: log.with_label(label, limit=LIMIT, timeout=invocation.timeout))
+    elif action and label is None:
+        found = _with_log(invocation, lambda log: log.with_action(action, limit=LIMIT, timeout=invocation.timeout))
+    else:
+        raise UsageError("pass either --label or --action")
+    if invocation.json:
+        output.document([{"gid": gid, "outcome": outcome.value} for gid, outcome in found.items()])
+    elif found:
+        output.table([output.Column("TRANSACTION"), output.Column("OUTCOME")], [[gid, outcome.value] for gid, outcome in found.items()])
+    else:
+        output.line("no such transactions")
+    if not found:
         raise ExitWith(Exit.NO)
 
 
@@ -171,6 +209,7 @@ def rollback(
     """
     from quorate.cli.transactions.listing import printable
     from quorate.errors import Refused
+    from quorate.transactions.administration import UNDO_WAIT_S
     from quorate.transactions.encoding import ResultTag
     from quorate.transactions.errors import Outcome
 
@@ -180,14 +219,16 @@ def rollback(
         known = await log.known(gid, timeout=invocation.timeout)
         if known.tag in (ResultTag.UNKNOWN, ResultTag.FORGOTTEN):
             return False, known.outcome, known.reason
-        return True, *await log.decide(gid, commit=False, reason=reason, timeout=invocation.timeout)
+        decision, recorded_reason = await log.decide(gid, commit=False, reason=reason, timeout=invocation.timeout)
+        wait_s = min(UNDO_WAIT_S, invocation.timeout)
+        return True, decision if decision is Outcome.COMMITTED else await log.outcome_after(gid, decision, wait_s=wait_s), recorded_reason
 
     is_known, outcome, recorded_reason = _with_log(invocation, roll_back)
     if outcome is Outcome.COMMITTED:
         raise Refused(f"transaction {gid} has been committed and cannot be rolled back")
     invocation.report(
         {"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": recorded_reason},
-        f"rolled back{f': {printable(recorded_reason)}' if recorded_reason else ''}"
+        f"{outcome.value}{f': {printable(recorded_reason)}' if recorded_reason else ''}"
         if is_known
         else "no such transaction, or it ended long ago",
     )

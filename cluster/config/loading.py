@@ -22,11 +22,19 @@ from quorate.cluster.config.settings import ENVIRONMENT_PREFIX, ConfigError, Exp
 from quorate.cluster.security.tls.credentials import VARIABLES
 from quorate.inputs.values import folded, merged
 
-COMMAND_VARIABLES = ("QUORATE_ENDPOINTS", "QUORATE_LOCAL", "QUORATE_GROUP", "QUORATE_CONTROL", "QUORATE_FENCE", "QUORATE_TASK")
+COMMAND_VARIABLES = (
+    "QUORATE_ENDPOINTS",
+    "QUORATE_LOCAL",
+    "QUORATE_GROUP",
+    "QUORATE_CONTROL",
+    "QUORATE_FENCE",
+    "QUORATE_TASK",
+    "QUORATE_SERVICE",
+)
 """The QUORATE_* variables that are not node settings.
 
 Some of these variables select the cluster that the `quorate` command connects to. The command sets the others for a child program that it
-runs under a lock.
+runs under a lock. QUORATE_SERVICE names an application's service.
 """
 SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_\w+)?)=.*|\w+_PORT=\w+://.*")
 """Matches the variables that Kubernetes sets in every container for a service whose name begins with "quorate"."""

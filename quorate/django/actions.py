@@ -21,6 +21,7 @@ from quorate.django.project import atomic_block_error, is_in_transaction, lifeti
 from quorate.django.statements import insert_unless_present
 from quorate.errors import Refused, Uncertain
 from quorate.sync.transactions.actions import Action
+from quorate.sync.transactions.functions import PlainFunction
 from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.client.context import current
@@ -81,7 +82,6 @@ class _OrmAction(Action[P, T]):
     def __init__(self, function: Callable[P, T], alias: str) -> None:
         self._alias = alias
         super().__init__(lifetime, function, self._declare, _run_phase)
-        self.confirm(lambda *args, **kwargs: None)  # The confirm phase writes its barrier row even if the application has no handler.
 
     def _declare(self, function: Callable[..., Awaitable[T]]) -> TccAction[..., T]:
         coordinator = lifetime.coordinator
@@ -89,6 +89,7 @@ class _OrmAction(Action[P, T]):
         name = f"{database.name}.{check_name(name_of(function), 'action', 40)}"
         declared: TccAction[..., T] = TccAction(name, function, coordinator._current, database)
         declared.is_ordered = True  # A later action may refer to the rows of an earlier one.
+        declared.empty_handler = PlainFunction(lambda: None, role=f"the confirm phase of {name}", around=_run_phase)
         coordinator._participants.add_action(declared)
         return declared
 

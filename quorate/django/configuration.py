@@ -24,6 +24,7 @@ from quorate.errors import BadRequest
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.outbox.relay import RelaySettings
+from quorate.transactions.owners import check_service
 from quorate.transactions.resources import check_name
 
 VENDORS = ("postgresql", "mysql", "sqlite")
@@ -74,7 +75,9 @@ class Configuration:
     """A validated QUORATE setting. Creating it imports no publisher and opens no connection."""
 
     def __init__(self, setting: object) -> None:
-        top = _section(setting, "QUORATE", (*CLUSTER_KEYS, "DATABASES", "OUTBOX", "TEST"))
+        top = _section(setting, "QUORATE", (*CLUSTER_KEYS, "SERVICE", "DATABASES", "OUTBOX", "TEST"))
+        with _explaining('QUORATE["SERVICE"] is invalid', 'Use a name such as "shop"', BadRequest):
+            self.service = check_service(top.get("SERVICE")) or None
         self._connect = _connector(top, "QUORATE")
         test_connect = _connector(_section(top.get("TEST", {}), 'QUORATE["TEST"]', CLUSTER_KEYS), 'QUORATE["TEST"]')
         self.has_private_node = is_testing() and test_connect is None
@@ -114,7 +117,7 @@ class Configuration:
         if name is None:
             raise InvalidSetting(
                 f'QUORATE["DATABASES"]["{alias}"]["NAME"] is not set, but the database has actions',
-                f'Choose a name that no other database on the cluster has, as in "DATABASES": {{"{alias}": {{"NAME": "shop"}}}}',
+                f'Choose a name, as in "DATABASES": {{"{alias}": {{"NAME": "shop"}}}}',
             )
         return name
 

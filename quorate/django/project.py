@@ -5,7 +5,7 @@ on first use after a fork or a change of the configuration.
 """
 
 from collections.abc import Callable
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import Any, Literal, TypeVar
 
 from django.apps import apps
 from django.db import connections
@@ -18,14 +18,12 @@ from quorate.errors import BadRequest
 from quorate.forks import register_at_fork
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.client import Client
-from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.coordinator import Coordinator
 from quorate.sync.transactions.lifetime import Instance, Lifetime, State
 from quorate.sync.transactions.transaction import Transaction
 from quorate.transactions.api import coordinator_client
 from quorate.transactions.client.context import current
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 _made: list[object] = []
@@ -57,7 +55,9 @@ class _ProjectClient(Client):
 class _ProjectLifetime(Lifetime):
     def __init__(self) -> None:
         self._source = configuration_or_problem
-        super().__init__(lambda: coordinator_client.Coordinator(client._inner))
+        super().__init__(
+            lambda: coordinator_client.Coordinator(client._inner, service=getattr(configuration_or_problem(), "service", None))
+        )
         make = self._make
 
         def make_and_record() -> Instance:
@@ -88,17 +88,22 @@ class _ProjectLifetime(Lifetime):
 class _ProjectCoordinator(Coordinator):
     def __init__(self) -> None:
         self._lifetime = lifetime
+        self._around_steps = _call_with_writes
 
-    def action(self, function: Callable[P, T]) -> Action[P, T]:
-        return Action(lifetime, function, lambda plain: lifetime.coordinator.action(plain), _call_with_writes)
-
-    def begin(self, *, timeout: float = coordinator_client.TIMEOUT_S, phases: Literal[2, 3] = 2) -> Transaction:
+    def begin(
+        self,
+        *,
+        timeout: float = coordinator_client.TIMEOUT_S,
+        phases: Literal[2, 3] = 2,
+        label: str | None = None,
+        idempotency_key: str | None = None,
+    ) -> Transaction:
         outer = current.get()
         if outer is None or outer.is_closed:
             for connection in connections.all(initialized_only=True):
                 if is_in_transaction(connection) and not is_in_test_case(connection):
                     raise atomic_block_error("a global transaction cannot begin", connection)
-        return super().begin(timeout=timeout, phases=phases)
+        return super().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key)
 
 
 def _call_with_writes(function: Callable[..., T], /, *args: object, **kwargs: object) -> T:

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 
+from quorate.clock import unix_ms
 from quorate.django.configuration import Configuration, InvalidSetting, current_configuration
 from quorate.django.engines import adopt, engine_for, is_in_memory
 from quorate.django.messages import relays
@@ -16,11 +17,11 @@ from quorate.errors import QuorateError
 from quorate.primitives.decorators import ASYNC_KINDS, kind_of
 from quorate.sync.bridge.calls import Block
 from quorate.sync.transactions.outbox import for_relay
+from quorate.transactions.client.recovery import CLEANUP_INTERVAL_S
 from quorate.transactions.outbox.inbox import REMOVED_MAX, remove_old_deliveries
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.sql.database import CLEANUP_INTERVAL_S
 from quorate.transactions.tasks import cancel_all
 
 
@@ -81,10 +82,12 @@ async def _serving(
 
 
 async def _clean_inbox(own: Connections) -> None:
+    """Deletes old inbox rows. The cluster may be absent, so the horizon is the earlier of two readings of this process's clock."""
     while True:
-        removed_count = 0
+        before_ms = unix_ms()
+        await asyncio.sleep(CLEANUP_INTERVAL_S)
+        removed_count = REMOVED_MAX
         with suppress(QuorateError):  # The next cleanup finds any rows that cannot be deleted now.
-            async with own.control() as connection:
-                removed_count = await remove_old_deliveries(connection, own.dialect)
-        if removed_count < REMOVED_MAX:
-            await asyncio.sleep(CLEANUP_INTERVAL_S)
+            while removed_count >= REMOVED_MAX:
+                async with own.control() as connection:
+                    removed_count = await remove_old_deliveries(connection, own.dialect, min(before_ms, unix_ms()))

@@ -1,6 +1,7 @@
 """Actions: functions that run as branches of a global transaction.
 
-The log stores the name and the arguments of each call, so any process that has declared the action can confirm or compensate it.
+The log stores the name and the arguments of each call, so any process of the same service that has declared the action and its
+handlers can confirm or compensate it.
 
 - In a database with `mode="local"`, an action is a TCC action. Each phase runs in one local transaction and takes effect once, even if
   calls are duplicated or arrive late.
@@ -10,22 +11,26 @@ The log stores the name and the arguments of each call, so any process that has 
 """
 
 import asyncio
+import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Generic, ParamSpec, TypeVar
 
-from quorate.backoff import Backoff
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.transactions.actions.functions import Function, as_function
+from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_value, unpack_value
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.origins import origin_of
 from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.errors import RolledBack
-from quorate.transactions.records import BranchState
-from quorate.transactions.resources import BranchId, LocalResource, Operation
+from quorate.transactions.log import unfinished_upgrade
+from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name
+from quorate.transactions.records import Branch, BranchState
+from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,9 +38,8 @@ Handler = Callable[..., object]
 H = TypeVar("H", bound=Handler)
 OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
-ATTEMPTS_MAX = 5
-"""The maximum number of attempts to run a saga step whose outcome is unknown. After the last attempt, the transaction is rolled back."""
-BACKOFF_S = Backoff(0.2, 2.0)
+RESULT = "result"
+"""The name of the parameter in which a handler receives the result of the action's function."""
 HANDLER_TIMEOUT_S = 30.0
 """The timeout of a confirm or cancel handler. A handler that times out is retried later.
 
@@ -108,27 +112,89 @@ class CompensableAction(Action[P, T], BranchFinisher):
         self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
     ) -> None:
         super().__init__(name, function, current)
+        self.origin = origin_of(self._function.declared)
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
+        self._result_takers: set[Function[object]] = set()
+        """The handlers that have a `result` parameter."""
+        self._is_retired = False
 
     @property
-    def has_cancel(self) -> bool:
-        return self._cancel is not None
+    def handlers(self) -> tuple[str, ...]:
+        """The kinds of handlers that are declared.
+
+        :meta private:
+        """
+        return ("confirm",) * (self._confirm is not None) + ("cancel",) * (self._cancel is not None)
+
+    @property
+    def description(self) -> Mapping[str, str]:
+        """The respects in which another service's action of the same name would differ.
+
+        :meta private:
+        """
+        if self._cancel is None:
+            return {}
+        required = [name for name, parameter in _parameters(self._function).items() if parameter.default is parameter.empty]
+        return {"parameters": f"({', '.join(required)})", "cancel handler": self._cancel.name}
 
     def confirm(self, handler: H) -> H:
-        """Declares the confirm handler, which runs after the transaction has been committed. Use it as a decorator."""
+        """Declares the confirm handler, which runs after the transaction has been committed. Use it as a decorator.
+
+        The handler receives the arguments of the call. In an additional parameter named `result`, it also receives the action's result.
+        """
         self._confirm = self._handler("confirm", handler)
         return handler
 
     def cancel(self, handler: H) -> H:
-        """Declares the cancel handler, which compensates the action after a rollback. Use it as a decorator."""
+        """Declares the cancel handler, which compensates the action after a rollback. Use it as a decorator.
+
+        The handler receives the arguments of the call. In an additional parameter named `result`, it also receives the action's result, or
+        None if the call failed or its process died before the result was stored.
+        """
         self._cancel = self._handler("cancel", handler)
         return handler
 
-    async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
-        args, kwargs = unpack_value(arguments)
+    def renamed_from(self, name: str) -> None:
+        """Makes this action's handlers also finish the calls that an earlier release made under another name.
+
+        Args:
+            name: The previous name of the function. If the action has moved to another service or package, pass the name with its owner,
+                as `quorate transactions` shows it, for example "book@travel".
+
+        Raises:
+            BadRequest: If the name is invalid.
+        """
+        database, _, function = plain_name(name).rpartition(".")
+        check_name(function, "action", 40)
+        if as_owner(owner := owner_of(name)) != owner or handlers_of(name):
+            raise BadRequest(f"the previous name of {self.name} must have the form `name` or `name@owner`, got {name!r:.200}")
+        self.previous_names += (f"{self.database}.{name}" if self.database and not database else name,)
+
+    def retire(self) -> None:
+        """Refuses further calls of the action. Its handlers continue to finish the calls that earlier releases made."""
+        self._is_retired = True
+
+    def _handler(self, kind: str, handler: Handler) -> Function[object]:
+        function = super()._handler(kind, handler)
+        own, parameters = _parameters(self._function), _parameters(function)
+        if RESULT in parameters and RESULT not in own and _is_additional(parameters[RESULT], own, parameters):
+            self._result_takers.add(function)
+        return function
+
+    async def finish(self, id: BranchId, branch: Branch, *, commit: bool) -> BranchState:
+        """Confirms or compensates a branch.
+
+        :meta private:
+        """
+        handler = self._confirm if commit else self._cancel
+        if commit and owner_of(branch.action) and "confirm" not in handlers_of(branch.action):
+            handler = None  # The release that made the call had no confirm handler, so its function has done all the work.
+        args, kwargs = unpack_value(branch.arguments) if handler is not None else ([], dict[str, object]())
+        if handler in self._result_takers:
+            kwargs.setdefault(RESULT, unpack_value(branch.details) if branch.details else None)
         try:
-            return await self._finish(branch, args, kwargs, commit=commit)
+            return await self._finish(id, handler, args, kwargs, commit=commit)
         except TimeoutError as error:
             if not isinstance(error.__cause__, asyncio.CancelledError):
                 raise
@@ -137,7 +203,9 @@ class CompensableAction(Action[P, T], BranchFinisher):
             ) from error
 
     @abstractmethod
-    async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
+    async def _finish(
+        self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool
+    ) -> BranchState:
         """Runs the confirm or the cancel handler, and interrupts it after `HANDLER_TIMEOUT_S`."""
 
     async def _register(
@@ -152,8 +220,22 @@ class CompensableAction(Action[P, T], BranchFinisher):
         # is better than rolling back.
         transaction.check_open()
         try:
-            return await transaction.register_action(self.name, self._packed(args, kwargs), resource=resource)
+            if self._is_retired:
+                raise BadRequest(f"action {self.name} has been retired, so it cannot be called")
+            if self._result_takers and not transaction.log.is_upgraded:
+                raise unfinished_upgrade(f"the `{RESULT}` parameter of a handler of {self.name}")
+            return await transaction.register_action(self, self._packed(args, kwargs), resource=resource)
         except BaseException as error:
+            transaction.fail(error)
+            raise
+
+    async def _store_result(self, transaction: TransactionContext, branch: BranchId, result: object) -> None:
+        """Stores the function's result if a handler needs it. If that fails, the transaction fails too."""
+        try:
+            if self._result_takers and result is not None:
+                await transaction.store_result(branch.branch, pack_value(result))
+        except BaseException as error:
+            error.add_note(f"the result of {self.name} could not be stored for its handlers")
             transaction.fail(error)
             raise
 
@@ -172,6 +254,16 @@ class SagaStep(CompensableAction[P, T]):
 
     _takes_session = False
 
+    def __init__(
+        self,
+        name: str,
+        function: Callable[..., Awaitable[T]] | Callable[..., T],
+        current: Callable[[], TransactionContext],
+        retries: RetryPolicy,
+    ) -> None:
+        super().__init__(name, function, current)
+        self._retries = retries
+
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         transaction = self._current()
         if self._cancel is None and transaction.phases == 3:
@@ -186,6 +278,7 @@ class SagaStep(CompensableAction[P, T]):
         try:
             async with transaction.interruptible():
                 result = await self._call(transaction, branch, args, kwargs)
+                await self._store_result(transaction, branch, result)
         finally:
             del transaction.participants.running_steps[branch]
         if self._cancel is None:
@@ -204,14 +297,15 @@ class SagaStep(CompensableAction[P, T]):
                     transaction.mark_no_effect(branch.branch)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
-                if isinstance(error, Refused) or attempt == ATTEMPTS_MAX:
+                if isinstance(error, Refused) or not self._retries.allows_retry(error, attempt):
                     transaction.fail(error)
                     raise
-            await asyncio.sleep(BACKOFF_S.delay(attempt - 1))
+            await asyncio.sleep(self._retries.delay_s(attempt))
             attempt += 1
 
-    async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
-        handler = self._confirm if commit else self._cancel
+    async def _finish(
+        self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool
+    ) -> BranchState:
         if handler is not None:
             with _with_branch_key(branch):
                 await handler.call(args, kwargs, timeout_s=HANDLER_TIMEOUT_S)
@@ -225,11 +319,14 @@ class TccAction(CompensableAction[P, T]):
 
     is_ordered = False
     """True if the action is compensated in turn with the saga steps. The log then stores its branches as it stores theirs."""
+    empty_handler: Function[object] | None = None
+    """The function that stands in for a missing confirm handler, if the resource writes the phase's barrier row only around a function."""
 
     def __init__(
         self, name: str, function: Callable[..., Awaitable[T]], current: Callable[[], TransactionContext], resource: LocalResource
     ) -> None:
         super().__init__(name, function, current)
+        self.database = name.partition(".")[0]
         self._resource = resource
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -240,7 +337,7 @@ class TccAction(CompensableAction[P, T]):
             )
             transaction.fail(missing)
             raise missing
-        branch = await self._register(transaction, args, kwargs, resource="" if self.is_ordered else self.name.partition(".")[0])
+        branch = await self._register(transaction, args, kwargs, resource="" if self.is_ordered else self.database)
 
         async def work(session: object) -> tuple[T]:
             return (await self._function(session, *args, **kwargs),)
@@ -251,10 +348,15 @@ class TccAction(CompensableAction[P, T]):
             transaction.fail(error)
             raise
         assert done is not None, f"{branch} is new, so its try phase cannot have run before"
+        await self._store_result(transaction, branch, done[0])
         return done[0]
 
-    async def _finish(self, branch: BranchId, args: list[object], kwargs: dict[str, object], *, commit: bool) -> BranchState:
-        handler = self._confirm if commit else self._cancel
+    async def _finish(
+        self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool
+    ) -> BranchState:
+        if handler is None and not commit:
+            raise BadRequest(f"cannot cancel {self.name}, because this process has not declared its cancel handler")
+        handler = handler or self.empty_handler
 
         async def work(session: object) -> None:
             if handler is not None:
@@ -310,3 +412,16 @@ class XaAction(Action[P, T]):
         async with self._reading_session() as session:
             if not await self._check(session, *args, **kwargs):
                 raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")
+
+
+def _parameters(function: Function[object] | Function[T]) -> Mapping[str, inspect.Parameter]:
+    with suppress(TypeError, ValueError):  # Some built-in functions have no signature.
+        return inspect.signature(function.declared).parameters
+    return {}
+
+
+def _is_additional(parameter: inspect.Parameter, own: Mapping[str, inspect.Parameter], handler: Mapping[str, inspect.Parameter]) -> bool:
+    """Returns True if no positional argument of the action's function can fill a handler's parameter."""
+    if parameter.kind is not parameter.POSITIONAL_OR_KEYWORD:
+        return parameter.kind is parameter.KEYWORD_ONLY
+    return list(handler).index(parameter.name) >= len(own) and all(each.kind is not each.VAR_POSITIONAL for each in own.values())

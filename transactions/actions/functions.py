@@ -53,6 +53,8 @@ class Function(Generic[T]):
         if not callable(function):
             raise BadRequest(f"{role} must be a function, got {function!r:.80}; pass the function itself, without calling it")
         self.name = self.__name__ = name_of(function)
+        self.declared = function
+        """The callable as the application declared it."""
         self._function = function
         self._role = role
         self._takes_session = takes_session

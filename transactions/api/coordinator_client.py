@@ -7,26 +7,30 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from quorate.cluster.client import Client, connect
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.transactions.actions.actions import SagaStep
 from quorate.transactions.actions.functions import name_of
+from quorate.transactions.actions.retries import RetryOptions, RetryPolicy
 from quorate.transactions.client.context import TransactionContext, current, current_context
 from quorate.transactions.client.http import HTTPX, Middleware, aiohttp_client, aiohttp_server
 from quorate.transactions.client.joining import JoinedTransaction
+from quorate.transactions.client.outcomes import find_outcome
 from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.recovery import Recovery
 from quorate.transactions.client.status_checks import StatusCheckResponder
 from quorate.transactions.client.transaction import Transaction
-from quorate.transactions.client.verdicts import wait_for_verdict
 from quorate.transactions.client.worker import Worker
 from quorate.transactions.errors import Outcome
 from quorate.transactions.header import TransactionHeader
-from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog
+from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog, check_tag
+from quorate.transactions.owners import check_service
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
 from quorate.transactions.topics.client.branch import TopicsResource
@@ -47,13 +51,24 @@ S = TypeVar("S", bound="AsyncSession")
 TIMEOUT_S = 30.0
 """The default timeout of a transaction."""
 DATA = "./.quorate"
+SERVICE_VARIABLE = "QUORATE_SERVICE"
+
+
+class StepDecorator(Protocol):
+    """The result of calling `Coordinator.action` with only a retry policy."""
+
+    @overload
+    def __call__(self, function: Callable[P, Awaitable[T]]) -> SagaStep[P, T]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, T]) -> SagaStep[P, T]: ...
 
 
 class Coordinator:
     """The application's entry point for distributed transactions.
 
     Declare databases and actions first, and then enter the coordinator with `async with`. If other processes leave unfinished branches of a
-    declared database or action, this process finishes those branches too.
+    declared database, or of a declared action of the same service, this process finishes those branches too.
 
     Args:
         endpoints: The client addresses of a cluster, or a `Client` that is connected to one. If this is None, an embedded coordinator runs
@@ -61,6 +76,9 @@ class Coordinator:
         data: The directory for the log of an embedded coordinator. Only one process can use it at a time.
         make_id: A function that returns the given number of random bytes as hexadecimal digits. Tests can replace it to get reproducible
             ids.
+        service: The name of the service that this process belongs to. Only processes of the same service finish each other's actions, and
+            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. Without a name, the service is
+            derived from each action's package and from the declared databases.
 
     Example:
         ```python
@@ -82,14 +100,16 @@ class Coordinator:
         *,
         data: str | os.PathLike[str] = DATA,
         make_id: Callable[[int], str] = token_hex,
+        service: str | None = None,
     ) -> None:
         self._endpoints = endpoints
         self._data = data
         self._make_id = make_id
-        self._participants = Participants()
+        self._participants = Participants(check_service(os.environ.get(SERVICE_VARIABLE) or None if service is None else service))
         self._messages = TopicsResource()
         self._participants.add_resource(self._messages)
         self._log: CoordinatorLog | None = None
+        self._worker: Worker
         self._cluster: Client | None = None
         self._running = AsyncExitStack()
 
@@ -183,12 +203,15 @@ class Coordinator:
         return self._cluster.group(name)
 
     @overload
-    def action(self, function: Callable[P, Awaitable[T]]) -> SagaStep[P, T]: ...
+    def action(self, function: Callable[P, Awaitable[T]], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
 
     @overload
-    def action(self, function: Callable[P, T]) -> SagaStep[P, T]: ...
+    def action(self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> SagaStep[P, T]: ...
 
-    def action(self, function: Callable[P, Awaitable[T]] | Callable[P, T]) -> SagaStep[P, T]:
+    @overload
+    def action(self, **retries: Unpack[RetryOptions]) -> StepDecorator: ...
+
+    def action(self, function: Callable[..., object] | None = None, **retries: Unpack[RetryOptions]) -> object:
         """Declares a saga step: a function whose effect is outside any declared database.
 
         Use this method as a decorator, and declare the compensation with the step's `cancel` decorator. The step raises `Refused` to report
@@ -196,13 +219,16 @@ class Coordinator:
         `branch_key`.
 
         Args:
-            function: The function. A synchronous function runs in a worker thread.
+            function: The function. A synchronous function runs in a worker thread. Omit it to get a decorator.
+            **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
+                doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
 
         Returns:
             The step. Await it inside a transaction, even if `function` is synchronous.
 
         Raises:
-            BadRequest: If `function` is a generator function, its name is already declared, or the coordinator has already been entered.
+            BadRequest: If `function` is a generator function, its name is already declared, the retry policy is invalid, or the coordinator
+                has already been entered.
 
         Example:
             ```python
@@ -215,8 +241,11 @@ class Coordinator:
                 await airline.cancel(idempotency_key=branch_key())
             ```
         """
+        policy = RetryPolicy(**retries)
+        if function is None:
+            return partial(self.action, **retries)
         self._check_declaring(f"action {name_of(function)!r}")
-        step: SagaStep[P, T] = SagaStep(check_name(name_of(function), "action", 40), function, self._current)
+        step: SagaStep[..., object] = SagaStep(check_name(name_of(function), "action", 40), function, self._current, policy)
         self._participants.add_action(step)
         return step
 
@@ -247,9 +276,14 @@ class Coordinator:
         running.push_async_callback(self._participants.close)
         await self._participants.open_all(log.id)
         running.push_async_callback(log.close)
-        worker = Worker(log, self._participants)
+        worker = self._worker = Worker(log, self._participants)
+        await worker.check_claims()
         working = asyncio.create_task(worker.run())
         running.push_async_callback(_cancel_and_wait, working)
+        running.push_async_callback(worker.release_claims)
+        recovery = Recovery(log, self._participants)
+        await recovery.start()
+        running.push_async_callback(recovery.stop)
         answering = asyncio.create_task(StatusCheckResponder(topics, self._participants, log.id).run())
         running.push_async_callback(_cancel_and_wait, answering)
         try:
@@ -272,7 +306,9 @@ class Coordinator:
 
     # Transactions
 
-    def begin(self, *, timeout: float = TIMEOUT_S, phases: Literal[2, 3] = 2) -> Transaction:
+    def begin(
+        self, *, timeout: float = TIMEOUT_S, phases: Literal[2, 3] = 2, label: str | None = None, idempotency_key: str | None = None
+    ) -> Transaction:
         """Creates a global transaction, for use as `async with coordinator.begin() as tx:`.
 
         The transaction commits at the end of the `async with` block. It rolls back if the block raises an exception or times out. A nested
@@ -282,6 +318,10 @@ class Coordinator:
         Args:
             timeout: The maximum duration of the block, in seconds.
             phases: 2 for two-phase commit, or 3 to run the check handlers of all actions first, without taking locks.
+            label: A text by which operators can find the transaction, such as "order 7". The default is the idempotency key.
+            idempotency_key: A text that identifies the request. If a transaction with this key has committed within the last hour, entering
+                the block raises `DuplicateTransaction`. If one is running, entering waits for its outcome. Both texts have at most 100
+                characters.
 
         Returns:
             The transaction, which is an asynchronous context manager. See `Transaction` for the errors that the block can raise.
@@ -293,7 +333,11 @@ class Coordinator:
             raise BadRequest(f"phases must be 2 or 3, got {phases!r}")
         if not hasattr(timeout, "__float__") or timeout != timeout:  # Only NaN differs from itself.
             raise BadRequest(f"timeout must be a number of seconds, got {timeout!r:.40}")
-        return Transaction(self._opened(), self._participants, timeout=timeout, phases=phases)
+        key = "" if idempotency_key is None else check_tag(idempotency_key, "idempotency_key")
+        label = key if label is None else check_tag(label, "label")
+        if key and self._participants.service:
+            key = f"{self._participants.service}\n{key}"  # A key cannot contain this separator.
+        return Transaction(self._opened(), self._participants, timeout=timeout, phases=phases, label=label, idempotency_key=key)
 
     def join(self, header: str) -> JoinedTransaction:
         """Joins a transaction that another process began.
@@ -320,18 +364,13 @@ class Coordinator:
             timeout: How long to wait for a rollback to complete, in seconds.
 
         Returns:
-            The outcome. It is `Outcome.ROLLING_BACK` if changes are still being undone after `timeout` seconds.
+            The outcome. It is `Outcome.ROLLING_BACK` if changes are still being undone after `timeout` seconds. It is
+            `Outcome.UNKNOWN` if neither the cluster, this process nor a declared database has a record of the transaction.
 
         Raises:
             BadRequest: If `gid` is invalid, or the transaction is so old that its outcome is no longer retained.
         """
-        log = self._opened()
-        outcome, is_known = await log.outcome(gid, timeout=timeout)
-        if not is_known:
-            return OUTCOMES[await self._messages.opened().outcome(gid)]
-        if outcome is Outcome.UNDECIDED:
-            return outcome
-        return (await wait_for_verdict(log, self._participants, gid, outcome, finished={}, wait_s=timeout)).outcome
+        return await find_outcome(self._opened(), self._participants, self._messages.opened(), gid, timeout=timeout)
 
     def _opened(self) -> CoordinatorLog:
         if self._log is None:
@@ -377,7 +416,8 @@ class Coordinator:
             lease: The time allowed for acknowledging a message, in seconds.
 
         Returns:
-            An asynchronous iterator over the messages. It raises `Unavailable` if the coordinator is closed.
+            An asynchronous iterator over the messages. It raises `Unavailable` if the coordinator is closed, and `BadRequest` if a
+            running process of another service is in the same group.
 
         Raises:
             BadRequest: If the coordinator has not been entered.
@@ -390,7 +430,7 @@ class Coordinator:
             ```
         """
         self._opened()
-        return self._messages.opened().messages(topic, group, window=window, lease=lease)
+        return self._messages.opened().messages(topic, group, window=window, lease=lease, claim=self._worker.join_group)
 
     # HTTP
 

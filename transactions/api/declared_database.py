@@ -12,6 +12,7 @@ from quorate.errors import BadRequest
 from quorate.transactions.actions.actions import TccAction, XaAction
 from quorate.transactions.actions.functions import name_of
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.origins import origin_of
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.request_session import RequestSession
 from quorate.transactions.outbox.inbox import Inbox
@@ -198,6 +199,8 @@ class Database(RenamedMembers, Generic[S]):
             )
         self._outbox = Outbox(self._resource.connections, publisher, RelaySettings(attempts, lease, backoff))
         self._participants.services.append(self._outbox)
+        if publisher is not None:
+            self._participants.relays[self.name] = _kind_of(publisher)
         return self._outbox
 
     async def is_first_delivery(self, session: AsyncSession | AsyncConnection, consumer: str, message_id: str) -> bool:
@@ -218,3 +221,10 @@ class Database(RenamedMembers, Generic[S]):
             BadRequest: If an argument is invalid, or the database user lacks the privileges for the inbox table.
         """
         return await self._inbox.is_first_delivery(session, consumer, message_id)
+
+
+def _kind_of(publisher: object) -> str:
+    """Describes a publisher by its class if it is built in, and otherwise by the package that defines it."""
+    declared = getattr(publisher, "declared", publisher)  # The synchronous API wraps the application's publisher.
+    package = origin_of(declared).package
+    return type(declared).__name__ if package == "quorate" else f"one of {package}"

@@ -10,7 +10,6 @@ from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.util import await_only
 
-from quorate.clock import unix_ms
 from quorate.errors import Refused, Uncertain
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
@@ -25,7 +24,7 @@ from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.records import row_key
+from quorate.transactions.records import Mode, row_key
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
@@ -75,10 +74,10 @@ class ATDatabase(SqlDatabase, UndoingResource):
         self._obsolete: dict[BranchId, asyncio.Future[None]] = {}
         self._cleanup_task: asyncio.Task[None] | None = None
         if not only_finishes:
-            self.removers.append(lambda connection: self.undo_table.remove_old(connection, unix_ms()))
+            self.removers.append(lambda connection, horizon_ms: self.undo_table.remove_old(connection, horizon_ms))
         install(self.engine)
 
-    async def open(self, coordinator: str) -> None:
+    async def open(self, coordinator: str, *, creates_identity: bool = True) -> None:
         async with self.connections.control() as connection:
             tables = await self.connections.tables(connection)
             self._undo_isolation = await connection.run_sync(lambda connection: self.images.undo_isolation(SqlExecutor(connection)))
@@ -87,7 +86,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
             if not self._only_finishes:
                 await undo_table.open(connection)
         self._undo = undo_table
-        await super().open(coordinator)
+        await super().open(coordinator, creates_identity=creates_identity)
 
     @property
     def undo_table(self) -> UndoTable:
@@ -151,6 +150,20 @@ class ATDatabase(SqlDatabase, UndoingResource):
         return ATLocalTransaction(self, branch, transaction, recorder)
 
     # Phase two
+
+    async def unfinished(self, coordinator: str) -> dict[BranchId, Mode]:
+        async with self.connections.control() as connection:
+            recorded = await self.undo_table.newest_branches(connection, coordinator)
+        found = {branch: Mode.AT for branch in recorded if branch.branch.partition(".")[0] == self.name}
+        return found | await super().unfinished(coordinator) if self._only_finishes else found
+
+    async def finish_again(self, branch: BranchId, mode: Mode, *, commit: bool) -> str:
+        if mode != Mode.AT:
+            return await super().finish_again(branch, mode, commit=commit)
+        if not commit:
+            return await self.undo(branch)
+        await self.forget(branch)
+        return ""
 
     async def undo(self, branch: BranchId) -> str:
         check_branch(branch)

@@ -19,6 +19,8 @@ from quorate.transactions.sql.tables import Tables, remove_old_rows
 
 PARKED = -1
 """The special `position` value of a branch that has been left for an operator to resolve. Other branches do not wait for such a branch."""
+LISTED_MAX = 1_000
+"""The maximum number of records that one scan for unfinished branches lists."""
 
 
 class UndoLogRow(NamedTuple):
@@ -94,6 +96,16 @@ class UndoTable:
         select = f"SELECT branch, place FROM {self.name} WHERE gid = :gid AND place > :after ORDER BY place DESC{self._locks * locked}"
         return [(branch, position) for branch, position in await connection.execute(text(select), {"gid": gid, "after": after})]
 
+    async def newest_branches(self, connection: AsyncConnection, coordinator: str) -> list[BranchId]:
+        """Returns the branches whose changes can still be undone, latest first. Returns an empty list if the table does not exist."""
+        select = f"SELECT gid, branch FROM {self.name} WHERE place >= 0 AND LENGTH(changes) > 0 ORDER BY gid DESC, place DESC"
+        try:
+            return [BranchId(coordinator, gid, branch) for gid, branch in await connection.execute(text(f"{select} LIMIT {LISTED_MAX}"))]
+        except SQLAlchemyError as error:
+            if self._dialect.failure(error) is not Failure.MISSING:
+                raise
+            return []
+
     async def rewrite(self, connection: AsyncConnection, branch: BranchId, position: int, changes: bytes) -> None:
         update = f"UPDATE {self.name} SET place = :place, changes = :changes WHERE gid = :gid AND branch = :branch"
         await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch, "place": position, "changes": changes})
@@ -109,6 +121,6 @@ class UndoTable:
         chosen = " OR ".join(f"(gid IN ({', '.join(listed)}) AND branch = '{name}')" for name, listed in gids.items())
         return f"DELETE FROM {self.name} WHERE {chosen}"
 
-    async def remove_old(self, connection: AsyncConnection, now_ms: int) -> int:
+    async def remove_old(self, connection: AsyncConnection, horizon_ms: int) -> int:
         """Deletes old tombstones, and the records of branches that an operator has resolved."""
-        return await remove_old_rows(connection, self.name, now_ms)
+        return await remove_old_rows(connection, self.name, horizon_ms)

@@ -16,11 +16,12 @@ from enum import IntEnum, auto
 
 from quorate._renamed import RenamedMembers
 from quorate.errors import BadRequest, Refused
-from quorate.transactions.client.participants import Participants
+from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import Closed, NoTransaction, Outcome, RolledBack
 from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.owners import qualified
 from quorate.transactions.records import Branch, Mode, State, describe_row, pack
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
 from quorate.transactions.tasks import cancel_all, gather_all, gather_requests
@@ -336,15 +337,21 @@ class TransactionContext(RenamedMembers, ABC):
                 self._register_early(resource)
             return open_branch
 
-    async def register_action(self, action: str, arguments: bytes, *, resource: str = "") -> BranchId:
+    async def register_action(self, action: BranchFinisher, arguments: bytes, *, resource: str = "") -> BranchId:
         """Registers an action call in the log before the action runs, so that the call is always confirmed or compensated."""
         self.check_open()
-        count = self._counts[action] = self._counts.get(action, 0) + 1
-        branch = Branch(f"{action}.{count}{self._suffix}", Mode.ACTION, resource, action, arguments, worker=self.log.worker)
+        name = await self.participants.qualified_name(action, self.log.id)
+        count = self._counts[action.name] = self._counts.get(action.name, 0) + 1
+        branch = Branch(f"{action.name}.{count}{self._suffix}", Mode.ACTION, resource, name, arguments, worker=self.log.worker)
         await self._register([branch])
         if self.is_closed:
             self.check_open()
         return BranchId(self.log.id, self.gid, branch.id)
+
+    async def store_result(self, branch: str, value: bytes) -> None:
+        """Stores the encoded result of an action's function for its handlers. This process keeps a copy, in case the log is unreachable."""
+        self.branches[branch] = self.branches[branch]._replace(details=value)
+        await self.log.store_result(self.gid, branch, value, timeout=self.left)
 
     @asynccontextmanager
     async def interruptible(self) -> AsyncIterator[None]:
@@ -391,7 +398,9 @@ class TransactionContext(RenamedMembers, ABC):
 
         Raises Refused if another transaction does not release one of the rows in time.
         """
-        registered = Branch(branch.branch, Mode.AT, resource, worker=self.log.worker)
+        registered = Branch(
+            branch.branch, Mode.AT, qualified(resource, self.participants.resources[resource].identity), worker=self.log.worker
+        )
         until = asyncio.get_running_loop().time() + (wait_s if self.lock_s is None else self.lock_s)
         while True:
             async with self._registering:
@@ -454,18 +463,20 @@ class TransactionContext(RenamedMembers, ABC):
 
     def _databases(self) -> list[ResourceManager]:
         """Returns the resources whose branches must be registered in the log and are ready to be registered. A branch is ready once its
-        `details` are known.
+        database's identity and its `details` are known.
         """
         return [
             each
             for each in self._requested.values()
-            if not each.asks_for_decisions and (each.name in self.open_branches or not each.has_details)
+            if not each.asks_for_decisions
+            and (each.name in self.open_branches or (not each.has_details and self.participants.is_open(each)))
         ]
 
     def _branch_in(self, resource: ResourceManager) -> Branch:
         open_branch = self.open_branches.get(resource.name)
         details = pack(dict(open_branch.work.details)) if open_branch is not None and open_branch.work.details else b""
-        return Branch(resource.name + self._suffix, Mode.XA, resource.name, details=details, worker=self.log.worker)
+        name = qualified(resource.name, resource.identity)
+        return Branch(resource.name + self._suffix, Mode.XA, name, details=details, worker=self.log.worker)
 
     async def announce(self) -> None:
         """Ensures that the transaction is in the log, so that other services can join it. A joined transaction is already in the log."""
@@ -494,7 +505,7 @@ class TransactionContext(RenamedMembers, ABC):
             await self._registering_early
             self._registering_early = None  # The task's context refers to this transaction, which would create a reference cycle.
         for branch in list(self.branches.values()):
-            if branch.mode == Mode.XA and branch.resource not in self.open_branches:
+            if branch.mode == Mode.XA and branch.resource_name not in self.open_branches:
                 self.mark_no_effect(branch.id)  # Its database was unreachable, and the application continued without it.
         if self.open_branches:
             if missing := [
@@ -530,8 +541,8 @@ class TransactionContext(RenamedMembers, ABC):
 def local_mode_error(database: str) -> BadRequest:
     """Returns the error for combining a `mode="local"` session with another participant."""
     return BadRequest(
-        f'{database} has mode="local", so its session cannot be undone after it commits and can be combined only with messages. '
-        f'Use `@{database}.action` with a `cancel` handler, or mode="at" or "xa"'
+        f'{database} has mode="local", so its session cannot be undone after it commits and can be combined only with messages, '
+        f'and not with an idempotency key. Use `@{database}.action` with a `cancel` handler, or mode="at" or "xa"'
     )
 
 

@@ -3,21 +3,27 @@
 The process that began a transaction uses this module right after the decision. Workers use it to finish the branches that other processes
 have left unfinished.
 
-Invariant: every operation here is idempotent, whether it is retried in this process or in another.
+Invariants:
+
+- Every operation here is idempotent, whether it is retried in this process or in another.
+- This process finishes another process's branch only if it offers the branch's qualified name (owners.py).
 """
 
 import asyncio
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from itertools import combinations
 
 from msgpack import unpackb
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
-from quorate.transactions.records import Branch, BranchState, Mode
-from quorate.transactions.resources import BranchId, BranchResult, ResourceManager, UndoingResource
+from quorate.transactions.client.origins import Origin
+from quorate.transactions.owners import Claims, owner_of, plain_name, qualified
+from quorate.transactions.records import Branch, BranchState, Mode, capability
+from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
 
 STATES = {
     BranchResult.COMMITTED: BranchState.COMMITTED,
@@ -31,14 +37,24 @@ class BranchFinisher(ABC):
 
     name: str
     """The name under which the action is recorded in the coordinator's log."""
+    database = ""
+    """The name of the database in which the action runs, or an empty string for a saga step."""
+    origin: Origin
+    previous_names: tuple[str, ...] = ()
+    """The plain or qualified names under which earlier releases recorded the action."""
 
     @property
     @abstractmethod
-    def has_cancel(self) -> bool:
-        """True if a compensation is declared."""
+    def handlers(self) -> tuple[str, ...]:
+        """The kinds of handlers that are declared: "confirm", "cancel" or both, in that order."""
+
+    @property
+    @abstractmethod
+    def description(self) -> Mapping[str, str]:
+        """The respects in which another service's action of the same name would differ. See `owners.is_collision`."""
 
     @abstractmethod
-    async def finish(self, branch: BranchId, arguments: bytes, *, commit: bool) -> BranchState:
+    async def finish(self, id: BranchId, branch: Branch, *, commit: bool) -> BranchState:
         """Confirms or compensates the branch. If this method raises an error, it is called again later."""
 
 
@@ -53,13 +69,20 @@ class BackgroundService(ABC):
 
 
 class Participants:
-    """The resources, actions and background services that this process has declared."""
+    """The resources, actions and background services that this process has declared. `service` is the name of its service, if any."""
 
-    def __init__(self) -> None:
+    def __init__(self, service: str = "") -> None:
+        self.service = service
         self.resources: dict[str, ResourceManager] = {}
         self._open: set[str] = set()
         self._opening: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """One lock for each resource, so that an unreachable database does not delay the first use of another database."""
+        self.on_opened: Callable[[], None] = lambda: None
+        """Called when a resource has been opened, which can change the result of `offers`."""
+        self.relays: dict[str, str] = {}
+        """A description of the publisher of each outbox that this process relays, by database name."""
+        self.consumer_groups: set[str] = set()
+        """Descriptions of the consumer groups that this process has joined."""
         self.actions: dict[str, BranchFinisher] = {}
         self.services: list[BackgroundService] = []
         self.finishing: set[BranchId] = set()
@@ -82,6 +105,21 @@ class Participants:
                 if resource.name not in self._open:
                     await resource.open(coordinator)
                     self._open.add(resource.name)
+                    self.on_opened()
+
+    def is_open(self, resource: ResourceManager) -> bool:
+        return resource.name in self._open
+
+    @property
+    def databases(self) -> list[DatabaseResource]:
+        return [resource for resource in self.resources.values() if isinstance(resource, DatabaseResource)]
+
+    async def verify(self, database: DatabaseResource, coordinator: str) -> None:
+        """Opens a database, and opens it again if its URL has come to lead to another database."""
+        if self.is_open(database) and await database.read_identity() != database.identity:
+            application_logger().warning("the URL of a database now leads to another database", database=database.name)
+            self._open.discard(database.name)
+        await self.open(database, coordinator)
 
     async def open_all(self, coordinator: str) -> None:
         """Opens all resources. A resource that is unreachable now is opened on first use instead. Raises BadRequest if a resource is
@@ -108,13 +146,56 @@ class Participants:
             for resource in self.resources.values():
                 closing.push_async_callback(resource.close)
 
-    def capabilities(self) -> Iterator[str]:
-        """Yields the kinds of branches that this process can finish. See `records.capability`."""
-        yield from (f"database:{name}" for name in self.resources)
-        yield from (f"action:{name}" for name in self.actions)
+    # Ownership
 
-    async def finish(self, coordinator: str, gid: str, branch: Branch, *, commit: bool) -> tuple[BranchState, str]:
-        """Commits or rolls back a branch.
+    def _databases_of(self, action: BranchFinisher) -> list[DatabaseResource]:
+        """Returns the databases that identify an action's owner. Those of its process identify a step whose service has no name."""
+        databases = self.databases
+        return [each for each in databases if each.name == action.database] if action.database or self.service else databases
+
+    def _owners(self, action: BranchFinisher) -> list[str]:
+        """Returns the owners for which this process finishes an action's branches. Its own branches have the first of them."""
+        if not (databases := self._databases_of(action)):
+            return [self.service or str(action.origin)]
+        return [f"{self.service or action.origin.package}/{each.identity}" for each in databases if self.is_open(each)]
+
+    async def qualified_name(self, action: BranchFinisher, coordinator: str) -> str:
+        """Returns the name under which a call is registered. Raises Unavailable if it depends on a database that was never reached."""
+        while not (owners := self._owners(action)):
+            await self.open(self._databases_of(action)[0], coordinator)
+        return qualified(action.name, owners[0], action.handlers)
+
+    def offers(self) -> dict[str, ResourceManager | BranchFinisher]:
+        """Returns the participant for each kind of branch that this process can finish. See `records.capability`."""
+        found: dict[str, ResourceManager | BranchFinisher] = {}
+        for name, resource in self.resources.items():
+            found[f"database:{name}"] = found[f"database:{qualified(name, resource.identity * self.is_open(resource))}"] = resource
+        for action in self.actions.values():
+            owners, handlers = self._owners(action), action.handlers
+            subsets = [subset for count in range(len(handlers) + 1) for subset in combinations(handlers, count)]
+            for name in (action.name, *action.previous_names):
+                for owner in [owner_of(name)] if owner_of(name) else ["", *owners]:
+                    offered = {f"action:{qualified(plain_name(name), owner, subset)}": action for subset in subsets}
+                    found |= offered if name == action.name else {key: action for key in offered if key not in found}
+        return found
+
+    def claims(self) -> Claims:
+        """Describes what this process has that no other service may have under the same name. A service's name overrides all guesses."""
+        named = {"service": self.service} if self.service else {}
+        identities = {f"database {each.name}": each.identity for each in self.databases if self.is_open(each)}
+        found = dict.fromkeys(sorted(self.consumer_groups), named or identities)
+        for name, publisher in self.relays.items():
+            if self.is_open(database := self.resources[name]):
+                found[f"the outbox of the database {database.identity}"] = named or {"publisher": publisher}
+        for action in () if self.service else self.actions.values():
+            for owner in self._owners(action)[:1]:
+                found[f"the action {qualified(action.name, owner)}"] = dict(action.description)
+        return {subject: description for subject, description in found.items() if description}
+
+    # Phase two
+
+    async def finish(self, coordinator: str, gid: str, branch: Branch, *, commit: bool, is_own: bool = True) -> tuple[BranchState, str]:
+        """Commits or rolls back a branch. `is_own` is False if the coordinator has assigned the branch to this process.
 
         Returns a pair: the branch's new state, and the reason if the outcome is heuristic. If this method raises an error, it is called
         again later.
@@ -122,27 +203,40 @@ class Participants:
         id = BranchId(coordinator, gid, branch.id)
         self.finishing.add(id)
         try:
-            return await self._finish(id, branch, commit=commit)
+            if not is_own:
+                participant = await self._owner(coordinator, branch)
+            elif branch.mode == Mode.ACTION:
+                participant = self.actions[plain_name(branch.action)]
+            else:
+                participant = self.resources[branch.resource_name]
+            return await self._finish(participant, id, branch, commit=commit)
         finally:
             self.finishing.discard(id)
 
-    async def _finish(self, id: BranchId, branch: Branch, *, commit: bool) -> tuple[BranchState, str]:
-        if branch.mode == Mode.ACTION:
-            action = self.actions.get(branch.action)
-            if action is None:
-                raise BadRequest(f"cannot finish the branch, because action {branch.action!r} is not declared in this process")
-            return await action.finish(id, branch.arguments, commit=commit), ""
-        resource = self.resources.get(branch.resource)
-        if resource is None:
-            raise BadRequest(f"cannot finish the branch, because database {branch.resource!r} is not declared in this process")
-        await self.open(resource, id.coordinator)
+    async def _owner(self, coordinator: str, branch: Branch) -> ResourceManager | BranchFinisher:
+        """Returns the participant that owns a branch. Its database is checked first, because a wrong one would find nothing to undo."""
+        needed = capability(branch)
+        if (participant := self.offers().get(needed)) is not None:
+            database = self.resources.get(participant.database) if isinstance(participant, BranchFinisher) else participant
+            if isinstance(database, DatabaseResource):
+                await self.verify(database, coordinator)
+            if needed in self.offers():
+                return participant
+        raise BadRequest(f"cannot finish the branch, because this process has not declared the {needed.replace(':', ' ', 1)}")
+
+    async def _finish(
+        self, participant: ResourceManager | BranchFinisher, id: BranchId, branch: Branch, *, commit: bool
+    ) -> tuple[BranchState, str]:
+        if isinstance(participant, BranchFinisher):
+            return await participant.finish(id, branch, commit=commit), ""
+        await self.open(participant, id.coordinator)
         if branch.mode == Mode.AT:
-            if not isinstance(resource, UndoingResource):
-                raise BadRequest(f'database {resource.name} has AT branches to undo; declare it with mode="at"')
+            if not isinstance(participant, UndoingResource):
+                raise BadRequest(f'database {participant.name} has AT branches to undo; declare it with mode="at"')
             if commit:
-                await resource.forget(id)
+                await participant.forget(id)
                 return BranchState.COMMITTED, ""
-            difference = await resource.undo(id)
+            difference = await participant.undo(id)
             return BranchState.HEURISTIC if difference else BranchState.ROLLED_BACK, difference
         details: Mapping[str, str | int] = unpackb(branch.details) if branch.details else {}
-        return STATES[await resource.finish(id, commit=commit, details=details)], ""
+        return STATES[await participant.finish(id, commit=commit, details=details)], ""

@@ -8,7 +8,7 @@ import asyncio
 from contextlib import suppress
 
 from quorate.cluster.client import Subscription
-from quorate.errors import QuorateError
+from quorate.errors import BadRequest, QuorateError
 from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
@@ -30,7 +30,7 @@ class StatusCheckResponder:
         self._coordinator = coordinator
         self._declared = [each for each in participants.resources.values() if isinstance(each, DecidingResource) and each.settles]
         self._databases: dict[str, DecidingResource] = {}
-        """The databases that have been opened, by identity."""
+        """The databases that have been opened, by each of their `deciders`."""
         self._responding: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -56,7 +56,7 @@ class StatusCheckResponder:
         while True:
             with suppress(QuorateError):
                 await self._participants.open(database, self._coordinator)
-                self._databases[database.identity] = database
+                self._databases |= dict.fromkeys(database.deciders, database)
                 return
             await asyncio.sleep(REOPEN_DELAY_S)
 
@@ -80,11 +80,15 @@ class StatusCheckResponder:
         async for check in checks:
             match check:
                 case [str(id), str(identity)] if identity in self._databases and id not in self._responding:
-                    task = self._responding[id] = asyncio.create_task(self._respond(id, self._databases[identity]))
+                    task = self._responding[id] = asyncio.create_task(self._respond(id, identity))
                     task.add_done_callback(lambda _, id=id: self._responding.pop(id, None))  # type: ignore[misc]
 
-    async def _respond(self, id: str, database: DecidingResource) -> None:
+    async def _respond(self, id: str, decider: str) -> None:
+        database = self._databases[decider]
         try:
+            await self._participants.verify(database, self._coordinator)
+            if decider not in database.deciders:
+                raise BadRequest(f"database {database.name} is no longer the database {decider}")
             has_committed = await database.settle(BranchId(self._coordinator, gid_of(id), database.name))
             await self._topics.write(Decide(id, has_committed))
         except Exception as error:

@@ -7,6 +7,8 @@ branch that cannot be finished here is finished later by any process that has de
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import TypeVar, cast
 
@@ -29,14 +31,14 @@ from quorate.transactions.client.responses import (
     pending_response,
     warn_if_response_was_sent,
 )
-from quorate.transactions.client.verdicts import Verdict, verdict_of, wait_for_verdict
 from quorate.transactions.commands import LockConflict
-from quorate.transactions.errors import InDoubt, Mixed, Outcome, RolledBack, RollingBack
-from quorate.transactions.log import CoordinatorLog, run_to_completion
+from quorate.transactions.errors import DuplicateTransaction, InDoubt, Mixed, Outcome, RolledBack, RollingBack
+from quorate.transactions.log import CoordinatorLog, Opening, run_to_completion
 from quorate.transactions.records import Branch, BranchState, Mode
-from quorate.transactions.resources import TOPICS, DecidingResource
+from quorate.transactions.resources import TOPICS, BranchId, DecidingResource, ResourceManager
 from quorate.transactions.tasks import gather_all, gather_requests, has_loop
-from quorate.transactions.topics.client.branch import MessagesWork
+from quorate.transactions.topics.client.branch import MessagesWork, TopicsResource
+from quorate.transactions.verdicts import POLL_BACKOFF_S, Verdict, verdict_of, wait_for_verdict
 
 E = TypeVar("E", bound=BaseException)
 
@@ -62,6 +64,7 @@ class Transaction(TransactionContext):
         differences: After the block has ended, one line for each branch that did not follow the decision or has not been undone yet.
 
     Raises:
+        DuplicateTransaction: On entry, if another transaction has the idempotency key.
         RolledBack: If the transaction timed out, an operation in it failed, or a participant voted no.
         RollingBack: If the transaction will not commit, but some of its changes have not been undone yet.
         InDoubt: If it is unknown whether the transaction committed.
@@ -76,8 +79,14 @@ class Transaction(TransactionContext):
         ```
     """
 
-    def __init__(self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int) -> None:
+    def __init__(
+        self, log: CoordinatorLog, participants: Participants, *, timeout: float, phases: int, label: str = "", idempotency_key: str = ""
+    ) -> None:
         super().__init__(log, participants, "")
+        self._label = label
+        self._idempotency_key = idempotency_key
+        self._opening_data: Opening | None = None
+        """What the first log entry carries. It is fetched before any node hears of the transaction."""
         self.phases = phases
         self._timeout = timeout
         self._timer: asyncio.Timeout
@@ -113,9 +122,13 @@ class Transaction(TransactionContext):
         # A task may outlive the block in which it was created. The transactions that it begins after that are independent.
         is_nested = outer is not None and outer.log is self.log and not outer.is_closed
         self.gid = outer.gid if outer is not None and is_nested else self.log.new_gid()
+        if is_nested and self._idempotency_key:
+            raise BadRequest(f"a nested block joins transaction {self.gid}, so only the outermost `begin` can have an idempotency key")
         self._become(Status.NESTED if is_nested else Status.ACTIVE)
         self.until = asyncio.get_running_loop().time() + self._timeout
-        self._timer = asyncio.timeout(self._timeout)
+        if self._idempotency_key:
+            await self._take_idempotency_key()
+        self._timer = asyncio.timeout_at(self.until)
         await self._timer.__aenter__()
         self._holder = asyncio.current_task()
         if (response := pending_response()) is not None and is_held_across_response():
@@ -125,7 +138,31 @@ class Transaction(TransactionContext):
             return cast(Transaction, outer)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
         current.set(self)
         self.log.group_commit.open_count += 1
+        self.log.remember(self.gid, Outcome.UNDECIDED)
         return self
+
+    async def _take_idempotency_key(self) -> None:
+        """Begins the transaction in the log. If another transaction has the key, waits for that one to commit or to release the key."""
+        pause_s = POLL_BACKOFF_S.first
+        try:
+            while True:
+                try:
+                    await self.log.begin(self.gid, [], phases=self.phases, lasts=self.left, opening=await self._fetch_opening())
+                    self._is_in_log = True
+                    return
+                except DuplicateTransaction as duplicate:
+                    if duplicate.outcome is Outcome.COMMITTED or self.left < pause_s + POLL_BACKOFF_S.after(pause_s):
+                        raise
+                await asyncio.sleep(pause_s)
+                pause_s = POLL_BACKOFF_S.after(pause_s)
+        except BaseException as error:
+            self._is_in_log = not (isinstance(error, QuorateError) and error.definite)  # If so, the rollback releases the key.
+            await run_to_completion(self._roll_back(error_text(error)))
+            raise
+
+    async def _fetch_opening(self) -> Opening | None:
+        self._opening_data = self._opening_data or await self.log.opening(self._label, self._idempotency_key)
+        return self._opening_data
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if kind is GeneratorExit and not has_loop():
@@ -268,7 +305,7 @@ class Transaction(TransactionContext):
             assert isinstance(messages.work, MessagesWork), messages
             if deciding is not None:
                 assert isinstance(deciding.resource, DecidingResource), deciding
-                messages.work.decider = deciding.resource.identity
+                messages.work.decider = deciding.resource.deciders[0]
             elif len(self.open_branches) == 1 and self.can_be_decided_here and not self.branches:
                 messages.work.decider, deciding = None, messages
         if deciding is not None:
@@ -280,8 +317,9 @@ class Transaction(TransactionContext):
 
         :meta private:
         """
+        opening = None if self._is_in_log or self.local is not None else await self._fetch_opening()
         local = self.local
-        if local is not None and not (branches and all(branch.resource in (local.name, TOPICS) for branch in branches)):
+        if local is not None and not (branches and all(branch.resource_name in (local.name, TOPICS) for branch in branches)):
             raise local_mode_error(local.name)
         if self._is_in_log:
             await self.log.register(self.gid, branches, timeout=self.left)
@@ -289,21 +327,21 @@ class Transaction(TransactionContext):
             return  # A single log entry will both begin and commit the transaction.
         else:
             self._is_in_log = True
-            await self.log.begin(self.gid, branches, phases=self.phases, lasts=self.left)
+            await self.log.begin(self.gid, branches, phases=self.phases, lasts=self.left, opening=opening)
 
     async def write_lock(self, branch: Branch, keys: Sequence[bytes]) -> int | LockConflict:
         """Registers an AT branch and requests its global row locks.
 
         :meta private:
         """
+        opening, lasts = (None, None) if self._is_in_log else (await self._fetch_opening(), self.left)
         if self.local is not None:
             raise local_mode_error(self.local.name)
-        lasts = None if self._is_in_log else self.left
         self._is_in_log = True
-        return await self.log.lock(self.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=self.left)
+        return await self.log.lock(self.gid, branch, keys, lasts=lasts, phases=self.phases, timeout=self.left, opening=opening)
 
     def _asks_for_decision(self, branch: Branch) -> bool:
-        return branch.mode == Mode.XA and self.participants.resources[branch.resource].asks_for_decisions
+        return branch.mode == Mode.XA and self.participants.resources[branch.resource_name].asks_for_decisions
 
     async def _end_inner_sessions(self, response: PendingResponse, reason: BaseException | None) -> None:
         is_ending.set(True)  # The caller runs in its own task, so this setting lasts until the transaction has ended.
@@ -336,6 +374,7 @@ class Transaction(TransactionContext):
         if not self._is_in_log and not self.branches:
             self.outcome = Outcome.COMMITTED  # The transaction is empty.
             self._become(Status.ENDED)
+            self.log.remember(self.gid, self.outcome)
             return
         self._become(Status.DECIDING)
         if deciding is not None:
@@ -347,9 +386,12 @@ class Transaction(TransactionContext):
                 decision, reason = await self.log.decide(self.gid, commit=True, ready=ready, refused=self.refused, timeout=DECIDE_TIMEOUT_S)
             else:
                 self._is_in_log = True
-                decision, reason = await self.log.commit(self.gid, self.branches.values(), timeout=DECIDE_TIMEOUT_S)
+                decision, reason = await self.log.commit(
+                    self.gid, self.branches.values(), timeout=DECIDE_TIMEOUT_S, opening=self._opening_data
+                )
         except QuorateError as error:
             self._become(Status.IN_DOUBT)
+            self.log.remember(self.gid, partial(_settle_in_log, self.log, self.gid, self._opening_data))
             raise InDoubt(
                 f"transaction {self.gid} is in doubt because the coordinator did not report its decision: {error}", gid=self.gid
             ) from error
@@ -369,6 +411,7 @@ class Transaction(TransactionContext):
             await open_branch.work.commit()
         except Uncertain as error:
             self._become(Status.IN_DOUBT)
+            self.log.remember(self.gid, partial(_settle_in, open_branch.resource, BranchId(self.log.id, self.gid, open_branch.id)))
             raise InDoubt(
                 f"transaction {self.gid} is in doubt because the outcome of its commit is not known yet: {error}", gid=self.gid
             ) from error
@@ -416,6 +459,10 @@ class Transaction(TransactionContext):
         if leftovers:
             self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
         self._become(Status.ENDED)
+        if self._is_in_log:
+            self.log.own_outcomes.pop(self.gid, None)
+        else:
+            self.log.remember(self.gid, self.outcome)
         if self.outcome is Outcome.MIXED:
             # The application may be handling its own exception and never check the outcome.
             application_logger().error("transaction ended with a mixed outcome", gid=self.gid, difference="; ".join(self.differences))
@@ -424,12 +471,12 @@ class Transaction(TransactionContext):
         """Derives the transaction's outcome from this process's branches. After a rollback, the branches of the services that joined are
         also considered.
         """
-        own = verdict_of(decision, (self.branches | self._results).values(), self.participants)
+        own = verdict_of(decision, (self.branches | self._results).values())
         if decision is Outcome.COMMITTED or not self._is_announced or own.outcome is Outcome.MIXED:
             return own
         finished = {id: branch for id, branch in self._results.items() if branch.state != BranchState.OPEN}
         try:
-            return await wait_for_verdict(self.log, self.participants, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_WAIT_S)
+            return await wait_for_verdict(self.log, self.gid, decision, finished=finished, wait_s=REMOTE_UNDO_WAIT_S)
         except QuorateError as error:
             return Verdict(Outcome.ROLLING_BACK, (*own.differences, f"the state of the services that joined is unknown ({error})"))
 
@@ -457,3 +504,16 @@ class Transaction(TransactionContext):
         elif self._is_in_log:
             self.log.finished(self.gid, branch.id, state, note)
         return True
+
+
+async def _settle_in_log(log: CoordinatorLog, gid: str, opening: Opening | None) -> Outcome:
+    """Returns the decision on a transaction whose commit request is in doubt. If that request has not arrived, it will be refused."""
+    with suppress(BadRequest):  # The outcome might have been evicted.
+        return (await log.decide(gid, commit=False, reason="its commit was in doubt", timeout=DECIDE_TIMEOUT_S, opening=opening))[0]
+    return Outcome.UNKNOWN
+
+
+async def _settle_in(resource: ResourceManager, branch: BranchId) -> Outcome:
+    """Works like `_settle_in_log` for a transaction that one of its branches decides."""
+    assert isinstance(resource, DecidingResource | TopicsResource), resource
+    return {True: Outcome.COMMITTED, False: Outcome.ROLLED_BACK, None: Outcome.UNKNOWN}[await resource.settle(branch)]

@@ -9,18 +9,20 @@ from typing import NamedTuple
 from msgpack import unpackb
 
 from quorate.cluster.client import Subscription
-from quorate.errors import QuorateError
+from quorate.errors import BadRequest, QuorateError
 from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, capability
 from quorate.transactions.resources import BranchId
-from quorate.transactions.tasks import cancel_all
+from quorate.transactions.tasks import cancel_all, wait_until_set
 
 HEARTBEAT_INTERVAL_S = 1.0
 """The interval between heartbeats. It is a small fraction of the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
 RESUBSCRIBE_DELAY_S = 0.2
 """The delay before the worker subscribes to the leader again after its subscription has ended."""
+RELEASE_TIMEOUT_S = 1.0
+"""How long a closing process tries to withdraw its claims. They lapse by themselves once its heartbeats have stopped."""
 ORDERS_MAX = 32
 """The maximum number of branches of one database or action that are finished concurrently.
 
@@ -52,6 +54,37 @@ class Worker:
         """The number of orders that are being executed, by capability."""
         self.is_registered = asyncio.Event()
         """An event that is set once the worker has registered with the leader."""
+        self._has_opened = asyncio.Event()
+        participants.on_opened = self._has_opened.set
+
+    async def check_claims(self) -> None:
+        """Raises BadRequest if a connected process of another service uses one of this process's names."""
+        claims = self._participants.claims()
+        for subject, theirs in (await self._log.claim(claims, checks=True) if claims else {}).items():
+            differences = "; ".join(f"{key}: {claims[subject][key]} here, {theirs[key]} there" for key in theirs if key in claims[subject])
+            remedy = (
+                "let only one service pass a publisher, or give each its own schema" if "outbox" in subject.split()[:2] else "rename it"
+            )
+            raise BadRequest(
+                f"{subject} is in use by a running process that appears to be another service ({differences}), and each would take the "
+                f"other's work; {remedy}. If both processes are one service, give them the same `service` or QUORATE_SERVICE"
+            )
+
+    async def join_group(self, topic: str, group: str) -> None:
+        """Claims a consumer group, unless this process has already done so. See `check_claims`."""
+        subject, groups = f"the consumer group {group!r} of topic {topic!r}", self._participants.consumer_groups
+        if subject not in groups:
+            groups.add(subject)
+            try:
+                await self.check_claims()
+            except BaseException:
+                groups.discard(subject)
+                raise
+
+    async def release_claims(self) -> None:
+        if self.is_registered.is_set() and self._participants.claims():
+            with suppress(QuorateError):
+                await self._log.claim({}, checks=False, timeout=RELEASE_TIMEOUT_S)
 
     async def run(self) -> None:
         try:
@@ -65,10 +98,14 @@ class Worker:
             await cancel_all(*self._running.values())
 
     async def _subscribe(self) -> None:
-        async with self._log.work(self._participants.capabilities()) as orders:
+        if claims := self._participants.claims():
+            await self._log.claim(claims, checks=False)
+        offered = set(self._participants.offers())
+        async with self._log.work(offered) as orders:
+            await self._log.alive()
             self.is_registered.set()
             taking = asyncio.create_task(self._receive_orders(orders))
-            alive = asyncio.create_task(self._send_heartbeats())
+            alive = asyncio.create_task(self._send_heartbeats(offered))
             try:
                 done, _ = await asyncio.wait([taking, alive], return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
@@ -82,12 +119,13 @@ class Worker:
                 case [str(gid), bool(commit), bytes(branch)]:
                     self._begin(gid, commit, branch)
 
-    async def _send_heartbeats(self) -> None:
-        """Sends heartbeats until the leader reports that this process is not registered."""
-        is_known = True
-        while is_known:
-            await asyncio.sleep(HEARTBEAT_INTERVAL_S)
-            is_known = await self._log.alive()
+    async def _send_heartbeats(self, offered: set[str]) -> None:
+        """Sends heartbeats until the leader reports that this process is not registered, or until the process has more to offer."""
+        while True:
+            await wait_until_set(self._has_opened, HEARTBEAT_INTERVAL_S)
+            self._has_opened.clear()
+            if offered != self._participants.offers().keys() or not await self._log.alive():
+                return
 
     def _begin(self, gid: str, commit: bool, packed: bytes) -> None:
         """Accepts an order, unless this process is already finishing the branch or has just finished it.
@@ -120,7 +158,7 @@ class Worker:
 
     async def _execute(self, gid: str, branch: Branch, *, commit: bool) -> None:
         try:
-            state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit)
+            state, note = await self._participants.finish(self._log.id, gid, branch, commit=commit, is_own=False)
         except Exception as error:
             application_logger().warning("could not finish a branch yet", gid=gid, branch=branch.id, reason=str(error))
             await self._log.failed(gid, branch.id, f"{type(error).__name__}: {error}")

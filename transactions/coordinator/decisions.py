@@ -5,7 +5,10 @@ These are the safeguards and the methods that enforce them. For each safeguard, 
 - A transaction is decided once, by one log entry, and later requests return that decision (`_is_decided`).
 - A transaction commits only if every registered branch has voted yes (`_missing_votes`).
 - A decided transaction accepts no further branches (`_is_closed`).
-- An undecided transaction is presumed aborted, even if the log has no record of it, and a later commit is refused (`_presume_abort`).
+- The rollback of a transaction that the log has not heard of yet is recorded, and a later commit is refused (`_presume_abort`).
+- A request to commit a transaction without a record is not answered with a rollback, because it might have committed (`_is_in_doubt`).
+- A transaction whose outcome might have been evicted cannot begin again (`_may_have_ended`).
+- A transaction cannot begin while another has its idempotency key (`_key_holder`).
 - An outcome is retained for longer than a request can be retried (`_remember`).
 - A branch acquires the locks on all of its rows or on none of them (`_lock_rows`).
 - A transaction's row locks are released by the log entry that commits it. After a rollback, the locks are released once the rows are
@@ -18,6 +21,8 @@ from operator import attrgetter
 from typing import cast, get_args
 
 from quorate.transactions.commands import (
+    OVERDUE,
+    RESOLVED,
     AlreadyDecided,
     Begin,
     Commit,
@@ -29,6 +34,7 @@ from quorate.transactions.commands import (
     Finish,
     Identify,
     Identity,
+    KeyTaken,
     Lock,
     LockConflict,
     Locked,
@@ -36,7 +42,10 @@ from quorate.transactions.commands import (
     Registered,
     Report,
     Resolve,
+    Start,
+    StoreResult,
 )
+from quorate.transactions.coordinator.idempotency import IdempotencyKeys
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.coordinator.row_locks import HELD_MAX, RowLocks
 from quorate.transactions.encoding import Done, Forgotten, Item, Refusal, Unknown, row_reader
@@ -47,6 +56,7 @@ from quorate.transactions.records import (
     GID_LENGTH,
     KEY_LENGTH_MAX,
     KEYS_MAX,
+    LABEL_LENGTH_MAX,
     ROLLED_BACK,
     Branch,
     BranchState,
@@ -71,6 +81,8 @@ Large data belongs in the databases, and the log should hold only references to 
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
 """The range of transaction timeouts. A saga may last for weeks."""
 NOTE_LENGTH_MAX = 1_000
+EVICTED_KEYS_MAX = 10_000
+"""The maximum number of idempotency keys that one `Expire` evicts. Evicting this many takes a few milliseconds."""
 TRANSACTION_BYTES, BRANCH_BYTES = 500, 450
 """The memory overhead of one unfinished transaction, and the overhead of one branch without its arguments and details."""
 
@@ -92,6 +104,7 @@ class Decisions:
         self._unfinished_bytes = 0
         self.outcomes = Outcomes()
         self.locks = RowLocks()
+        self.idempotency_keys = IdempotencyKeys()
         self.on_decided: Callable[[str], None] | None = None
         """The callback that receives the gid when a transaction is decided and has open branches in other processes. Only the leader sets
         it.
@@ -101,15 +114,22 @@ class Decisions:
         self.counts = {COMMITTED: 0, ROLLED_BACK: 0}
         """The number of commit decisions and of rollback decisions since this replica started."""
 
+    @property
+    def has_clock(self) -> bool:
+        """True once an entry has been applied under `machine.CLOCK_VERSION`. Earlier entries must keep the effect that they had."""
+        return self.outcomes.clock.wall_ms > 0
+
     # The decision
 
-    def decide(self, now_ms: int, command: Decide) -> Decision | Ended | Unknown:
+    def decide(self, now_ms: int, command: Decide, *, is_new: bool = False) -> Decision | Ended | Unknown:
         """Makes the requested decision, unless the transaction is unknown, is already decided, or lacks a vote."""
         transaction = self.unfinished.get(command.gid)
         if transaction is None:
             _check_gid(command.gid)
-            if (ended := self._ended(command.gid)) is not None:
+            if (ended := self._ended(command.gid, is_new=is_new)) is not None:
                 return ended
+            if self._is_in_doubt(command):
+                return Forgotten()
             self._presume_abort(now_ms, command.gid)
             return Unknown()
         if self._is_decided(transaction):
@@ -126,6 +146,9 @@ class Decisions:
 
     def _missing_votes(self, transaction: TransactionRecord, ready: Sequence[str]) -> list[str]:
         return [branch.id for branch in transaction.branches if branch.id not in ready and branch.state == BranchState.OPEN]
+
+    def _is_in_doubt(self, command: Decide) -> bool:
+        return command.commit and self.has_clock
 
     def _presume_abort(self, now_ms: int, gid: str) -> None:
         """Records that an unknown transaction is rolled back, so that it cannot be committed later."""
@@ -144,12 +167,12 @@ class Decisions:
             self.on_decided(decided.gid)
         return Decision(state, decided.reason)
 
-    def commit(self, now_ms: int, command: Commit) -> Decision | Ended:
+    def commit(self, now_ms: int, command: Commit, *, is_new: bool = False) -> Decision | Ended:
         """Commits a transaction that has no log entry yet. Such a transaction has no branch that needed to be registered."""
         _check_gid(command.gid)
         if (known := self.unfinished.get(command.gid)) is not None:
             return Decision(known.state, known.reason)  # The command is a retry.
-        if (ended := self._ended(command.gid)) is not None:
+        if (ended := self._ended(command.gid, is_new=is_new)) is not None:
             return ended
         self._check_room()
         transaction = TransactionRecord(command.gid, command.worker, now_ms, now_ms, 2, _merged((), map(_read_branch, command.branches)))
@@ -164,8 +187,9 @@ class Decisions:
                 continue
             elif expiry.worker and transaction.worker == expiry.worker:
                 self._record_decision(now_ms, transaction, commit=False, reason="the process that began it is gone")
-            elif transaction.deadline_ms <= now_ms:
+            elif transaction.deadline_ms <= now_ms or (expiry.worker == OVERDUE and self.has_clock):
                 self._record_decision(now_ms, transaction, commit=False, reason="its deadline has passed")
+        self.idempotency_keys.evict(self.outcomes.clock.steady_ms, EVICTED_KEYS_MAX)
         return Done()
 
     # Before the decision
@@ -174,17 +198,40 @@ class Decisions:
         self.id = self.id or command.id
         return Identity(self.id, now_ms)
 
-    def begin(self, now_ms: int, command: Begin) -> Registered | Ended | Unknown:
+    def admit(self, start: Start) -> KeyTaken | Forgotten | None:
+        """Returns the reason why a transaction without a record must not begin, or None."""
+        if len(start.label) > LABEL_LENGTH_MAX or len(start.idempotency_key) > 2 * LABEL_LENGTH_MAX:  # A key includes its service's name.
+            raise Refusal(f"a label and an idempotency key must be at most {LABEL_LENGTH_MAX} characters long")
+        if self._may_have_ended(start):
+            return Forgotten()
+        if start.idempotency_key and (holder := self._key_holder(start.idempotency_key)) is not None:
+            return KeyTaken(holder, self.unfinished[holder].state if holder in self.unfinished else COMMITTED)
+        return None
+
+    def _may_have_ended(self, start: Start) -> bool:
+        return not self.outcomes.has_all_since(start.recorded_count)
+
+    def _key_holder(self, key: str) -> str | None:
+        return self.idempotency_keys.holder(key)
+
+    def annotate(self, start: Start, gid: str) -> None:
+        """Stores the label and the idempotency key of a transaction that has just been admitted and has begun."""
+        if start.label and self.has_record(gid):
+            self.outcomes.labels[gid] = start.label
+        if start.idempotency_key and gid in self.unfinished:
+            self.idempotency_keys.take(start.idempotency_key, gid)
+
+    def begin(self, now_ms: int, command: Begin, *, is_new: bool = False) -> Registered | Ended | Unknown:
         if command.gid in self.unfinished:
             return self.register(Register(command.gid, command.branches))  # The command is a retry.
-        if (ended := self._start(now_ms, command, map(_read_branch, command.branches))) is not None:
+        if (ended := self._start(now_ms, command, map(_read_branch, command.branches), is_new=is_new)) is not None:
             return ended
         return Registered(now_ms + command.timeout_ms, now_ms)
 
-    def _start(self, now_ms: int, command: Begin | Lock, branches: Iterable[Branch]) -> Ended | None:
+    def _start(self, now_ms: int, command: Begin | Lock, branches: Iterable[Branch], *, is_new: bool) -> Ended | None:
         """Stores a new transaction and returns None. If a transaction with this gid has already ended, returns its result instead."""
         _check_gid(command.gid)
-        if (ended := self._ended(command.gid)) is not None:
+        if (ended := self._ended(command.gid, is_new=is_new)) is not None:
             return ended
         if not TIMEOUT_MS_MIN <= command.timeout_ms <= TIMEOUT_MS_MAX:
             raise Refusal(
@@ -211,7 +258,7 @@ class Decisions:
     def _is_closed(self, transaction: TransactionRecord) -> bool:
         return transaction.state != ACTIVE
 
-    def lock(self, now_ms: int, command: Lock) -> Locked | LockConflict | Ended | Unknown:
+    def lock(self, now_ms: int, command: Lock, *, is_new: bool = False) -> Locked | LockConflict | Ended | Unknown:
         gid, keys = command.gid, _checked_keys(command.keys)
         if len(self.locks) + len(keys) > HELD_MAX:
             raise Refusal(f"the limit of {HELD_MAX} locked rows has been reached; `quorate transactions locks` shows the holders")
@@ -220,7 +267,7 @@ class Decisions:
         if known is None:
             if not command.timeout_ms:
                 return self._ended(gid) or Unknown()
-            if (ended := self._start(now_ms, command, ())) is not None:
+            if (ended := self._start(now_ms, command, (), is_new=is_new)) is not None:
                 return ended
         transaction = self.unfinished[gid]
         if self._is_closed(transaction):
@@ -234,6 +281,18 @@ class Decisions:
         if (taken := self.taken(gid, keys)) is None:
             self.locks.take(gid, branch, keys)
         return taken
+
+    def store_result(self, command: StoreResult) -> Done:
+        if len(command.value) > BRANCH_BYTES_MAX:
+            raise Refusal(f"the result of branch {command.branch:.80} must be at most {BRANCH_BYTES_MAX} bytes, got {len(command.value)}")
+        if (transaction := self.unfinished.get(command.gid)) is not None:
+            wanted = command.branch, Mode.ACTION, BranchState.OPEN
+            branches = (
+                each._replace(details=command.value) if (each.id, each.mode, each.state) == wanted else each
+                for each in transaction.branches
+            )
+            self._store(transaction.with_branches(tuple(branches)))
+        return Done()
 
     # After the decision
 
@@ -295,6 +354,7 @@ class Decisions:
         if self.locks.branches:
             self._free_rows(transaction.gid, transaction.branches)
         self._unfinished_bytes -= memory_bytes(self.unfinished.pop(transaction.gid, None))
+        self.idempotency_keys.on_ended(transaction.gid, self.outcomes.clock.steady_ms, is_committed=transaction.state == COMMITTED)
         self._remember(now_ms, transaction)
 
     def _free_rows(self, gid: str, branches: Iterable[Branch]) -> None:
@@ -302,25 +362,30 @@ class Decisions:
             self.locks.release(gid, branch.id)
 
     def _remember(self, now_ms: int, transaction: TransactionRecord) -> None:
-        self.outcomes.add(transaction.gid, transaction.state, now_ms)
+        self.outcomes.add(transaction.gid, transaction.state, now_ms, is_resolved=transaction.is_resolved)
 
     # Reading
 
+    def has_record(self, gid: str) -> bool:
+        return gid in self.unfinished or self.outcomes.get(gid) is not None
+
     def knows(self, gid: str) -> bool:
-        """Returns True if the transaction is unfinished, has a retained outcome, or is old enough for its outcome to have been
-        discarded.
+        """Returns False if a transaction that still has a prepared branch may be presumed aborted.
+
+        An outcome is evicted only after all branches have finished, so the age of such a transaction is irrelevant. Log versions without a
+        clock do consider it.
         """
-        return gid in self.unfinished or self._ended(gid) is not None
+        return self.has_record(gid) or (not self.has_clock and self._ended(gid) is not None)
 
     def outcome(self, gid: str) -> Decision | Ended | Unknown:
         found = self.unfinished.get(gid)
         return Decision(found.state, found.reason) if found else self._ended(gid) or Unknown()
 
-    def _ended(self, gid: str) -> Ended | None:
-        """Returns the result for a transaction that has ended, or None if no such transaction existed."""
+    def _ended(self, gid: str, *, is_new: bool = False) -> Ended | None:
+        """Returns the result for a transaction that has or might have ended, or None. `is_new` is True if `admit` has admitted it."""
         if (state := self.outcomes.get(gid)) is not None:
-            return AlreadyDecided(state, "")
-        return Forgotten() if is_gid(gid) and self.outcomes.may_have_forgotten(gid) else None
+            return AlreadyDecided(state, RESOLVED if self.outcomes.is_resolved(gid) else "")
+        return Forgotten() if not is_new and is_gid(gid) and self.outcomes.may_have_forgotten(gid) else None
 
     def taken(self, gid: str, keys: Sequence[bytes]) -> LockConflict | None:
         """Returns a `LockConflict` for the first row in `keys` that another transaction has locked, or None."""

@@ -2,6 +2,7 @@
 
 Invariant: every action is derived from the log and is idempotent. The driver's own state can safely be lost in a leader change. That state
 consists of the connected workers, and the attempt count and next retry time of each branch. The driver has no clock and does no I/O.
+`now_ms` is monotonic, whereas `unix_ms` and the times in the log are wall-clock times, which can jump in either direction.
 """
 
 from collections import Counter
@@ -11,8 +12,9 @@ from itertools import islice
 from typing import NamedTuple
 
 from quorate.backoff import Backoff
-from quorate.transactions.commands import Expiry
+from quorate.transactions.commands import OVERDUE, Expiry
 from quorate.transactions.coordinator.machine import CoordinatorMachine
+from quorate.transactions.owners import plain_name
 from quorate.transactions.records import ACTIVE, Branch, BranchState, Mode, State, TransactionRecord, capability
 
 HEARTBEAT_TIMEOUT_MS = 5_000
@@ -125,9 +127,11 @@ class Driver:
         self._began_ms = now_ms
         self._attempts: dict[str, dict[str, RetryState]] = {}
         """The retry state of the open branches of decided transactions, by gid and branch."""
+        self._deadlines: dict[str, int] = {}
+        """The deadlines of undecided transactions on the monotonic clock, by gid."""
         self._backoff_resets: Counter[str] = Counter()
-        """For each capability, how often a worker has connected or an operator has requested a retry. Counting these events avoids visiting
-        every waiting branch when one occurs.
+        """For each capability without its owner, how often a worker has connected or an operator has requested a retry. Counting these
+        events avoids visiting every waiting branch when one occurs.
         """
         self._next_scan_ms = now_ms
         self._decided: list[str] = []
@@ -139,7 +143,7 @@ class Driver:
     def on_worker(self, worker: ConnectedWorker) -> None:
         """Registers a process that has connected or reconnected. The branches that it can finish are retried without their backoff."""
         self.workers[worker.id] = worker
-        self._backoff_resets.update(worker.capabilities)
+        self._backoff_resets.update(set(map(plain_name, worker.capabilities)))
 
     def on_heartbeat(self, id: str, now_ms: int) -> bool:
         """Records a heartbeat. Returns False if the process is unknown and must reconnect."""
@@ -164,7 +168,7 @@ class Driver:
         if gid:
             transaction = self.machine.unfinished.get(gid)
             branches = transaction.open_branches if transaction is not None and transaction.state != ACTIVE else ()
-            chosen = [branch for branch in branches if not database or capability(branch) == needed]
+            chosen = [branch for branch in branches if not database or plain_name(capability(branch)) == needed]
             for branch in chosen:
                 if (attempts := self.attempts(gid, branch.id)) is not None:
                     attempts.next_ms = now_ms
@@ -176,7 +180,7 @@ class Driver:
             for transaction in self.machine.unfinished.values()
             if transaction.state != ACTIVE
             for branch in transaction.branches
-            if branch.state == is_open and (not database or (branch.resource == database and branch.mode in modes))
+            if branch.state == is_open and (not database or (branch.resource_name == database and branch.mode in modes))
         )
 
     def attempts(self, gid: str, branch: str) -> RetryState | None:
@@ -187,7 +191,7 @@ class Driver:
         return attempts.reset_count != self._reset_count(capability(branch))
 
     def _reset_count(self, needed: str) -> int:
-        return self._backoff_resets[needed] + self._backoff_resets[ALL]
+        return self._backoff_resets[plain_name(needed)] + self._backoff_resets[ALL]
 
     def capable_workers(self, branch: Branch) -> list[ConnectedWorker]:
         """Returns the connected workers that can finish the branch."""
@@ -224,12 +228,12 @@ class Driver:
                 continue
             caller = self.workers.get(transaction.worker)
             if transaction.state == ACTIVE:
-                if transaction.deadline_ms <= unix_ms:
-                    due.expired.append(Expiry(transaction.gid))
+                if self._deadline_ms(transaction, now_ms, unix_ms) <= now_ms:
+                    due.expired.append(Expiry(transaction.gid, "" if transaction.deadline_ms <= unix_ms else OVERDUE))
                 elif transaction.worker and caller is None and self._had_time(transaction, now_ms, unix_ms):
                     due.expired.append(Expiry(transaction.gid, transaction.worker))
             else:
-                is_done_by_caller = caller is not None and caller.lost_ms is None and unix_ms - transaction.decided_ms < GRACE_MS
+                is_done_by_caller = caller is not None and caller.lost_ms is None and abs(unix_ms - transaction.decided_ms) < GRACE_MS
                 self._carry_out(transaction, now_ms, due, candidates, spared=transaction.worker if is_done_by_caller else "")
         del due.expired[EXPIRED_MAX:]
         return due
@@ -239,13 +243,18 @@ class Driver:
         found = list(islice(self._left, SCANNED_MAX))
         if len(found) < SCANNED_MAX:
             self._attempts = {gid: attempts for gid, attempts in self._attempts.items() if gid in unfinished}
+            self._deadlines = {gid: deadline_ms for gid, deadline_ms in self._deadlines.items() if gid in unfinished}
             self._left = iter(list(unfinished))
             found += islice(self._left, SCANNED_MAX - len(found))
         return found
 
+    def _deadline_ms(self, transaction: TransactionRecord, now_ms: int, unix_ms: int) -> int:
+        """Returns the deadline on the monotonic clock. The wall clock is consulted once, and cannot add to the transaction's timeout."""
+        return self._deadlines.setdefault(transaction.gid, now_ms + transaction.deadline_ms - max(unix_ms, transaction.began_ms))
+
     def _had_time(self, transaction: TransactionRecord, now_ms: int, unix_ms: int) -> bool:
         """Returns True if the process that began the transaction has had enough time to connect to this leader."""
-        return now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and unix_ms - transaction.began_ms >= HEARTBEAT_TIMEOUT_MS
+        return now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and abs(unix_ms - transaction.began_ms) >= HEARTBEAT_TIMEOUT_MS
 
     def _carry_out(
         self, transaction: TransactionRecord, now_ms: int, due: DriverWork, candidates: dict[str, Candidates], *, spared: str

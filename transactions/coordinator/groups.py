@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgpack import packb
 
-from quorate import logs
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.prepared import outcome
 from quorate.cluster.kv_api import commands
@@ -23,12 +22,12 @@ from quorate.errors import QuorateError
 from quorate.transactions.commands import Decision, Expire, Expiry, Finish, Report
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.encoding import Forgotten, stamped
+from quorate.transactions.encoding import stamped
 from quorate.transactions.records import ACTIVE, AS_DECIDED, COMMITTED, BranchState, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, name_of_group
 from quorate.transactions.tasks import gather_all
 from quorate.transactions.topics.broker.machine import TopicsMachine
-from quorate.transactions.topics.records import HeldMessages, gid_of
+from quorate.transactions.topics.records import gid_of
 
 if TYPE_CHECKING:
     from quorate.cluster.replica.replica import Replica
@@ -100,39 +99,37 @@ async def _finish_as_decided(log: "Replica", replica: "Replica", branches: list[
         if branch.coordinator != machine.id:
             continue
         result = machine.outcome(branch.gid)
-        if isinstance(result, Forgotten):
-            logs.logger().warning("the outcome of a prepared branch is no longer known", group=replica.group, branch=str(branch))
-        elif isinstance(result, Decision) and result.state != ACTIVE:
+        if isinstance(result, Decision) and result.state != ACTIVE:
             finishes.append(commands.finish(str(branch), began_ms(branch.gid), commit=result.state == COMMITTED))
     await gather_all([replica.propose(commands.encode(finish), timeout=CALL_TIMEOUT_S) for finish in finishes])
 
 
 async def roll_back_unknown(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> None:
     """Rolls back transactions that have prepared branches but are not in the log. Runs while this node is the coordinator's leader."""
-    seen: set[str] = set()
+    seen: set[tuple[str, str]] = set()
     while True:
         await asyncio.sleep(UNKNOWN_TIMEOUT_S)
-        unknown: set[str] = set()
-        async for gids in _waiting_gids(node, machine.id):
-            found = {gid for gid in gids if not machine.knows(gid)}
-            unknown |= found
-            await expire(node, log, [Expiry(gid) for gid in sorted(found & seen)])
+        unknown: set[tuple[str, str]] = set()
+        for replica in list(node.replicas):
+            with suppress(QuorateError):  # The next pass retries.
+                # A replica that is far behind could still have a branch of a transaction that has committed and been forgotten.
+                if any(group == replica.group for group, _ in seen):
+                    await replica.barrier(timeout=CALL_TIMEOUT_S)
+                async for gids in _waiting_gids(replica, machine.id):
+                    found = {(replica.group, gid) for gid in gids if not machine.knows(gid)}
+                    unknown |= found
+                    await expire(node, log, [Expiry(gid) for _, gid in sorted(found & seen)])
         seen = unknown
 
 
-async def _waiting_gids(node: HostingNode, coordinator: str) -> AsyncIterator[list[str]]:
-    """Yields, in slices, the gids of this node's prepared branches and held messages that wait for the coordinator's decision."""
-    branch_ids: list[str] = []
-    held: list[HeldMessages] = []
-    for replica in node.replicas:
-        if isinstance(replica.machine, KeyValueMachine):
-            branch_ids += replica.machine.store.locks.branches
-        elif isinstance(replica.machine, TopicsMachine):
-            held += replica.machine.held.values()
-    async for ids in _slices(branch_ids):
-        yield [branch.gid for id in ids if (branch := BranchId.parse(id)) is not None and branch.coordinator == coordinator]
-    async for messages in _slices(held):
-        yield [gid_of(each.id) for each in messages if not each.decider]
+async def _waiting_gids(replica: "Replica", coordinator: str) -> AsyncIterator[list[str]]:
+    """Yields, in slices, the gids of a replica's prepared branches or held messages that wait for the coordinator's decision."""
+    if isinstance(replica.machine, KeyValueMachine):
+        async for ids in _slices(list(replica.machine.store.locks.branches)):
+            yield [branch.gid for id in ids if (branch := BranchId.parse(id)) is not None and branch.coordinator == coordinator]
+    elif isinstance(replica.machine, TopicsMachine):
+        async for messages in _slices(list(replica.machine.held.values())):
+            yield [gid_of(each.id) for each in messages if not each.decider]
 
 
 async def expire(node: HostingNode, log: "Replica", expired: list[Expiry]) -> None:

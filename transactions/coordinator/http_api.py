@@ -24,12 +24,13 @@ from quorate.cluster.http.application import error_response
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import BadRequest, QuorateError
 from quorate.inputs.files import decode_text
-from quorate.transactions.administration import OutcomeLookup
+from quorate.transactions.administration import UNDO_WAIT_S, OutcomeLookup
 from quorate.transactions.coordinator.callbacks import ACTION, LEADER, CallbackOptions, NodeClients, Votes
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import SHOWN_MAX, build_report, local_machine
 from quorate.transactions.encoding import ResultTag
-from quorate.transactions.errors import Closed, Outcome
+from quorate.transactions.errors import Closed, DuplicateTransaction, Outcome
+from quorate.transactions.log import check_tag
 from quorate.transactions.records import Branch, Mode, State, TransactionRecord, is_gid
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
 from quorate.transactions.status_report import StatusReport
@@ -59,6 +60,8 @@ class BeginBody(BaseModel):
 
     timeout: float = Field(default=30.0, gt=0, le=30 * 86_400, allow_inf_nan=False)
     """The number of seconds after which the transaction is rolled back if it is still undecided."""
+    label: str | None = None
+    idempotency_key: str | None = None
 
     @field_validator("timeout", mode="before")
     @classmethod
@@ -140,9 +143,16 @@ class HttpApi:
     async def _show(self, request: web.Request) -> web.Response:
         gid = _gid(request)
         known = await self._known(gid)
-        document = {"gid": gid, "outcome": known.outcome.value, "reason": known.reason, "finished": known.tag != ResultTag.OK}
+        outcome = await self._connections.log().outcome_after(gid, known.outcome, wait_s=0)
+        document: dict[str, object] = {
+            "gid": gid,
+            "outcome": outcome.value,
+            "reason": known.reason,
+            "finished": known.tag == ResultTag.CLOSED,
+        }
         if known.tag == ResultTag.OK:
             found = await self._connections.log().status(gid=gid, limit=1, timeout=REQUEST_TIMEOUT_S)
+            document["label"] = found.labels.get(gid)
             for each in found.shown:
                 document |= {name: value for name, value in each.as_json().items() if name in ("deadline_ms", "branches", "awaited")}
         return web.json_response(document, headers={"Cache-Control": "no-store"})
@@ -169,7 +179,11 @@ class HttpApi:
 
     async def _begin(self, request: web.Request) -> web.Response:
         body = await _body(request, BeginBody)
-        gid = await self._connections.log().begin_without_caller(lasts=body.timeout)
+        tags = {name: check_tag(text, name) for name, text in body.model_dump(exclude={"timeout"}, exclude_none=True).items()}
+        try:
+            gid = await self._connections.log().begin_without_caller(lasts=body.timeout, **tags)
+        except DuplicateTransaction as error:
+            return web.json_response({"gid": error.gid, "outcome": error.outcome.value, "reason": error.message}, status=409)
         return web.json_response({"gid": gid, "timeout": body.timeout}, status=201, headers={"Location": f"/transactions/{gid}"})
 
     async def _register(self, request: web.Request) -> web.Response:
@@ -197,7 +211,8 @@ class HttpApi:
     async def _commit(self, request: web.Request) -> web.Response:
         gid, body = _gid(request), await _body(request, CommitBody)
         log = self._connections.log()
-        await self._known(gid)
+        if (known := await self._known(gid)).outcome is Outcome.UNKNOWN:
+            return await self._outcome(gid, known.outcome, known.reason, wanted=Outcome.COMMITTED)
         transaction = await log.show(gid, timeout=REQUEST_TIMEOUT_S)
         votes = Votes()
         if transaction is not None and transaction.state == State.ACTIVE:
@@ -212,7 +227,7 @@ class HttpApi:
             reason=votes.reason,
             timeout=DECIDE_TIMEOUT_S,
         )
-        return _outcome(gid, outcome, reason, wanted=Outcome.COMMITTED)
+        return await self._outcome(gid, outcome, reason, wanted=Outcome.COMMITTED)
 
     async def _ask(self, transaction: TransactionRecord) -> Votes:
         left = (transaction.deadline_ms - self._node.unix_ms()) / 1000
@@ -222,9 +237,20 @@ class HttpApi:
 
     async def _roll_back(self, request: web.Request) -> web.Response:
         gid, body = _gid(request), await _body(request, RollbackBody)
-        await self._known(gid)
-        outcome, reason = await self._connections.log().decide(gid, commit=False, reason=body.reason, timeout=DECIDE_TIMEOUT_S)
-        return _outcome(gid, outcome, reason, wanted=Outcome.ROLLED_BACK)
+        _, outcome, reason = await self._known(gid)
+        if outcome is Outcome.UNDECIDED:  # A rollback of an unknown gid would be recorded, although that transaction may have committed.
+            outcome, reason = await self._connections.log().decide(gid, commit=False, reason=body.reason, timeout=DECIDE_TIMEOUT_S)
+        return await self._outcome(gid, outcome, reason, wanted=Outcome.ROLLED_BACK)
+
+    async def _outcome(self, gid: str, decision: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
+        """Returns the HTTP response for a decision.
+
+        The status is 409 if the decision differs from the requested one (`wanted`), and 404 if there is none. Scripts can therefore check
+        the status without parsing the body.
+        """
+        outcome = await self._connections.log().outcome_after(gid, decision, wait_s=UNDO_WAIT_S)
+        status = 404 if decision is Outcome.UNKNOWN else 200 if decision is wanted else 409
+        return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=status)
 
 
 def _gid(request: web.Request) -> str:
@@ -245,12 +271,3 @@ async def _body(request: web.Request, kind: type[B]) -> B:
         raise BadRequest(f"{where}: {message}" if where else message) from None
     except ValueError as error:
         raise BadRequest(f"invalid request body: {error}") from None
-
-
-def _outcome(gid: str, outcome: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
-    """Returns the HTTP response for a decision.
-
-    The status is 409 if the outcome differs from the requested one (`wanted`). Scripts can therefore check the status without parsing the
-    body.
-    """
-    return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=200 if outcome is wanted else 409)

@@ -3,9 +3,10 @@
 A log entry consists of the time at which the leader accepted the command, followed by the command. See transactions/commands.py.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from heapq import nsmallest
+from itertools import islice
 from typing import Any, NamedTuple
 
 from msgpack import Packer, Unpacker, packb, unpackb
@@ -18,13 +19,17 @@ from quorate.transactions.commands import (
     AnyCommand,
     AnyQuery,
     Command,
+    FirstCommand,
+    Labels,
     ListLocksResult,
     ListResult,
     LockedRows,
     ShowResult,
+    Start,
 )
 from quorate.transactions.coordinator.decisions import Decisions, memory_bytes
-from quorate.transactions.coordinator.outcomes import Outcomes
+from quorate.transactions.coordinator.idempotency import KEY_BYTES, IdempotencyKeys
+from quorate.transactions.coordinator.outcomes import Outcomes, packed_slices
 from quorate.transactions.coordinator.row_locks import RowLocks
 from quorate.transactions.encoding import MALFORMED, STAMP, Done, Refusal, Rejected, ResultTag, Unknown, by_tag, read_query
 from quorate.transactions.records import TransactionRecord, pack
@@ -38,13 +43,15 @@ CHUNK_BYTES = 1 << 20
 
 If the transactions have large arguments, an unsplit slice could take most of a node's memory.
 """
-SNAPSHOT_VERSION = 2
-"""The latest snapshot format.
+SNAPSHOT_VERSION = 3
+"""The latest snapshot format. Format 2 added row locks, and format 3 added the clock, labels and idempotency keys.
 
-Format 1 cannot store row locks. It is still written whenever no rows are locked, so that older releases can read the snapshot.
+The oldest format that can hold the state is written, so that older releases can read the snapshot until an upgrade is finished.
 """
 BATCH_VERSION = 1
-"""The version of the coordinator's commands that introduced batches. All other commands have version 0."""
+"""The version of the coordinator's commands that introduced batches."""
+CLOCK_VERSION = 2
+"""The version that introduced the log's clock (log_clock.py), `Start` and `StoreResult`. All other commands have version 0."""
 KEYS_SHOWN = 3
 """The number of row keys of each branch that are shown to operators."""
 ROW_LOCK_BYTES = 200
@@ -56,11 +63,13 @@ Larger commands are refused like any other new data. Otherwise a few hundred sag
 """
 
 _COMMANDS: Mapping[int, type[AnyCommand]] = by_tag(AnyCommand)
+_OLDER_COMMANDS = {tag: kind for tag, kind in _COMMANDS.items() if tag < Command.START}
+_FIRST_COMMANDS: Mapping[int, type[FirstCommand]] = by_tag(FirstCommand)
 _QUERIES: Mapping[int, type[AnyQuery]] = by_tag(AnyQuery)
 
 
 class SnapshotHeader(NamedTuple):
-    """The header record of a snapshot. Slices of transactions, of outcomes and of row locks follow."""
+    """The header record of a snapshot. Slices of transactions, outcomes, row locks, labels and idempotency keys follow."""
 
     version: int
     id: str
@@ -68,7 +77,16 @@ class SnapshotHeader(NamedTuple):
     forgotten_ms: int
     outcome_count: int
     locking_branch_count: int = 0
-    """The number of branches that hold row locks. Format 1 does not have this field."""
+    """The number of branches that hold row locks. Format 1 ends before this field."""
+    clock_row: Sequence[int] = ()
+    """See `Outcomes.clock_row`. Format 2 ends before this field."""
+    label_count: int = 0
+    key_count: int = 0
+
+    def in_oldest_format(self) -> tuple[object, ...]:
+        if self.clock_row:
+            return self
+        return self._replace(version=2)[:6] if self.locking_branch_count else self._replace(version=1)[:5]
 
 
 def is_batch(command: bytes) -> bool:
@@ -81,10 +99,10 @@ def _invalid(problem: Exception) -> tuple[object, ...]:
 
 
 def extends_transaction(command: bytes) -> bool:
-    """Returns whether the command adds branches or row locks to a transaction that has begun."""
+    """Returns whether the command adds branches, row locks or results to a transaction that has begun."""
     with suppress(*MALFORMED):
         match unpackb(command[STAMP.size :]):
-            case [Command.REGISTER, *_] | [Command.LOCK, _, _, 0, *_]:
+            case [Command.REGISTER | Command.STORE_RESULT, *_] | [Command.LOCK, _, _, 0, *_]:
                 return True
     return False
 
@@ -92,14 +110,20 @@ def extends_transaction(command: bytes) -> bool:
 class CoordinatorMachine(Decisions, StateMachine):
     """One replica of the coordinator."""
 
-    newest_version = BATCH_VERSION
+    newest_version = CLOCK_VERSION
     earlier_versions: Mapping[int, int] = {3: BATCH_VERSION}
     version: int | None = None
 
     # Commands
 
     def version_of(self, command: bytes) -> int:
-        return BATCH_VERSION if is_batch(command) else 0
+        tag = command[STAMP.size + 1 : STAMP.size + 2]  # It follows the one-byte header of the array.
+        return BATCH_VERSION if is_batch(command) else CLOCK_VERSION if tag and tag[0] in (Command.START, Command.STORE_RESULT) else 0
+
+    @property
+    def is_newest(self) -> bool:
+        """True if the log has reached `CLOCK_VERSION`."""
+        return self.version is None or self.version >= CLOCK_VERSION
 
     def apply(self, entry: Entry) -> bytes:
         try:
@@ -107,6 +131,8 @@ class CoordinatorMachine(Decisions, StateMachine):
             row = unpackb(entry.data[STAMP.size :])
         except MALFORMED as problem:
             return pack(_invalid(problem))
+        if self.is_newest:
+            self.outcomes.observe(now_ms)
         # A leader of an older release logs a batch like any other unknown command, so every replica must reject it until the upgrade.
         if self.version != 0 and is_batch(entry.data):
             if type(row[1]) is not list or len(row[1]) > BATCH_COUNT_MAX:
@@ -117,22 +143,24 @@ class CoordinatorMachine(Decisions, StateMachine):
     def _execute(self, now_ms: int, row: Any) -> tuple[object, ...]:
         try:
             tag, *arguments = row
-            return self._carry_out(now_ms, _COMMANDS[tag].checked(arguments))
+            return self._carry_out(now_ms, (_COMMANDS if self.is_newest else _OLDER_COMMANDS)[tag].checked(arguments))
         except Refusal as refusal:
             return Rejected(str(refusal)).row
         except (*MALFORMED, LookupError) as problem:
             return _invalid(problem)
 
-    def _carry_out(self, now_ms: int, command: AnyCommand) -> tuple[object, ...]:
+    def _carry_out(self, now_ms: int, command: AnyCommand, *, is_new: bool = False) -> tuple[object, ...]:
         match command:
             case commands.Decide():
-                return command.reply(self.decide(now_ms, command))
+                return command.reply(self.decide(now_ms, command, is_new=is_new))
+            case commands.Start():
+                return self._carry_out_first(now_ms, command)
             case commands.Begin():
-                return command.reply(self.begin(now_ms, command))
+                return command.reply(self.begin(now_ms, command, is_new=is_new))
             case commands.Commit():
-                return command.reply(self.commit(now_ms, command))
+                return command.reply(self.commit(now_ms, command, is_new=is_new))
             case commands.Lock():
-                return command.reply(self.lock(now_ms, command))
+                return command.reply(self.lock(now_ms, command, is_new=is_new))
             case commands.Register():
                 return command.reply(self.register(command))
             case commands.Finish():
@@ -141,8 +169,21 @@ class CoordinatorMachine(Decisions, StateMachine):
                 return command.reply(self.expire(now_ms, command))
             case commands.Resolve():
                 return command.reply(self.resolve(now_ms, command))
+            case commands.StoreResult():
+                return command.reply(self.store_result(command))
             case commands.Identify():
                 return command.reply(self.identify(now_ms, command))
+
+    def _carry_out_first(self, now_ms: int, start: Start) -> tuple[object, ...]:
+        row: Any = start.command
+        first = _FIRST_COMMANDS[row[0]].checked(row[1:])
+        if self.has_record(first.gid):  # The command is a retry, or it came too late.
+            return self._carry_out(now_ms, first)
+        if (refusal := self.admit(start)) is not None:
+            return start.reply(refusal)
+        result = self._carry_out(now_ms, first, is_new=True)
+        self.annotate(start, first.gid)
+        return result
 
     def adds_data(self, command: bytes) -> bool:
         """Returns True if the command begins a transaction or adds a lot of data to one. Such commands are refused while storage is full.
@@ -154,7 +195,8 @@ class CoordinatorMachine(Decisions, StateMachine):
         if extends_transaction(command):
             return len(command) > SMALL_COMMAND_BYTES
         try:
-            return unpackb(command[STAMP.size :])[0] in (Command.BEGIN, Command.LOCK)
+            row = unpackb(command[STAMP.size :])
+            return (row[-1] if row[0] == Command.START else row)[0] in (Command.BEGIN, Command.LOCK)
         except (*MALFORMED, LookupError):
             return True
 
@@ -162,7 +204,7 @@ class CoordinatorMachine(Decisions, StateMachine):
         """Returns the memory in use. Retained transaction outcomes are excluded, because their number is bounded and users cannot delete
         them to free space.
         """
-        return MemoryUse(self._unfinished_bytes + ROW_LOCK_BYTES * len(self.locks))
+        return MemoryUse(self._unfinished_bytes + ROW_LOCK_BYTES * len(self.locks) + KEY_BYTES * len(self.idempotency_keys))
 
     # Queries
 
@@ -185,6 +227,12 @@ class CoordinatorMachine(Decisions, StateMachine):
                 after = ((gid, branch, keys) for (gid, branch), keys in self.locks.branches.items() if gid > query.after)
                 held = nsmallest(min(query.limit, LIST_ITEMS_MAX), after)
                 return query.reply(ListLocksResult([LockedRows(gid, branch, len(keys), keys[:KEYS_SHOWN]) for gid, branch, keys in held]))
+            case commands.GetLabels():
+                labels = self.outcomes.labels
+                return query.reply(Labels({gid: labels[gid] for gid in query.gids[:LIST_ITEMS_MAX] if type(gid) is str and gid in labels}))
+            case commands.FindLabel():
+                newest = (item for item in reversed(self.outcomes.labels.items()) if item[1] == query.label)
+                return query.reply(Labels(dict(islice(newest, max(0, min(query.limit, LIST_ITEMS_MAX))))))
             case None:
                 return Rejected("not a query of the coordinator").row
 
@@ -192,21 +240,26 @@ class CoordinatorMachine(Decisions, StateMachine):
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         id, unfinished, outcomes, locks = self.id, list(self.unfinished.values()), self.outcomes.copy(), self.locks.copy()
+        keys = self.idempotency_keys.copy()
 
         def encode() -> Iterator[bytes]:
-            header = SnapshotHeader(SNAPSHOT_VERSION, id, len(unfinished), outcomes.forgotten_ms, len(outcomes), len(locks.branches))
-            yield packb(header if locks.branches else header._replace(version=1)[:-1])
+            counts = len(unfinished), outcomes.forgotten_ms, len(outcomes), len(locks.branches)
+            yield packb(
+                SnapshotHeader(SNAPSHOT_VERSION, id, *counts, outcomes.clock_row, len(outcomes.labels), len(keys)).in_oldest_format()
+            )
             for start in range(0, len(unfinished), SLICE_ITEMS):
                 yield from _packed_in_chunks(unfinished[start : start + SLICE_ITEMS])
             yield from outcomes.encode(SLICE_ITEMS)
             yield from map(packb, locks.encode(SLICE_ITEMS))
+            yield from packed_slices(outcomes.labels.items(), SLICE_ITEMS)
+            yield from packed_slices(keys.rows(), SLICE_ITEMS)
 
         return encode
 
     def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, None]:
         stream = snapshot_values(chunks, "the coordinator")
         header = SnapshotHeader(*next(stream))
-        if header.version not in (1, SNAPSHOT_VERSION):
+        if header.version not in range(1, SNAPSHOT_VERSION + 1):
             raise ValueError(
                 f"cannot read a coordinator snapshot in format {header.version}; this release reads formats up to {SNAPSHOT_VERSION}"
             )
@@ -218,7 +271,7 @@ class CoordinatorMachine(Decisions, StateMachine):
                 unfinished[transaction.gid] = transaction
                 unfinished_bytes += memory_bytes(transaction)
             yield
-        outcomes = Outcomes(header.forgotten_ms)
+        outcomes = Outcomes(header.forgotten_ms, *header.clock_row)
         while len(outcomes) < header.outcome_count:
             outcomes.extend(next(stream))
             yield
@@ -227,8 +280,15 @@ class CoordinatorMachine(Decisions, StateMachine):
             for gid, branch, keys in next(stream):
                 locks.take(gid, branch, keys)
             yield
+        while len(outcomes.labels) < header.label_count:
+            outcomes.labels.update(next(stream))
+            yield
+        idempotency_keys = IdempotencyKeys()
+        while len(idempotency_keys) < header.key_count:
+            idempotency_keys.extend(next(stream))
+            yield
         self.id, self.unfinished, self.outcomes, self.locks = header.id, unfinished, outcomes, locks
-        self._unfinished_bytes = unfinished_bytes
+        self._unfinished_bytes, self.idempotency_keys = unfinished_bytes, idempotency_keys
 
 
 def _packed_in_chunks(transactions: list[TransactionRecord]) -> Iterator[bytes]:

@@ -21,6 +21,7 @@ class Row(NamedTuple):
     """The text of one table row."""
 
     gid: str
+    label: str
     state: str
     kind: str
     """The CSS class that determines the row's colour: "heuristic", "awaited" or "undecided"."""
@@ -42,13 +43,13 @@ def render(report: StatusReport, *, node: str, stale: str = "") -> str:
             node=node,
             stale=stale,
             count=report.total,
-            rows=[_row(each, report.now_ms) for each in report.shown],
+            rows=[_row(each, report.labels.get(each.transaction.gid, ""), report.now_ms) for each in report.shown],
             now=datetime.fromtimestamp(report.now_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
         )
     )
 
 
-def _row(each: UnfinishedTransaction, now_ms: int) -> Row:
+def _row(each: UnfinishedTransaction, label: str, now_ms: int) -> Row:
     transaction = each.transaction
     next_ms = min((awaited.next_ms for awaited in each.awaited if awaited.next_ms), default=0)
     if transaction.state == State.ACTIVE:
@@ -58,7 +59,7 @@ def _row(each: UnfinishedTransaction, now_ms: int) -> Row:
         planned = f"retry {_relative_time(next_ms, now_ms)}" if next_ms else ""
     since = format_duration(max(0, now_ms - each.since_ms))
     reason = each.reason if len(each.reason) <= REASON_LENGTH_MAX else f"{each.reason[:REASON_LENGTH_MAX]}..."
-    return Row(transaction.gid, STATES[transaction.state], kind, each.waits_for, since, planned, reason)
+    return Row(transaction.gid, label, STATES[transaction.state], kind, each.waits_for, since, planned, reason)
 
 
 def _relative_time(at_ms: int, now_ms: int) -> str:

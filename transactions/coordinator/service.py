@@ -19,9 +19,11 @@ from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.protocols.shared import sessions
+from quorate.transactions.coordinator.claims import ClaimTable
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
 from quorate.transactions.coordinator.machine import CoordinatorMachine, extends_transaction, is_batch
+from quorate.transactions.coordinator.retention import cleanup_horizon_ms, expire_idempotency_keys
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import build_report, local_machine, samples, status_line
 from quorate.transactions.encoding import stamped
@@ -65,6 +67,7 @@ class TransactionsService(Service):
             import_module("quorate.transactions.coordinator.callbacks")
         self.driver: Driver | None = None
         """The driver, which exists only while this node is the leader."""
+        self._claims = ClaimTable({})
         self._connections: NodeClients | None = None
         self._waiting: dict[str, list[Callable[[], None]]] = {}
         """For each gid, the callbacks that respond to the requests that are waiting for its decision."""
@@ -87,6 +90,9 @@ class TransactionsService(Service):
             "transactions_work": Method(self._work, (int, str, list), PARTICIPANT),
             "transactions_leave": Method(self._leave, (int,), PARTICIPANT),
             "transactions_alive": Method(self._alive, (str,), PARTICIPANT),
+            "transactions_heartbeat": Method(self._heartbeat, (str,), PARTICIPANT),
+            "transactions_claim": Method(self._claim, (str, bytes, bool), PARTICIPANT),
+            "transactions_horizon": Method(self._horizon, (), PARTICIPANT),
             "transactions_failed": Method(self._failed, (str, str, str), PARTICIPANT),
             "transactions_unfinished": Method(self._unfinished, (str, int), READER),
             "transactions_retry": Method(self._retry, (str, str), PARTICIPANT),
@@ -113,11 +119,11 @@ class TransactionsService(Service):
     def samples(self) -> Iterable[Sample]:
         for replica in self.node.replicas:
             if replica.group == GROUP and isinstance(replica.machine, CoordinatorMachine):
-                yield from samples(replica.machine, self.node.unix_ms())
+                yield from samples(replica.machine, self.driver, self.node.unix_ms())
 
     def facts(self) -> Iterable[StatusLine]:
         if any(replica.group == GROUP for replica in self.node.replicas):
-            yield status_line(local_machine(self.node), self.node.unix_ms())
+            yield status_line(local_machine(self.node), self.driver, self.node.unix_ms())
 
     # Client requests
 
@@ -157,7 +163,21 @@ class TransactionsService(Service):
         connection.reply(id, None)
 
     def _alive(self, connection: ServerConnection, id: int, worker_id: str) -> None:
+        """Handles the heartbeat of a process that runs an older release."""
         connection.reply(id, self._leading().on_heartbeat(worker_id, self.node.clock.now_ms()))
+
+    def _heartbeat(self, connection: ServerConnection, id: int, worker_id: str) -> None:
+        """Responds with whether the process is registered, the time, and the count for `Start`, or None until that command is allowed."""
+        driver = self._leading()
+        recorded_count = driver.machine.outcomes.recorded_count if driver.machine.is_newest else None
+        connection.reply(id, [driver.on_heartbeat(worker_id, self.node.clock.now_ms()), self.node.unix_ms(), recorded_count])
+
+    def _claim(self, connection: ServerConnection, id: int, worker_id: str, claims: bytes, checks: bool) -> None:
+        self._leading()
+        connection.reply(id, self._claims.claim(worker_id, claims, self.node.clock.now_ms(), checks=checks))
+
+    def _horizon(self, connection: ServerConnection, id: int) -> None:
+        self.node.answer(connection, id, cleanup_horizon_ms(self.node, self.node.replica(GROUP), self._leading().machine))
 
     def _failed(self, connection: ServerConnection, id: int, gid: str, branch: str, error: str) -> None:
         self._leading().on_failed(gid, branch, error)
@@ -167,7 +187,7 @@ class TransactionsService(Service):
         """Responds with a status report on one transaction, or on the most urgent transactions."""
         driver = self._leading()
         now_ms, unix_ms = self.node.clock.now_ms(), self.node.unix_ms()
-        connection.reply(id, build_report(driver.machine, driver, gid=gid, limit=limit, now_ms=now_ms, unix_ms=unix_ms))
+        connection.reply(id, build_report(driver.machine, driver, gid=gid, limit=limit, now_ms=now_ms, unix_ms=unix_ms).row)
 
     def _retry(self, connection: ServerConnection, id: int, gid: str, database: str) -> None:
         connection.reply(id, self._leading().retry(self.node.clock.now_ms(), gid=gid, database=database))
@@ -216,6 +236,7 @@ class TransactionsService(Service):
         if replica.group != GROUP or not isinstance(machine, CoordinatorMachine):
             return
         driver = self.driver = Driver(machine, self.node.clock.now_ms())
+        self._claims = ClaimTable(driver.workers)
         decided = asyncio.Event()
 
         def on_decided(gid: str) -> None:
@@ -226,6 +247,7 @@ class TransactionsService(Service):
         machine.on_settled = self._on_settled
         groups = GroupWorker(self.node, replica, machine, driver)
         looking = self.node.start(roll_back_unknown(self.node, replica, machine))
+        expiring = self.node.start(expire_idempotency_keys(self.node, replica, machine))
         try:
             async with self._calling_services(driver):
                 async for _ in replica.changes():
@@ -239,6 +261,7 @@ class TransactionsService(Service):
                         await expire(self.node, replica, due.expired)
         finally:
             looking.cancel()
+            expiring.cancel()
             machine.on_decided = machine.on_settled = self.driver = None
             for gid in list(self._waiting):
                 self._on_settled(gid)

@@ -1,7 +1,7 @@
 """Reports on unfinished transactions: the status report of transactions/status_report.py, the metrics, and the dashboard's summary.
 
 The log contains the decisions, but only the leader knows the attempt count and the next retry time of a branch. Every node reports the same
-metrics, except for its own count of decisions.
+metrics, except for its own count of decisions, and the count of branches without an owner, which is 0 except on the leader.
 """
 
 from collections import Counter
@@ -12,10 +12,10 @@ from operator import attrgetter
 
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, StatusLine
-from quorate.transactions.coordinator.driver import Driver
+from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import GROUP, Branch, BranchState, State, TransactionRecord
-from quorate.transactions.status_report import PendingBranch, StatusReport, UnfinishedTransaction, participant
+from quorate.transactions.records import GROUP, Branch, BranchState, State, TransactionRecord, capability
+from quorate.transactions.status_report import PendingBranch, StatusReport, UnfinishedTransaction, missing_process, participant
 from quorate.units import format_duration
 
 SHOWN_MAX = 1_000
@@ -28,6 +28,7 @@ GAUGES = {
     "quorate_transactions_unfinished": "unfinished transactions, by state",
     "quorate_transactions_oldest_unfinished_seconds": "age of the oldest unfinished transaction",
     "quorate_transactions_awaited_branches": "branches that have not completed phase two, by participant",
+    "quorate_transactions_ownerless_branches": "branches that no connected process can finish; only the leader reports them",
     "quorate_transactions_heuristic_branches": "branches with a heuristic outcome that an operator must resolve",
 }
 ALARMING_MS = 60_000
@@ -87,14 +88,27 @@ def _pending_branch(gid: str, branch: Branch, driver: Driver | None, now_ms: int
         return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, branch.note)
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
     worker_count = len(driver.capable_workers(branch)) if driver is not None else None
+    if worker_count == 0:
+        return PendingBranch(branch.id, participant(branch), False, 0, attempts.count if attempts else 0, 0, missing_process(branch))
     if driver is None or attempts is None:
         return PendingBranch(branch.id, participant(branch), False, worker_count, 0, 0, "")
     wait_ms = 0 if driver.is_backoff_reset(branch, attempts) else attempts.next_ms - now_ms
-    next_ms = unix_ms + wait_ms if worker_count else 0
-    return PendingBranch(branch.id, participant(branch), False, worker_count, attempts.count, next_ms, attempts.error)
+    return PendingBranch(branch.id, participant(branch), False, worker_count, attempts.count, unix_ms + wait_ms, attempts.error)
 
 
-def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
+def _ownerless_count(driver: Driver | None, unix_ms: int) -> int:
+    """Returns the number of branches that no connected process has been able to finish for a while, or 0 on a follower."""
+    if driver is None:
+        return 0
+    waiting = (each for each in decided(driver.machine) if abs(unix_ms - each.decided_ms) >= HEARTBEAT_TIMEOUT_MS)
+    needed = Counter(capability(branch) for transaction in waiting for branch in transaction.open_branches)
+    for capabilities in {worker.capabilities for worker in driver.workers.values() if worker.lost_ms is None} if needed else ():
+        for offered in capabilities:
+            needed.pop(offered, None)
+    return needed.total()
+
+
+def samples(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) -> Iterator[Sample]:
     """Yields the metrics. Branches are counted only in the oldest EXAMINED_MAX decided transactions."""
     unfinished = machine.unfinished.values()
     by_state = Counter(map(_state_of, unfinished))
@@ -106,20 +120,23 @@ def samples(machine: CoordinatorMachine, unix_ms: int) -> Iterator[Sample]:
     awaited = Counter(participant(branch) for branch in branches if branch.state == BranchState.OPEN)
     for name, count in awaited.items():
         yield _gauge("awaited_branches", count, {"participant": name})
+    yield _gauge("ownerless_branches", _ownerless_count(driver, unix_ms))
     yield _gauge("heuristic_branches", sum(branch.state == BranchState.HEURISTIC for branch in branches))
     for state, count in machine.counts.items():
         yield Sample(DECISIONS, "counter", DECISIONS_HELP, {"decision": LABELS[state]}, count)
 
 
-def status_line(machine: CoordinatorMachine, unix_ms: int) -> StatusLine:
+def status_line(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) -> StatusLine:
     """Returns the transactions line of the dashboard. The line is flagged as alarming if a decided transaction has been unfinished for too
     long.
     """
     first = next(iter(machine.unfinished.values()), None)
     if first is None:
         return StatusLine("Transactions", "none unfinished", path="/transactions")
-    since_ms = max((unix_ms - transaction.decided_ms for transaction in decided(machine)), default=0)
+    since_ms = max((abs(unix_ms - transaction.decided_ms) for transaction in decided(machine)), default=0)
     how = f"{len(machine.unfinished):,} unfinished, the oldest began {format_duration(max(0, unix_ms - first.began_ms))} ago"
+    if ownerless_count := _ownerless_count(driver, unix_ms):
+        how += f"; no connected process can finish {ownerless_count:,} of their branches"
     return StatusLine("Transactions", how, is_alarming=since_ms > ALARMING_MS, path="/transactions")
 
 

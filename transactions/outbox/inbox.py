@@ -71,14 +71,17 @@ class Inbox:
                     await create(connection, self._connections.dialect, INBOX)
                 self._is_created = True
 
-    async def remove_old(self, connection: AsyncConnection) -> int:
+    async def remove_old(self, connection: AsyncConnection, horizon_ms: int) -> int:
         """Deletes expired rows and returns the number deleted. A result of `REMOVED_MAX` means that more expired rows might remain."""
-        return await remove_old_deliveries(connection, self._connections.dialect) if self._is_created else 0
+        return await remove_old_deliveries(connection, self._connections.dialect, horizon_ms) if self._is_created else 0
 
 
-async def remove_old_deliveries(connection: AsyncConnection, dialect: Dialect) -> int:
-    """Does the work of `Inbox.remove_old` in a database that has the table."""
-    is_old = INBOX.c.seen_at < now_ms(dialect) - RETENTION_MS
+async def remove_old_deliveries(connection: AsyncConnection, dialect: Dialect, horizon_ms: int) -> int:
+    """Does the work of `Inbox.remove_old` in a database that has the table.
+
+    A row must have expired both by the database's clock and at the Unix time `horizon_ms`, so that no single clock can delete it.
+    """
+    is_old = (INBOX.c.seen_at < now_ms(dialect) - RETENTION_MS) & (INBOX.c.seen_at < horizon_ms - RETENTION_MS)
     oldest = select(*INBOX.primary_key).where(is_old).order_by(INBOX.c.seen_at).limit(REMOVED_MAX)
     key, delete = tuple_(*INBOX.primary_key), delete_by_key(INBOX, dialect).where(is_old)
     if not is_mysql(dialect):

@@ -7,23 +7,21 @@ permanently.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Literal, TypeVar, get_args
 
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate.clock import unix_ms
-from quorate.errors import BadRequest, QuorateError, Refused, Unavailable, Uncertain
-from quorate.transactions.records import began_ms
+from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
+from quorate.transactions import records
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, Work
 from quorate.transactions.sql.branch import LocalWork, SqlWork
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
-from quorate.transactions.sql.tables import REMOVED_MAX, RETENTION_MS, Mark, Row, Tables, check_branch, row
-from quorate.transactions.tasks import TaskOwner, wait_until_set
+from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
+from quorate.transactions.tasks import TaskOwner
 
 Mode = Literal["xa", "local", "at"]
 T = TypeVar("T")
@@ -42,16 +40,6 @@ ABANDONED_MAX = 10_000
 
 An entry is normally removed almost immediately, when the transaction is decided.
 """
-CLEANUP_INTERVAL_S = 600.0
-"""The interval between cleanups of old rows."""
-MARGIN_MS = 24 * 3_600_000
-"""A safety margin at the end of a row's retention period. Within this margin, the row might already have been deleted, so its absence
-proves nothing.
-
-The margin allows for clock skew, including skew between the nodes of a database cluster.
-"""
-CLEANUP_WAIT_S = 5.0
-"""How long `close` waits for a cleanup that is in progress."""
 TOMBSTONE_TIMEOUT_S = 0.5
 """How long a rollback waits for a concurrent PREPARE."""
 
@@ -69,6 +57,8 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         self.dialect = self.connections.dialect
         self.has_details = self.dialect.is_prepared_bound and mode == "xa"
         self.decides = self.asks_for_decisions = self.settles = mode == "local"
+        self.may_fail_over = mode != "local" and not self.dialect.has_one_writer
+        self._unique_id = ""
         self.works: dict[BranchId, SqlWork] = {}
         """The branches whose connections are open in this process."""
         self._abandoned: dict[BranchId, bool] = {}
@@ -76,13 +66,11 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         self._tables: Tables | None = None
         self._isolation: str | None = None
         self._role_reset = ""
-        self.removers: list[Callable[[AsyncConnection], Awaitable[int]]] = []
-        """The functions that delete old rows from Quorate's other tables.
+        self.removers: list[Callable[[AsyncConnection, int], Awaitable[int]]] = []
+        """The functions that delete old rows from Quorate's other tables, given the horizon of `remove_old`.
 
         Each function returns the number of rows that it deleted. A result of `REMOVED_MAX` means that more old rows might remain.
         """
-        self._cleaning: asyncio.Task[None] | None = None
-        self._closing: asyncio.Event
         if mode == "xa" and not self.dialect.has_xa:
             raise self.connections.bad(
                 f'{self.dialect.label} does not support prepared transactions; declare the database with mode="local"'
@@ -95,7 +83,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     def __repr__(self) -> str:
         return f"<SqlDatabase {self.name} {self.mode} {self.engine.url.render_as_string(hide_password=True)}>"
 
-    async def open(self, coordinator: str) -> None:
+    async def open(self, coordinator: str, *, creates_identity: bool = True) -> None:
         if BranchId.parse(str(BranchId(coordinator, "0" * 32, "x"))) is None:
             raise BadRequest(f"a coordinator id must be 16 hexadecimal digits, got {coordinator!r:.80}")
         async with self.connections.control() as connection:
@@ -107,8 +95,9 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 self._role_reset = await self.dialect.role_reset(connection)
                 await connection.commit()
                 known = await tables.open(connection, coordinator)
-                if self.settles and known == coordinator:
-                    self.identity = f"{self.name}:{await tables.identity(connection)}"
+                if known == coordinator:
+                    self._unique_id = await tables.unique_id(connection, creates=creates_identity)
+                    self.identity = await tables.identity(connection, self._unique_id)
             except BadRequest as error:
                 raise self.connections.bad(str(error)) from None
         if known != coordinator:
@@ -120,28 +109,20 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             )
         self._isolation = await self.connections.isolation()
         self._tables = tables
-        if self._cleaning is None:
-            self._closing = asyncio.Event()
-            self._cleaning = asyncio.get_running_loop().create_task(self._clean(tables, self._closing))
 
-    async def _clean(self, tables: Tables, closing: asyncio.Event) -> None:
-        while not closing.is_set():
-            found = 0
-            with suppress(QuorateError):  # The next cleanup finds any rows that cannot be deleted now.
-                async with self.connections.control() as connection:
-                    found = await tables.remove_old(connection, unix_ms())
-                    for remove in self.removers:
-                        found = max(found, await remove(connection))
-            if found < REMOVED_MAX:
-                await wait_until_set(closing, CLEANUP_INTERVAL_S)
+    @property
+    def deciders(self) -> tuple[str, ...]:
+        return (*super().deciders, f"{self.name}:{self._unique_id}")  # Older releases use the second form.
+
+    async def read_identity(self) -> str:
+        async with self.connections.control() as connection:
+            return await self.tables.identity(connection, await self.tables.unique_id(connection))
+
+    async def remove_old(self, horizon_ms: int) -> bool:
+        async with self.connections.control() as connection:
+            return max([await remove(connection, horizon_ms) for remove in (self.tables.remove_old, *self.removers)]) >= REMOVED_MAX
 
     async def close(self) -> None:
-        if self._cleaning is not None:
-            self._closing.set()
-            await asyncio.wait([self._cleaning], timeout=CLEANUP_WAIT_S)  # SQLAlchemy logs an error if a statement is cancelled.
-            self._cleaning.cancel()
-            await asyncio.wait([self._cleaning])
-            self._cleaning = None
         await asyncio.gather(*(work.leave() for work in list(self.works.values())))
         await self._wait_for_spawned()
         await self.connections.close()
@@ -222,12 +203,27 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             names = await self.dialect.prepared(connection)
         return [branch for name in names if (branch := BranchId.parse(name)) is not None]
 
+    async def unfinished(self, coordinator: str) -> dict[BranchId, records.Mode]:
+        # MariaDB lists the branches of all its databases. Those with another name are left to the processes that have declared them.
+        own = (each for each in await self.prepared() if each.coordinator == coordinator and each.branch.partition(".")[0] == self.name)
+        return dict.fromkeys(own, records.Mode.XA)
+
+    async def finish_again(self, branch: BranchId, mode: records.Mode, *, commit: bool) -> str:
+        async with self.connections.control() as connection:
+            try:
+                await self.dialect.finish(await self.dialect.sender_of(connection), branch, commit=commit, is_own=False)
+            except Exception as error:
+                if self.dialect.failure(error) is not Failure.UNKNOWN_BRANCH:  # Another process may have been faster.
+                    raise
+        return ""
+
+    async def recorded_commit(self, branch: BranchId) -> bool | None:
+        async with self.connections.control() as connection:
+            written_by = await self.tables.written_by(connection, row(branch, Mark.COMMIT))
+        return {Mark.COMMIT.value: True, Mark.ROLLBACK.value: False}.get(written_by or "")
+
     async def settle(self, branch: BranchId) -> bool:
         tombstone = row(branch, Mark.ROLLBACK)
-        if began_ms(branch.gid) < unix_ms() - RETENTION_MS + MARGIN_MS:
-            raise self.connections.bad(
-                f"cannot determine whether branch {branch} committed, because it is so old that its commit record may have been deleted"
-            )
         transaction = await self.connections.begin(None, isolation=self._isolation, timeout=FINISH_TIMEOUT_S)
         try:
             connection = await transaction.session.connection()

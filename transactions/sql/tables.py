@@ -7,6 +7,7 @@ The second can then read that row to find out which operation came first.
 
 from collections.abc import Sequence
 from enum import StrEnum
+from hashlib import blake2b
 from secrets import token_hex
 from typing import NamedTuple
 
@@ -15,17 +16,21 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest
+from quorate.transactions.owners import as_owner
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, root, scalar, verbatim
 
 RETENTION_MS = 60 * 24 * 3_600_000
 """How long rows are retained (60 days), measured from the start of their transaction.
 
-A transaction lasts at most 30 days. If a database or service is unavailable for a further 30 days, the proof of a branch's outcome might
-have been deleted. The branch is then reported as heuristic.
+The rows of an unfinished transaction are retained until it has finished. See `cleanup_horizon_ms` in coordinator/retention.py.
 """
 IDENTITY = "identity"
-"""The gid of the row that holds the database's identity. It sorts after every real gid, so the row is never deleted."""
+"""The gid of the row that holds the database's unique id. It sorts after every real gid, so the row is never deleted."""
+LOCATIONS = {"postgresql": "SELECT current_database()", "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'"}
+"""The queries for the part of a database's location that its schema does not contain, by SQLAlchemy's dialect name."""
+LOCATION_LENGTH_MAX = 40
+"""The maximum length of the readable part of an identity, which the log stores with every branch."""
 REMOVED_MAX = 500
 """The maximum number of transactions whose rows are deleted by one statement. The limit ensures that the statement holds locks for only a
 few milliseconds.
@@ -219,32 +224,42 @@ class Tables:
         found = connection.scalar(text(select), {"gid": row.gid, "branch": row.branch, "phase": row.phase})
         return None if found is None else str(found)
 
-    async def identity(self, connection: AsyncConnection) -> str:
-        """Returns the unique id of this database, creating the id on first use.
-
-        The id distinguishes databases that are declared with the same name.
-        """
+    async def unique_id(self, connection: AsyncConnection, *, creates: bool = False) -> str:
+        """Returns the random id that is stored in this database, or an empty string. With `creates`, a missing id is created."""
         select = f"SELECT operation FROM {self.branches} WHERE gid = '{IDENTITY}'"
         known = await scalar(connection, select)
-        if known is None:
+        if known is None and creates:
             insert = f"INSERT INTO {self.branches} (gid, branch, phase, operation) VALUES ('{IDENTITY}', '', 0, :id)"
             await self._dialect.insert(connection, insert, {"id": token_hex(8)})
             await connection.commit()
             known = await scalar(connection, select)
-        return str(known)
+        return str(known or "")
 
-    async def remove_old(self, connection: AsyncConnection, now_ms: int) -> int:
-        return await remove_old_rows(connection, self.branches, now_ms)
+    async def identity(self, connection: AsyncConnection, unique_id: str) -> str:
+        """Returns the identity of this database, such as "orders.public:3fa9c81d5e6b".
+
+        A replica has the same unique id and the same location, which consists of the database's name or path and the schema. A copy that
+        was made from a template or a dump has the same unique id too, but usually another location.
+        """
+        query = LOCATIONS.get(connection.dialect.name)
+        place = str(await scalar(connection, query)) if query else ""
+        schema = "" if self._dialect.has_one_writer else self.schema.strip('`".')
+        location = ".".join(filter(None, (place, schema)))
+        digest = blake2b(f"{unique_id} {location}".encode(), digest_size=6).hexdigest()
+        return f"{as_owner(location)[-LOCATION_LENGTH_MAX:]}:{digest}"
+
+    async def remove_old(self, connection: AsyncConnection, horizon_ms: int) -> int:
+        return await remove_old_rows(connection, self.branches, horizon_ms)
 
 
-async def remove_old_rows(connection: AsyncConnection, table: str, now_ms: int) -> int:
-    """Deletes the rows of transactions that began more than `RETENTION_MS` ago, and returns the number of those transactions.
+async def remove_old_rows(connection: AsyncConnection, table: str, horizon_ms: int) -> int:
+    """Deletes the rows of transactions that began more than `RETENTION_MS` before the horizon, and returns their number.
 
     A result of `REMOVED_MAX` means that more old rows might remain.
     """
     # The rows are selected first, because a range DELETE would wait for the rows of branches that are still prepared.
     select = f"SELECT DISTINCT gid FROM {table} WHERE gid < :first_kept LIMIT {REMOVED_MAX}"
-    found = (await connection.execute(text(select), {"first_kept": f"{now_ms - RETENTION_MS:012x}"})).scalars().all()
+    found = (await connection.execute(text(select), {"first_kept": f"{horizon_ms - RETENTION_MS:012x}"})).scalars().all()
     if found:
         delete = text(f"DELETE FROM {table} WHERE gid IN :found").bindparams(bindparam("found", expanding=True))
         await connection.execute(delete, {"found": found})

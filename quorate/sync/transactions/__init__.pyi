@@ -11,6 +11,7 @@ from quorate.sync.transactions.wsgi import TransactionMiddleware as TransactionM
 # Errors, records and the built-in publishers are the same objects in both APIs.
 from quorate.transactions import (
     Closed as Closed,
+    DuplicateTransaction as DuplicateTransaction,
     InDoubt as InDoubt,
     JetStream as JetStream,
     Kafka as Kafka,

@@ -6,7 +6,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 
 from quorate.errors import BadRequest
 from quorate.sync.bridge.runtime import current_runtime
-from quorate.sync.bridge.wrappers import Attribute
+from quorate.sync.bridge.wrappers import Attribute, documented_like
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.transaction import in_transaction
@@ -28,13 +28,14 @@ class Action(Declared[aio.Action[..., Any]], Generic[P, T]):
         self, lifetime: Lifetime, function: Callable[..., T], declare: Callable[[Any], aio.Action[..., Any]], around: Around | None = None
     ) -> None:
         self._around = around
-        self._handlers: dict[str, PlainFunction[object]] = {}
+        self._calls: list[tuple[str, tuple[object, ...]]] = []
+        """The declarations on the asyncio action, which a forked child repeats."""
         plain = PlainFunction(function, role=f"action {name_of(function)}", around=around)
 
         def declare_with_handlers() -> aio.Action[..., Any]:
             action = declare(plain)
-            for kind, handler in self._handlers.items():
-                getattr(action, kind)(handler)
+            for method, arguments in self._calls:
+                getattr(action, method)(*arguments)
             return action
 
         super().__init__(lifetime, f"action {plain.name!r}", declare_with_handlers)
@@ -43,23 +44,34 @@ class Action(Declared[aio.Action[..., Any]], Generic[P, T]):
         result: T = in_transaction(partial(self._started(), *args, **kwargs))
         return result
 
-    def _declare_handler(self, kind: str, handler: H, around: Around | None) -> H:
-        plain = PlainFunction(handler, role=f"the {kind} handler of {self.name}", around=around)
+    def _declare_on_inner(self, method: str, *arguments: object) -> None:
         with current_runtime().lock:
-            if not hasattr(self._inner, kind):
-                modes = '"xa" or "at"' if kind == "check" else '"local"'
-                raise BadRequest(f"{self.name} cannot have a {kind} handler, because only actions of a database with mode={modes} have one")
-            getattr(self._inner, kind)(plain)
-            self._handlers[kind] = plain
+            if not hasattr(self._inner, method):
+                modes = '"xa" or "at"' if method == "check" else '"local"'
+                what = f"have a {method} handler" if method in ("check", "confirm", "cancel") else f"use {method}()"
+                raise BadRequest(f"{self.name} cannot {what}, because only actions of a database with mode={modes} can")
+            getattr(self._inner, method)(*arguments)
+            self._calls.append((method, arguments))
+
+    def _declare_handler(self, kind: str, handler: H, around: Around | None) -> H:
+        self._declare_on_inner(kind, PlainFunction(handler, role=f"the {kind} handler of {self.name}", around=around))
         return handler
 
+    @documented_like(aio.CompensableAction.confirm)
     def confirm(self, handler: H) -> H:
-        """Declares the confirm handler, which runs after the transaction has been committed. Use it as a decorator."""
         return self._declare_handler("confirm", handler, self._around)
 
+    @documented_like(aio.CompensableAction.cancel)
     def cancel(self, handler: H) -> H:
-        """Declares the cancel handler, which compensates the action after a rollback. Use it as a decorator."""
         return self._declare_handler("cancel", handler, self._around)
+
+    @documented_like(aio.CompensableAction.renamed_from)
+    def renamed_from(self, name: str) -> None:
+        self._declare_on_inner("renamed_from", name)
+
+    @documented_like(aio.CompensableAction.retire)
+    def retire(self) -> None:
+        self._declare_on_inner("retire")
 
 
 class DatabaseAction(Action[P, T]):

@@ -6,7 +6,7 @@ from contextlib import closing
 from functools import partial
 from secrets import token_hex
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest
@@ -14,12 +14,13 @@ from quorate.sync.bridge.calls import clean_up, run
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.wrappers import documented_like, iterate
 from quorate.sync.client import Client
-from quorate.sync.transactions.actions import Action
+from quorate.sync.transactions.actions import Action, Around
 from quorate.sync.transactions.hooks import HTTPX
 from quorate.sync.transactions.keys import Keys
 from quorate.sync.transactions.lifetime import Declared, Lifetime
 from quorate.sync.transactions.messages import TopicMessage
 from quorate.sync.transactions.transaction import JoinedTransaction, Transaction, in_transaction
+from quorate.transactions.actions.retries import RetryOptions
 from quorate.transactions.api import coordinator_client as aio
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S
@@ -50,6 +51,9 @@ class Coordinator:
         data: The directory for the log of an embedded coordinator. Only one process can use it at a time.
         make_id: A function that returns the given number of random bytes as hexadecimal digits. Tests can replace it to get reproducible
             ids.
+        service: The name of the service that this process belongs to. Only processes of the same service finish each other's actions, and
+            idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. Without a name, the service is
+            derived from each action's package and from the declared databases.
 
     Example:
         ```python
@@ -65,18 +69,21 @@ class Coordinator:
         ```
     """
 
+    _around_steps: Around | None = None
+
     def __init__(
         self,
         endpoints: str | Iterable[str] | Client | None = None,
         *,
         data: str | os.PathLike[str] = aio.DATA,
         make_id: Callable[[int], str] = token_hex,
+        service: str | None = None,
     ) -> None:
         if not isinstance(endpoints, str | Client | Iterable | None):
             raise BadRequest(f"endpoints must be addresses, a client from quorate.sync.connect, or None, got {endpoints!r:.80}")
         cluster = endpoints if isinstance(endpoints, str | Client | None) else list(endpoints)
         self._lifetime = Lifetime(
-            lambda: aio.Coordinator(cluster._inner if isinstance(cluster, Client) else cluster, data=data, make_id=make_id)
+            lambda: aio.Coordinator(cluster._inner if isinstance(cluster, Client) else cluster, data=data, make_id=make_id, service=service)
         )
 
     # Declarations
@@ -138,7 +145,13 @@ class Coordinator:
     def keys(self, group: str = DEFAULT_GROUP) -> Keys:
         return Keys(self._lifetime, f"the key-value group {group!r}", lambda: self._lifetime.coordinator.keys(group))
 
-    def action(self, function: Callable[P, T]) -> Action[P, T]:
+    @overload
+    def action(self, function: Callable[P, T], **retries: Unpack[RetryOptions]) -> Action[P, T]: ...
+
+    @overload
+    def action(self, **retries: Unpack[RetryOptions]) -> Callable[[Callable[P, T]], Action[P, T]]: ...
+
+    def action(self, function: Callable[..., object] | None = None, **retries: Unpack[RetryOptions]) -> object:
         """Declares a saga step: a function whose effect is outside any declared database.
 
         Use this method as a decorator, and declare the compensation with the step's `cancel` decorator. The step raises `Refused` to report
@@ -146,14 +159,16 @@ class Coordinator:
         `branch_key`.
 
         Args:
-            function: A plain function. It runs in the thread that calls the step.
+            function: A plain function. It runs in the thread that calls the step. Omit it to get a decorator.
+            **retries: The retry policy. `attempts` is the maximum number of calls (5). `backoff` is the first delay in seconds (0.2), which
+                doubles up to `backoff_max` (2). `retry_on` is the exception class, or a tuple of classes, that is retried (`Exception`).
 
         Returns:
             The step. Call it inside a transaction.
 
         Raises:
-            BadRequest: If `function` is asynchronous or a generator function, its name is already declared, or the coordinator has already
-                started.
+            BadRequest: If `function` is asynchronous or a generator function, its name is already declared, the retry policy is
+                invalid, or the coordinator has already started.
 
         Example:
             ```python
@@ -166,7 +181,9 @@ class Coordinator:
                 airline.cancel(idempotency_key=branch_key())
             ```
         """
-        return Action(self._lifetime, function, lambda plain: self._lifetime.coordinator.action(plain))
+        if function is None:
+            return partial(self.action, **retries)
+        return Action(self._lifetime, function, lambda plain: self._lifetime.coordinator.action(plain, **retries), self._around_steps)
 
     # Starting and stopping
 
@@ -207,7 +224,9 @@ class Coordinator:
 
     # Transactions
 
-    def begin(self, *, timeout: float = aio.TIMEOUT_S, phases: Literal[2, 3] = 2) -> Transaction:
+    def begin(
+        self, *, timeout: float = aio.TIMEOUT_S, phases: Literal[2, 3] = 2, label: str | None = None, idempotency_key: str | None = None
+    ) -> Transaction:
         """Creates a global transaction, for use as `with coordinator.begin() as tx:`.
 
         The transaction commits at the end of the `with` block. It rolls back if the block raises an exception or times out. A nested
@@ -216,6 +235,10 @@ class Coordinator:
         Args:
             timeout: The maximum duration of the block, in seconds.
             phases: 2 for two-phase commit, or 3 to run the check handlers of all actions first, without taking locks.
+            label: A text by which operators can find the transaction, such as "order 7". The default is the idempotency key.
+            idempotency_key: A text that identifies the request. If a transaction with this key has committed within the last hour, entering
+                the block raises `DuplicateTransaction`. If one is running, entering waits for its outcome. Both texts have at most 100
+                characters.
 
         Returns:
             The transaction, which is a context manager. See `Transaction` for the errors that the block can raise.
@@ -224,7 +247,7 @@ class Coordinator:
             BadRequest: If an argument is invalid, or the coordinator has been closed.
             Unavailable: If this is the coordinator's first use, and the cluster cannot be reached.
         """
-        return Transaction(self._lifetime.started().begin(timeout=timeout, phases=phases))
+        return Transaction(self._lifetime.started().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key))
 
     def join(self, header: str) -> JoinedTransaction:
         """Joins a transaction that another process began.

@@ -64,6 +64,7 @@ class _ThreadedPublisher(publishers.Publisher):
     """Runs the plain methods of a publisher in the bridge's worker threads, which do not delay interpreter exit."""
 
     def __init__(self, publisher: Publisher | publishers.Publisher) -> None:
+        self.declared = publisher
         vars(self)["_is_rejection"] = publisher._is_rejection
         for name in ("publish", "close"):
             method = getattr(publisher, name)

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 from msgpack import packb
 
-from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, Kind, StateMachine
 from quorate.protocols.shared.sessions import Status
 from quorate.transactions.administration import Administration
@@ -34,6 +33,7 @@ class Recorder:
 
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
+        machine.version = machine.earlier_versions.get(3, 0)
         self.lines: list[str] = []
 
     def group(self, name: str) -> "Recorder":
@@ -108,8 +108,7 @@ async def topics() -> list[str]:
     await log.drop("t", "g")
     await log.resolve(FIRST, publish=True)
     for gid in FIRST, UNKNOWN, FORGOTTEN:
-        with suppress(BadRequest):
-            await log.outcome(gid)
+        await log.settle_transaction(gid)
     await log.write(Hold(UNKNOWN, "w", "", 9, []))
     await log.replay("t", "g", since_ms=NOW_MS)
     await log.keep("t", ms=1, count=2, size=3)

@@ -110,7 +110,7 @@ class LocalDatabase(MemoryDatabase, DecidingResource):
     """A database whose own commit decides the transaction. Its process dies just before that commit, or just after it."""
 
     decides = asks_for_decisions = settles = True
-    identity = "shop:1"
+    identity = "1"
 
     def __init__(self, server: Server, process: Process, *, commits: bool) -> None:
         super().__init__("shop", server)
@@ -121,6 +121,14 @@ class LocalDatabase(MemoryDatabase, DecidingResource):
 
     async def settle(self, branch: BranchId) -> bool:
         return branch in self.server.committed
+
+    async def read_identity(self) -> str:
+        return self.identity
+
+    async def remove_old(self, horizon_ms: int) -> bool:
+        return False
+
+    recorded_commit = unfinished = finish_again = None
 
 
 class LocalWork(MemoryWork):
@@ -160,7 +168,7 @@ def test_the_message_of_a_dead_process_is_published_exactly_if_its_database_has_
 
 
 def test_without_asking_the_database_the_message_of_a_committed_transaction_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def presume_abort(answering: StatusCheckResponder, id: str, database: DecidingResource) -> None:
+    async def presume_abort(answering: StatusCheckResponder, id: str, decider: str) -> None:
         await answering._topics.write(Decide(id, False))
 
     monkeypatch.setattr(StatusCheckResponder, "_respond", presume_abort)

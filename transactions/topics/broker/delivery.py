@@ -16,6 +16,7 @@ from heapq import heappop, heappush
 
 from quorate.backoff import Backoff
 from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, RECONNECT_TIMEOUT_MS
+from quorate.transactions.coordinator.log_clock import STEP_MS_MAX
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.broker.topic import Group, Topic
 from quorate.transactions.topics.operations import Fail
@@ -433,9 +434,9 @@ class Delivery:
 
     def _is_abandoned(self, held: HeldMessages, now_ms: int, unix_ms: int) -> bool:
         """Returns True if the sending process is unlikely to report the decision."""
-        if held.due_ms <= unix_ms:
+        if not held.held_ms - STEP_MS_MAX < unix_ms < held.due_ms:  # It is overdue, or the clock has been set back.
             return True
         if not held.decider:  # Querying the coordinator has no side effects.
-            return unix_ms - held.held_ms >= FIRST_CHECK_AFTER_MS
-        had_time = now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and unix_ms - held.held_ms >= FIRST_CHECK_AFTER_MS
+            return abs(unix_ms - held.held_ms) >= FIRST_CHECK_AFTER_MS
+        had_time = now_ms - self._began_ms >= HEARTBEAT_TIMEOUT_MS and abs(unix_ms - held.held_ms) >= FIRST_CHECK_AFTER_MS
         return had_time and held.worker not in self.processes

@@ -22,6 +22,7 @@ from typing import Protocol
 from msgpack import packb, unpackb
 
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
+from quorate.transactions.coordinator.log_clock import STEP_MS_MAX, TICK_INTERVAL_MS
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.encoding import (
     MALFORMED,
@@ -52,6 +53,8 @@ from quorate.transactions.topics.records import (
     gid_of,
 )
 
+CLOCK_VERSION = 1
+"""The version of the log that introduced its clock (coordinator/log_clock.py). That version added no operation."""
 BYTES_MAX = 256 << 20
 """The memory limit for all topics on each node. It covers published messages, held messages and dead letters."""
 HELD_MAX = 100_000
@@ -100,6 +103,10 @@ class Listener(Protocol):
 class TopicsMachine(StateMachine):
     """The state machine that stores the topics, and the messages that are held back until their transactions are decided."""
 
+    newest_version = CLOCK_VERSION
+    earlier_versions: Mapping[int, int] = {}
+    version: int | None = None
+
     def __init__(self) -> None:
         self.topics: dict[str, Topic] = {}
         self.held: dict[str, HeldMessages] = {}
@@ -107,7 +114,7 @@ class TopicsMachine(StateMachine):
         self.outcomes = Outcomes()
         """The outcomes of the transactions whose messages were published or dropped."""
         self.ids: dict[tuple[str, str], int] = {}
-        """The publication time of each recent message, by topic and message id."""
+        """The publication time of each recent message, by topic and message id. It is a steady time if the log has a clock."""
         self.bytes = 0
         self.listener: Listener | None = None
         """The listener, which is set only on the leader."""
@@ -116,13 +123,35 @@ class TopicsMachine(StateMachine):
 
     # Commands
 
+    def version_of(self, command: bytes) -> int:
+        return 0
+
     def apply(self, entry: Entry) -> bytes:
         try:
             (now_ms,) = STAMP.unpack_from(entry.data)
+            if self.version != 0:
+                self._observe(now_ms)
             results = [self._apply_one(now_ms, operation) for operation in unpackb(entry.data[STAMP.size :])]
         except MALFORMED as problem:
             results = [Rejected(f"not a command of topics: {problem!r:.200}").row]
         return pack(results)
+
+    def _observe(self, now_ms: int) -> None:
+        """Advances the log's clock. If the wall clock has been set back, the redeliveries that it had scheduled move with it."""
+        if (step_ms := now_ms - self.outcomes.clock.wall_ms) < -STEP_MS_MAX:
+            for topic in self.topics.values():
+                for group in [group for group in topic.groups.values() if group.failed]:
+                    group.failed.update([(at, each._replace(due_ms=each.due_ms + step_ms)) for at, each in group.failed.items()])
+                    self._reset(topic, group)
+        self.outcomes.observe(now_ms)
+
+    def needs_tick(self, unix_ms: int) -> bool:
+        """Returns True if the leader should write an empty command, because message ids have to expire or the clock has been set back."""
+        clock = self.outcomes.clock
+        has_recent_ids = bool(self.ids) and next(reversed(self.ids.values())) > clock.steady_ms - ID_RETENTION_MS
+        return clock.wall_ms > 0 and (
+            unix_ms < clock.wall_ms - STEP_MS_MAX or (has_recent_ids and unix_ms > clock.wall_ms + TICK_INTERVAL_MS)
+        )
 
     def adds_data(self, command: bytes) -> bool:
         try:
@@ -252,10 +281,12 @@ class TopicsMachine(StateMachine):
 
     def _publish(self, now_ms: int, messages: Iterable[NewMessage]) -> None:
         """Makes messages visible. They have already been validated, so this cannot fail."""
+        at_ms = self.outcomes.clock.steady_ms or now_ms
         for name, id, key, body in messages:
             if self._is_duplicate(name, id):
                 continue
-            self.ids[name, id] = now_ms
+            self.ids.pop((name, id), None)  # An id that has expired moves to the end.
+            self.ids[name, id] = at_ms
             topic = self.topics.get(name)
             if topic is None:
                 topic = self.topics[name] = Topic(name)
@@ -264,10 +295,11 @@ class TopicsMachine(StateMachine):
             self.published_count += 1
             if self.listener is not None:
                 self.listener.on_published(topic)
-        self._forget_ids(now_ms)
+        self._forget_ids(at_ms)
 
     def _is_duplicate(self, topic: str, id: str) -> bool:
-        return (topic, id) in self.ids
+        published_ms = self.ids.get((topic, id))
+        return published_ms is not None and published_ms > self.outcomes.clock.steady_ms - ID_RETENTION_MS
 
     def _forget_ids(self, now_ms: int) -> None:
         """Evicts up to two old message ids. It runs on every publication, so the table gradually shrinks after a busy period."""

@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 GROUP = TOPICS
 CALL_TIMEOUT_S = 5.0
+CLOCK_CHECK_INTERVAL_S = 10.0
+"""The interval at which an idle leader checks whether the log's clock needs a tick."""
 WINDOW_MAX = 10_000
 """The upper limit for the number of unacknowledged messages that one consumer can hold."""
 SHOWN_MAX = 200
@@ -186,12 +188,12 @@ class TopicsService(Service):
             while True:
                 work.clear()
                 due = delivery.scan(self.node.clock.now_ms(), self.node.unix_ms())
-                await self._propose(replica, due.charged)
+                await self._propose(replica, due.charged, even_if_empty=machine.needs_tick(self.node.unix_ms()))
                 # This runs in a separate task, so that delivery continues while the coordinator has no leader.
                 if due.undecided and (deciding is None or deciding.done()):
                     deciding = asyncio.create_task(self._decide(replica, due.undecided))
                 wait_ms = delivery.wait_ms()
-                await wait_until_set(work, None if wait_ms is None else wait_ms / 1000)
+                await wait_until_set(work, CLOCK_CHECK_INTERVAL_S if wait_ms is None else wait_ms / 1000)
         finally:
             machine.listener = self._delivery = None
             self._subscriptions.clear()
@@ -208,8 +210,8 @@ class TopicsService(Service):
         if replica.serving:
             await self._propose(replica, replica.machine.trimming(keep_bytes))
 
-    async def _propose(self, replica: "Replica", operations: Sequence[AnyOperation]) -> None:
-        if operations:
+    async def _propose(self, replica: "Replica", operations: Sequence[AnyOperation], *, even_if_empty: bool = False) -> None:
+        if operations or even_if_empty:
             with suppress(QuorateError):  # The next scan, on this leader or its successor, produces these operations again.
                 await replica.propose(stamped(self.node.unix_ms(), packb([each.row for each in operations])), timeout=CALL_TIMEOUT_S)
 

@@ -1,6 +1,6 @@
 """The snapshot format of topics: a stream of msgpack values in which each header gives the number of rows that follow it."""
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -13,7 +13,8 @@ from quorate.transactions.topics.records import FailedMessage, HeldMessages, Mes
 
 SLICE_ITEMS, SLICE_BYTES = 500, 65_536
 """The maximum number of rows in one slice of a snapshot, and the approximate maximum size of a slice in bytes."""
-SNAPSHOT_VERSION = 1
+SNAPSHOT_VERSION = 2
+"""The latest snapshot format. Format 1, which older releases read, is written until the log has a clock."""
 
 
 class Header(NamedTuple):
@@ -25,6 +26,8 @@ class Header(NamedTuple):
     forgotten_ms: int
     outcome_count: int
     id_count: int
+    clock_row: Sequence[int] = ()
+    """See `Outcomes.clock_row`. Format 1 does not have this field."""
 
 
 class TopicHeader(NamedTuple):
@@ -62,7 +65,8 @@ class Snapshot(NamedTuple):
 
     def encode(self) -> Iterator[bytes]:
         topics, held, outcomes, ids = self
-        yield packb(Header(SNAPSHOT_VERSION, len(topics), len(held), outcomes.forgotten_ms, len(outcomes), len(ids)))
+        header = Header(SNAPSHOT_VERSION, len(topics), len(held), outcomes.forgotten_ms, len(outcomes), len(ids), outcomes.clock_row)
+        yield packb(header if header.clock_row else header._replace(version=1)[:-1])
         for topic in topics.values():
             retention = topic.kept_ms, topic.kept_count, topic.kept_bytes
             yield packb(TopicHeader(topic.name, topic.first, topic.next, *retention, len(topic.groups)))
@@ -80,8 +84,8 @@ def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int
     """Reads a snapshot incrementally. Returns a pair: the `Snapshot`, and the number of bytes of memory that its messages use."""
     stream = snapshot_values(chunks, "topics")
     header = Header(*next(stream))
-    if header.version != SNAPSHOT_VERSION:
-        raise ValueError(f"cannot read a topics snapshot in format {header.version}; this release reads format {SNAPSHOT_VERSION}")
+    if header.version not in (1, SNAPSHOT_VERSION):
+        raise ValueError(f"cannot read a topics snapshot in format {header.version}; this release reads formats up to {SNAPSHOT_VERSION}")
     topics, held, size = {}, {}, 0
     for _ in range(header.topic_count):
         start = TopicHeader(*next(stream))
@@ -102,7 +106,7 @@ def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int
     for id, worker, decider, held_ms, due_ms, messages in (yield from _rows(stream, header.held_count)):
         held[id] = HeldMessages(id, worker, decider, held_ms, due_ms, tuple(map(NewMessage._make, messages)))
         size += sum(map(cost, held[id].messages))
-    outcomes = Outcomes(header.forgotten_ms)
+    outcomes = Outcomes(header.forgotten_ms, *header.clock_row)
     while len(outcomes) < header.outcome_count:
         outcomes.extend(next(stream))
         yield

@@ -42,6 +42,12 @@ class TopicsResource(ResourceManager):
         result = await self.opened().write(Decide(held_id(branch), commit))
         return FINISHED[result.state] if isinstance(result, Decision) else BranchResult.HEURISTIC
 
+    async def settle(self, branch: BranchId) -> bool | None:
+        """Returns whether a transaction that contains only messages has committed, or None if the broker might have forgotten that. If it
+        has not committed, this call ensures that it never will.
+        """
+        return await self.opened().settle_transaction(held_id(branch))
+
     async def prepared(self) -> list[BranchId]:
         """Returns an empty list, because the broker's leader recovers held messages itself."""
         return []

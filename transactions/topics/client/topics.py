@@ -5,7 +5,7 @@ Concurrent operations share one log entry. All operations are idempotent and are
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from itertools import count
 from typing import Any, cast
@@ -19,7 +19,7 @@ from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
-from quorate.transactions.encoding import Forgotten, R, Request
+from quorate.transactions.encoding import R, Request, Unknown
 from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.tasks import TaskOwner
@@ -302,17 +302,17 @@ class Topics(TaskOwner):
             ) from None
         return NewMessage(topic, id or self._make_id(12), key, packed)
 
-    async def outcome(self, gid: str) -> State:
-        """Returns the outcome of a transaction that the coordinator does not know.
-
-        If the broker does not know the transaction either, this method records a rollback in the broker.
-        """
+    async def outcome(self, gid: str) -> State | None:
+        """Returns the state of a transaction's messages, or None if the broker has no record of them."""
         result = await self._ask(GetOutcome(gid))
-        if isinstance(result, Forgotten):
-            raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
-        if not isinstance(result, Decision):
+        return result.state if isinstance(result, Decision) else None
+
+    async def settle_transaction(self, gid: str) -> bool | None:
+        """See `TopicsResource.settle`."""
+        result = await self._ask(GetOutcome(gid))
+        if isinstance(result, Unknown):
             result = await self.write(Decide(gid, False))
-        return result.state if isinstance(result, Decision) else State.ROLLED_BACK
+        return result.state == State.COMMITTED if isinstance(result, Decision) else None
 
     # Acknowledgements
 
@@ -354,12 +354,17 @@ class Topics(TaskOwner):
 
     # Consuming
 
-    async def messages(self, topic: str, group: str, *, window: int, lease: float) -> AsyncGenerator[TopicMessage, None]:
+    async def messages(
+        self, topic: str, group: str, *, window: int, lease: float, claim: Callable[[str, str], Awaitable[None]] | None = None
+    ) -> AsyncGenerator[TopicMessage, None]:
+        """Consumes a topic. `claim` is called with the topic and the group before each subscription, and can refuse it."""
         consumer = ConsumerLoop(self, topic, group, next(self._numbers), lease)
         self._alive = self._alive or asyncio.create_task(self._keep_alive())
         try:
             while not self.is_closed:
                 try:
+                    if claim is not None:
+                        await claim(topic, group)
                     async with aclosing(self._subscribed(consumer, window)) as messages:
                         async for message in messages:
                             yield message

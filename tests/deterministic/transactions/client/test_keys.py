@@ -214,7 +214,8 @@ def test_a_transaction_over_two_groups_needs_one_task_and_one_timeout(program: P
         loop = asyncio.get_running_loop()
         with monkeypatch.context() as patched:
             patched.setattr(loop, "create_task", counting("task", loop.create_task))
-            patched.setattr(asyncio, "timeout", counting("timeout", asyncio.timeout))
+            for name in "timeout", "timeout_at":
+                patched.setattr(asyncio, name, counting("timeout", getattr(asyncio, name)))
             await write()
 
     created: list[str] = []

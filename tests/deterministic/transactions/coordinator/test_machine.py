@@ -11,6 +11,7 @@ from msgpack import packb, unpackb
 from quorate.protocols.core import Entry, Kind
 from quorate.transactions.commands import Command, LockConflict, Query
 from quorate.transactions.coordinator.decisions import BRANCHES_MAX
+from quorate.transactions.coordinator.log_clock import TICK_INTERVAL_MS
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.coordinator.outcomes import RETAINED_MAX, RETENTION_MS
 from quorate.transactions.encoding import ResultTag, stamped
@@ -269,7 +270,9 @@ def test_what_was_forgotten_is_said_to_be_and_never_taken_for_rolled_back() -> N
     log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [branch("a")])
     log.write(Command.DECIDE, gid(1), True, ["a"], [], "")
     log.write(Command.FINISH, [(gid(1), "a", BranchState.COMMITTED, "")])
-    log.now_ms += RETENTION_MS
+    for _ in range(RETENTION_MS // TICK_INTERVAL_MS):
+        log.now_ms += TICK_INTERVAL_MS
+        log.write(Command.EXPIRE, [])
     log.write(Command.BEGIN, gid(2, log.now_ms), "w1", 5_000, 2, [])
     log.write(Command.DECIDE, gid(2, log.now_ms), False, [], [], "")
 

@@ -19,7 +19,7 @@ from tests.support.transactions.memory_database import MemoryDatabase, Server
 def told(world: World, at_ms: int) -> StatusReport:
     """As it arrives at a client."""
     found = build_report(world.machine, world.driver, limit=10, now_ms=at_ms, unix_ms=NOW_MS + at_ms)
-    return StatusReport.from_row(unpackb(packb(found)))
+    return StatusReport.from_row(unpackb(packb(found.row)))
 
 
 def test_who_is_awaited_is_told_with_the_attempts_the_next_one_and_the_last_error() -> None:
@@ -49,13 +49,14 @@ def test_what_an_operator_has_to_resolve_comes_first_and_what_is_undecided_last(
     assert ["heuristic: rolled back, against the decision", "no connected process can finish it", ""] == [
         each.reason for each in found.shown
     ]
-    values = {(name, *labels.values()): value for name, _, _, labels, value in samples(world.machine, NOW_MS + 3_000)}
+    values = {(name, *labels.values()): value for name, _, _, labels, value in samples(world.machine, world.driver, NOW_MS + 3_000)}
     assert {
         ("quorate_transactions_unfinished", "undecided"): 1,
         ("quorate_transactions_unfinished", "committed"): 2,
         ("quorate_transactions_unfinished", "rolled_back"): 0,
         ("quorate_transactions_oldest_unfinished_seconds",): 3,
         ("quorate_transactions_awaited_branches", "database a"): 1,
+        ("quorate_transactions_ownerless_branches",): 0,
         ("quorate_transactions_heuristic_branches",): 1,
         ("quorate_transactions_decisions", "committed"): 2,
         ("quorate_transactions_decisions", "rolled_back"): 0,
@@ -69,7 +70,7 @@ def test_of_very_many_the_oldest_are_looked_at_and_long_ones_that_are_undecided_
     for number, made in enumerate([undecided, stuck] * (EXAMINED_MAX + 1)):
         gid = f"{NOW_MS:012x}{number:020x}"
         world.machine.unfinished[gid] = made._replace(gid=gid)
-    counts = {name: value for name, _, _, _, value in samples(world.machine, NOW_MS)}
+    counts = {name: value for name, _, _, _, value in samples(world.machine, None, NOW_MS)}
 
     assert {State.COMMITTED} == {each.transaction.state for each in told(world, 10).shown}
     assert EXAMINED_MAX == counts["quorate_transactions_awaited_branches"]

@@ -8,6 +8,7 @@ from random import Random
 import pytest
 from msgpack import packb
 
+from quorate.transactions.coordinator.log_clock import TICK_INTERVAL_MS
 from quorate.transactions.coordinator.outcomes import RETENTION_MS
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.records import State
@@ -238,7 +239,9 @@ def test_a_transaction_whose_outcome_was_forgotten_is_not_taken_for_rolled_back(
     log.write(Operation.PUBLISH, gid(1), [row("m1")])
     assert [ResultTag.OK, State.COMMITTED] == log.ask(Query.OUTCOME, gid(1))
 
-    log.now_ms += RETENTION_MS
+    for _ in range(RETENTION_MS // TICK_INTERVAL_MS):
+        log.now_ms += TICK_INTERVAL_MS
+        log.write(Operation.SEND, [])
     log.write(Operation.PUBLISH, f"{log.now_ms:012x}{2:020x}", [row("m2")])
 
     assert [ResultTag.FORGOTTEN] == log.ask(Query.OUTCOME, gid(1))

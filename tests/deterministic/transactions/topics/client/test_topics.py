@@ -126,9 +126,8 @@ async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_an
             return answer
 
     log = Forgetful()
-    with pytest.raises(BadRequest, match="no longer retained"):
-        await new_topics(log).outcome("0" * 32)
 
+    assert await new_topics(log).settle_transaction("0" * 32) is None
     assert [] == log.commands
 
 

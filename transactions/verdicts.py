@@ -1,7 +1,7 @@
 """Derives the reported outcome of a decided transaction from the state of its branches.
 
-Invariant: `rolled back` is reported only when it can no longer become `mixed`. The decision alone does not prove that, because an AT undo
-can find that its rows have changed, and a saga step may have no compensation.
+Invariant: `rolled back` is reported only when no change of the transaction is visible any more. The decision alone does not prove that,
+because an AT undo can find that its rows have changed, and a compensation can fail or lack a process that is able to run it.
 """
 
 import asyncio
@@ -9,7 +9,6 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from quorate.backoff import Backoff
-from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode
@@ -25,26 +24,22 @@ class Verdict(NamedTuple):
     differences: tuple[str, ...] = ()
 
 
-def verdict_of(decision: Outcome, branches: Iterable[Branch], participants: Participants) -> Verdict:
+def verdict_of(decision: Outcome, branches: Iterable[Branch]) -> Verdict:
     """Returns the `Verdict` that results from the decision and from the `state` and `note` of each branch."""
     is_commit = decision is Outcome.COMMITTED
     contrary = (BranchState.HEURISTIC, BranchState.ROLLED_BACK if is_commit else BranchState.COMMITTED)
-    differences, pending, is_uncertain = [], [], False
+    differences, pending = [], []
     for branch in branches:
         if branch.state in contrary:
             cause = "it has no cancel handler" if branch.mode == Mode.ACTION else "its database did not follow the decision"
             differences.append(f"{branch.id}: {branch.note or cause}")
-        elif branch.state == BranchState.OPEN and not is_commit and branch.undo_group is not None:
+        elif branch.state == BranchState.OPEN and not is_commit and branch.mode != Mode.XA:  # A prepared change is not visible.
             pending.append(f"{branch.id} has not been undone yet" + (f" ({branch.note})" if branch.note else ""))
-            action = participants.actions.get(branch.action)
-            is_uncertain |= action is None or not action.has_cancel
-    outcome = Outcome.MIXED if differences else Outcome.ROLLING_BACK if is_uncertain else decision
+    outcome = Outcome.MIXED if differences else Outcome.ROLLING_BACK if pending else decision
     return Verdict(outcome, (*differences, *pending))
 
 
-async def wait_for_verdict(
-    log: CoordinatorLog, participants: Participants, gid: str, decision: Outcome, *, finished: Mapping[str, Branch], wait_s: float
-) -> Verdict:
+async def wait_for_verdict(log: CoordinatorLog, gid: str, decision: Outcome, *, finished: Mapping[str, Branch], wait_s: float) -> Verdict:
     """Returns the `Verdict` for all branches in the log. If the outcome is `ROLLING_BACK`, waits up to `wait_s` seconds for it to change.
 
     `finished` holds the branches that this process has finished. The log might not have recorded them yet.
@@ -54,7 +49,7 @@ async def wait_for_verdict(
     while True:
         shown = await log.show(gid)
         logged = {branch.id: branch for branch in shown.branches} if shown is not None else {}
-        verdict = verdict_of(decision, {**logged, **finished}.values(), participants)
+        verdict = verdict_of(decision, {**logged, **finished}.values())
         if verdict.outcome is not Outcome.ROLLING_BACK or loop.time() + pause_s > deadline:
             return verdict
         await asyncio.sleep(pause_s)

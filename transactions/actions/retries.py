@@ -1,0 +1,40 @@
+"""The retry policy of a saga step."""
+
+from typing import TypedDict
+
+from quorate.backoff import Backoff
+from quorate.errors import BadRequest
+
+ExceptionTypes = type[Exception] | tuple[type[Exception], ...]
+
+
+class RetryOptions(TypedDict, total=False):
+    """The keyword arguments of `Coordinator.action`, which documents them."""
+
+    attempts: int
+    backoff: float
+    backoff_max: float
+    retry_on: ExceptionTypes
+
+
+class RetryPolicy:
+    """Decides whether and when a step whose outcome is unknown is called again. The constructor raises BadRequest for an invalid option."""
+
+    def __init__(self, *, attempts: int = 5, backoff: float = 0.2, backoff_max: float = 2.0, retry_on: ExceptionTypes = Exception) -> None:
+        if type(attempts) is not int or attempts < 1:
+            raise BadRequest(f"attempts must be an integer of at least 1, got {attempts!r:.40}")
+        for argument, seconds in ("backoff", backoff), ("backoff_max", backoff_max):
+            if not isinstance(seconds, int | float) or not 0 <= seconds < float("inf"):
+                raise BadRequest(f"{argument} must be a number of seconds that is not negative, got {seconds!r:.40}")
+        kinds = retry_on if isinstance(retry_on, tuple) else (retry_on,)
+        if not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds):
+            raise BadRequest(f"retry_on must be an exception class or a tuple of such classes, got {retry_on!r:.80}")
+        self._attempts = attempts
+        self._backoff_s = Backoff(float(backoff), float(max(backoff, backoff_max)))
+        self._retry_on = kinds
+
+    def allows_retry(self, error: Exception, attempt_count: int) -> bool:
+        return attempt_count < self._attempts and isinstance(error, self._retry_on)
+
+    def delay_s(self, attempt_count: int) -> float:
+        return self._backoff_s.delay(attempt_count - 1)

@@ -1,0 +1,48 @@
+"""Finds the outcome of a transaction from its id.
+
+Invariant: every outcome other than `UNKNOWN` rests on a record. A transaction can commit without an entry in the coordinator's log, so the
+absence of an entry proves nothing.
+"""
+
+import asyncio
+from contextlib import suppress
+
+from quorate.errors import BadRequest, QuorateError
+from quorate.transactions.client.participants import Participants
+from quorate.transactions.commands import Decision
+from quorate.transactions.encoding import Forgotten
+from quorate.transactions.errors import Outcome
+from quorate.transactions.log import OUTCOMES, CoordinatorLog
+from quorate.transactions.resources import BranchId, DecidingResource
+from quorate.transactions.topics.client.topics import Topics
+from quorate.transactions.verdicts import wait_for_verdict
+
+
+async def find_outcome(log: CoordinatorLog, participants: Participants, topics: Topics, gid: str, *, timeout: float) -> Outcome:
+    """Asks the coordinator, and then everything else that can decide a transaction. See `Coordinator.outcome`."""
+    logged = await log.outcome(gid, timeout=timeout)
+    if isinstance(logged, Decision):
+        outcome = OUTCOMES[logged.state]
+    elif (own := log.own_outcomes.get(gid)) is not None:
+        outcome = own if isinstance(own, Outcome) else await own()
+    elif (state := await topics.outcome(gid)) is not None:
+        return OUTCOMES[state]
+    else:
+        outcome = await _in_databases(log, participants, gid, timeout=timeout)
+    if outcome is Outcome.UNKNOWN and isinstance(logged, Forgotten):
+        raise BadRequest(f"transaction {gid} is too old; its outcome is no longer retained")
+    if outcome in (Outcome.COMMITTED, Outcome.ROLLED_BACK):
+        return (await wait_for_verdict(log, gid, outcome, finished={}, wait_s=timeout)).outcome
+    return outcome
+
+
+async def _in_databases(log: CoordinatorLog, participants: Participants, gid: str, *, timeout: float) -> Outcome:
+    """Looks for the record of a local commit in the declared databases. A database that does not respond has no such record to show."""
+    for database in participants.databases:
+        if isinstance(database, DecidingResource) and database.settles:
+            with suppress(QuorateError, TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await participants.open(database, log.id)
+                    if (has_committed := await database.recorded_commit(BranchId(log.id, gid, database.name))) is not None:
+                        return Outcome.COMMITTED if has_committed else Outcome.ROLLED_BACK
+    return Outcome.UNKNOWN

@@ -1,0 +1,69 @@
+"""The idempotency keys of transactions.
+
+Invariant: a key belongs to at most one transaction. It is released when that transaction has been rolled back completely, and is retained
+for at least `RETENTION_MS_MIN` after the transaction has committed.
+"""
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+
+RETENTION_MS_MIN, RETENTION_MS_MAX = 3_600_000, 24 * 3_600_000
+"""How long the key of a committed transaction is retained in any case, and how long while there are at most `RETAINED_COUNT` such keys."""
+RETAINED_COUNT = 50_000
+"""The number of keys above which the shorter retention applies. This many keys take about 20 MB."""
+KEY_BYTES = 400
+"""The estimated memory that one key takes."""
+
+Row = tuple[str, str, int]
+"""A key, the gid of its transaction, and the steady time at which the transaction ended, or 0 if it is unfinished."""
+
+
+class IdempotencyKeys:
+    def __init__(self) -> None:
+        self._unfinished: dict[str, str] = {}
+        """The gids of unfinished transactions, by key."""
+        self._keys: dict[str, str] = {}
+        """The inverse of `_unfinished`."""
+        self.committed: OrderedDict[str, tuple[str, int]] = OrderedDict()
+        """The gid and the end time of committed transactions by key, oldest first."""
+
+    def __len__(self) -> int:
+        return len(self._unfinished) + len(self.committed)
+
+    def holder(self, key: str) -> str | None:
+        """Returns the gid of the transaction that has the key, or None."""
+        return self.committed[key][0] if key in self.committed else self._unfinished.get(key)
+
+    def take(self, key: str, gid: str) -> None:
+        self._unfinished[key], self._keys[gid] = gid, key
+
+    def on_ended(self, gid: str, steady_ms: int, *, is_committed: bool) -> None:
+        if (key := self._keys.pop(gid, None)) is not None:
+            del self._unfinished[key]
+            if is_committed:
+                self.committed[key] = gid, steady_ms
+                self.evict(steady_ms, 2)
+
+    def evict(self, steady_ms: int, count_max: int) -> None:
+        for _ in range(min(count_max, len(self.committed))):
+            _, ended_ms = next(iter(self.committed.values()))
+            if steady_ms - ended_ms < (RETENTION_MS_MIN if len(self.committed) > RETAINED_COUNT else RETENTION_MS_MAX):
+                return
+            self.committed.popitem(last=False)
+
+    def copy(self) -> "IdempotencyKeys":
+        """Returns a partial copy that supports only `len` and `rows`."""
+        other = IdempotencyKeys()
+        other._unfinished, other.committed = self._unfinished.copy(), self.committed.copy()
+        return other
+
+    def rows(self) -> Iterator[Row]:
+        yield from ((key, gid, 0) for key, gid in self._unfinished.items())
+        yield from ((key, *ended) for key, ended in self.committed.items())
+
+    def extend(self, rows: Iterable[Row]) -> None:
+        for key, gid, ended_ms in rows:
+            if ended_ms:
+                self.committed[key] = gid, ended_ms
+            else:
+                self.take(key, gid)

@@ -1,0 +1,57 @@
+"""Names that say who owns a branch.
+
+Invariant: a branch is given only to a process that offers the branch's whole qualified name. That name has the form
+`name@owner+handler+handler`, for example "book@orders+confirm+cancel". The owner of a database's branch is the database's identity, and
+that of an action's branch is a service. Branches that older releases registered have only a name.
+
+The qualified name takes the place of the name in the log, so nodes of older releases also match branches to processes correctly.
+"""
+
+import re
+from collections.abc import Iterable, Mapping
+
+from quorate.errors import BadRequest
+
+SERVICE_LENGTH_MAX = 63
+"""The maximum length of a service's name, which is that of a DNS label."""
+
+Claims = Mapping[str, Mapping[str, str]]
+"""Describes, for each thing that only one service may have, the process that has it. See `is_collision`."""
+
+
+def qualified(name: str, owner: str, handlers: Iterable[str] = ()) -> str:
+    """Returns the qualified name, or only the name if there is no owner."""
+    return "+".join((f"{name}@{owner}", *handlers)) if owner else name
+
+
+def plain_name(qualified_name: str) -> str:
+    return qualified_name.partition("@")[0]
+
+
+def owner_of(qualified_name: str) -> str:
+    return qualified_name.partition("@")[2].partition("+")[0]
+
+
+def handlers_of(qualified_name: str) -> list[str]:
+    return qualified_name.split("+")[1:]
+
+
+def check_service(name: str | None) -> str:
+    """Returns the name of a service, or an empty string for None. Raises BadRequest if the name is invalid."""
+    if name is not None and not (isinstance(name, str) and re.fullmatch(rf"[\w.-]{{1,{SERVICE_LENGTH_MAX}}}", name)):
+        raise BadRequest(f'the service name must be 1 to {SERVICE_LENGTH_MAX} letters, digits, "_", "-" or ".", got {name!r:.80}')
+    return name or ""
+
+
+def as_owner(text: str) -> str:
+    """Replaces the characters that an owner cannot contain, or that would need quotes in a shell."""
+    return re.sub(r"[^\w./:-]", "_", text)
+
+
+def is_collision(ours: Mapping[str, str], theirs: Mapping[str, str]) -> bool:
+    """Returns True if two processes that claim the same thing belong to different services.
+
+    Two releases of one service can differ in some respects. Two services differ in every respect that both descriptions have.
+    """
+    shared = ours.keys() & theirs.keys()
+    return bool(shared) and all(ours[respect] != theirs[respect] for respect in shared)
