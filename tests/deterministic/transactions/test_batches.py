@@ -73,7 +73,7 @@ def test_each_command_keeps_its_own_result_error_and_cancellation(cluster: Simul
         others = asyncio.gather(
             log.commit(log.new_gid(), [BRANCH], timeout=5),
             log.begin("not a gid", [], phases=2, lasts=30),
-            log.decide(log.new_gid(), commit=True, timeout=5),
+            log.decide(log.new_gid(), commit=False, timeout=5),
             return_exceptions=True,
         )
         await asyncio.sleep(0)
