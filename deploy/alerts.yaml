@@ -161,6 +161,15 @@ groups:
           action: "Run `quorate access refused` to see which users are affected."
           runbook: docs/operations/runbooks.md#requests-are-refused
 
+      - alert: QuorateBranchesHaveNoOwner
+        expr: max by (job) (quorate_transactions_ownerless_branches) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.job }}: no connected process can finish some transaction branches"
+          action: "Run `quorate transactions` to see which database, action or handler they need."
+          runbook: docs/operations/runbooks.md#transactions-do-not-finish
+
       - alert: QuorateTransactionsStuck
         expr: max by (job) (quorate_transactions_heuristic_branches) > 0 or max by (job) (quorate_transactions_oldest_unfinished_seconds > 600 and on (job, instance) quorate_transactions_awaited_branches > 0)
         for: 10m

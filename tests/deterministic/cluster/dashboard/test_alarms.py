@@ -63,6 +63,7 @@ CASES = {
     "QuorateTlsFilesUnusable": (alarming("new certificates"), {}, "New certificates"),
     "QuorateHandshakesFail": (cluster(), counted(failed_handshake_count=31), "31 TLS handshakes failed on n1"),
     "QuorateRequestsRefused": (cluster(), counted(refusal_count=31), "31 requests were denied"),
+    "QuorateBranchesHaveNoOwner": (alarming("Transactions"), {}, "Transactions"),
     "QuorateTransactionsStuck": (alarming("Transactions"), {}, "Transactions"),
 }
 
