@@ -128,23 +128,25 @@ class EmbeddedClient(Client):
         elif self._running is not None:
             return await super().start(timeout=timeout)
         try:
-            node = await self._start_node()
+            await self._start_node()
             await super().start(timeout=timeout)
-            if not node.opened.directory.is_upgraded:
-                await self._finish_upgrade(node, timeout)
+            await self._finish_upgrade(timeout)
             return self
         except BaseException:
             await self._stop_node()
             raise
 
-    async def _finish_upgrade(self, node: Node, timeout: float | None) -> None:
+    async def _finish_upgrade(self, timeout: float | None) -> None:
         """Upgrades every group before the program uses it. The node has no port through which an operator could finish the upgrade."""
+        assert self._node is not None
+        if self._node.opened.directory.is_upgraded:
+            return
         await self.call("finish_upgrade", timeout=timeout, repeatable=True)
-        for replica in list(node.replicas):
+        for replica in list(self._node.replicas):
             if not replica.failure:
                 await wait_for_marker(replica)
 
-    async def _start_node(self) -> Node:
+    async def _start_node(self) -> None:
         if not self._data.is_absolute():
             _warn_of_relative_path(_configuration(self._data, self._store_settings))
             self._data = self._data.absolute()  # The program may change its working directory before it reopens the client.
@@ -165,7 +167,6 @@ class EmbeddedClient(Client):
         await started_or_exited
         if running.done():
             running.result()
-        return node
 
     async def close(self) -> None:
         """Closes the session and the connection, and stops the node. Another process can then use the data directory."""
