@@ -1,4 +1,4 @@
-"""The release before this one, as an installer leaves it: its own code and its own entry points, out of the repository's history."""
+"""Installs an earlier release, with its own code and entry points, from the repository's history."""
 
 import subprocess
 import tomllib
@@ -9,8 +9,12 @@ import pytest
 from tests.support.packages import describe
 from tests.support.paths import ROOT
 
-LATEST_RELEASE = "29d1e7e"
-PARTS = ("pyproject.toml", "quorate", "cluster", "primitives", "protocols", "transactions")
+LATEST_RELEASE = "108a68b3"
+"""Release 0.3.0."""
+RELEASE_0_2 = "29d1e7e"
+"""The oldest release from which a rolling upgrade is possible."""
+PARTS = (":!tests", ":!docs", ":!examples", ":!scripts")
+"""Git pathspecs for the installed code. They name what is left out, because the releases have different packages."""
 
 
 def extract_older_release(folder: Path, *parts: str, commit: str = LATEST_RELEASE) -> None:

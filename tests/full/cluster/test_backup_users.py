@@ -12,7 +12,7 @@ import pytest
 
 from quorate.cluster.local import LocalCluster
 from tests.support.documentation.tours import Tour
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_2, install_older_release
 
 pytestmark = [pytest.mark.timeout(300)]
 
@@ -79,8 +79,8 @@ def test_secrets_are_not_written_to_a_terminal(cluster: LocalCluster, tmp_path: 
     assert 2 == done.returncode and b"standard output is a terminal" in done.stderr
 
 
-def test_backups_work_across_the_last_release(cluster: LocalCluster, tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older")
+def test_backups_work_with_release_0_2(cluster: LocalCluster, tmp_path: Path) -> None:
+    older = install_older_release(tmp_path / "older", RELEASE_0_2)
     tour = start_with_a_user(cluster, tmp_path, older)
     old_command = f"PYTHONPATH={older['PYTHONPATH']} {sys.executable} -P -m quorate.cluster.cli.main"
     tour.run(f"quorate put x 1 && quorate backup new && {old_command} backup old && {old_command} backup verify new", codes=[0])

@@ -11,7 +11,7 @@ from quorate.primitives.coordination.lock_status import list_wait_queues
 from quorate.transactions import Coordinator
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import running_cluster, wait_complete
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_2, install_older_release
 from tests.support.waiting import until
 
 
@@ -70,9 +70,9 @@ async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_tra
     assert re.fullmatch(r"1 unfinished, the oldest began \d[\d.]* (ms|s|min) ago", transactions), transactions
 
 
-async def test_nodes_of_this_and_the_latest_release_show_each_other(tmp_path: Path) -> None:
+async def test_nodes_of_this_release_and_of_release_0_2_show_each_other(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster") as cluster:
-        cluster.start("n2", "n3", environment=install_older_release(tmp_path / "release"))
+        cluster.start("n2", "n3", environment=install_older_release(tmp_path / "release", RELEASE_0_2))
         cluster.start("n1")
         wait_complete(cluster)
         async with connect(cluster.endpoints, timeout=60) as client:

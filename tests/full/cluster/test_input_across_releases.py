@@ -1,4 +1,4 @@
-"""Oversized requests and data paths, between this release and the previous one."""
+"""Oversized requests and data paths, between this release and 0.2.0."""
 
 import os
 import subprocess
@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 from tests.support.cluster.processes import running_cluster
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_2, install_older_release
 from tests.support.waiting import PATIENCE_S
 
 OVERSIZED_PUT = """
@@ -45,13 +45,13 @@ def output_of(program: str, *arguments: str, folder: Path, environment: dict[str
 
 
 def test_an_older_client_gets_a_definite_error_for_an_oversized_request(tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older")
+    older = install_older_release(tmp_path / "older", RELEASE_0_2)
     with running_cluster(tmp_path / "cluster", nodes=1) as cluster:
         assert "limit of 4 MiB" in output_of(OVERSIZED_PUT, cluster.endpoints, folder=tmp_path, environment=older)
 
 
 def test_data_that_an_older_release_stored_below_a_literal_tilde_is_found(tmp_path: Path) -> None:
-    older, home = install_older_release(tmp_path / "older"), {"HOME": str(tmp_path / "home")}
+    older, home = install_older_release(tmp_path / "older", RELEASE_0_2), {"HOME": str(tmp_path / "home")}
 
     assert "False" == output_of(VISIT, folder=tmp_path, environment=older | home)
     assert (tmp_path / "~/visits").is_dir()

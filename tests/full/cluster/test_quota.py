@@ -16,7 +16,7 @@ from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.pages import fetch
 from tests.support.cluster.processes import STEADY, follower, running_cluster, wait_complete
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_2, install_older_release
 from tests.support.shell import QUORATE, shell
 from tests.support.waiting import PATIENCE_S, until
 
@@ -84,8 +84,8 @@ async def test_a_connection_keeps_no_memory_of_its_large_requests(tmp_path: Path
         assert "MemoryError" not in cluster.log_path("n1").read_text()
 
 
-async def test_the_previous_release_works_beside_a_node_with_a_quota(tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older")
+async def test_release_0_2_works_beside_a_node_with_a_quota(tmp_path: Path) -> None:
+    older = install_older_release(tmp_path / "older", RELEASE_0_2)
     with LocalCluster.create(tmp_path / "cluster", settings=STEADY) as cluster:
         cluster.configure("n1", {"store": {"quota_mib": 2}})
         cluster.start("n1")

@@ -1,4 +1,4 @@
-"""This release's client against a real node of the last release: older transactions work, and newer requests get a clear error."""
+"""This release's client against a real node of release 0.2.0: older transactions work, and newer requests get a clear error."""
 
 from pathlib import Path
 
@@ -6,11 +6,11 @@ import pytest
 
 from quorate import BadRequest, sync, txn
 from quorate.cluster.local import LocalCluster
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_2, install_older_release
 
 
 def test_an_older_node_serves_plain_transactions_and_refuses_the_new_features(tmp_path: Path) -> None:
-    older = install_older_release(tmp_path / "older")
+    older = install_older_release(tmp_path / "older", RELEASE_0_2)
     with LocalCluster.create(tmp_path / "nodes", nodes=1) as cluster:
         cluster.start(environment=older)
         cluster.wait_ready()

@@ -1,4 +1,4 @@
-"""Rolling upgrades with the real code of the release before this one."""
+"""Rolling upgrades with the real code of the two releases before this one."""
 
 import asyncio
 import json
@@ -16,7 +16,7 @@ from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP, FIRST_OWN_GROUPS
 from quorate.transactions import Coordinator
 from tests.support.documentation.tours import Tour
-from tests.support.older_release import install_older_release
+from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, install_older_release
 from tests.support.paths import ROOT
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until
@@ -25,6 +25,7 @@ from tests.support.workload import Workload
 pytestmark = [pytest.mark.failover, pytest.mark.timeout(300)]
 
 CONCURRENT_WRITES = 40
+DIRECTORY_FORMATS = {LATEST_RELEASE: 4, RELEASE_0_2: 3}
 OLDER_LOAD = """
 import asyncio, json, sys
 import quorate
@@ -40,11 +41,26 @@ async def main():
 
 asyncio.run(main())
 """
+EMBEDDED = """
+import asyncio, sys
+import quorate
+
+async def main():
+    async with quorate.embedded(sys.argv[1]) as client:
+        await client.put("x", "1")
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture(params=DIRECTORY_FORMATS)
+def commit(request: pytest.FixtureRequest) -> str:
+    return request.param
 
 
 @pytest.fixture
-def older(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    return install_older_release(tmp_path_factory.mktemp("older"))
+def older(tmp_path_factory: pytest.TempPathFactory, commit: str) -> dict[str, str]:
+    return install_older_release(tmp_path_factory.mktemp("older"), commit)
 
 
 def states(quorate: Terminal) -> list[str]:
@@ -131,11 +147,11 @@ async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, 
         cluster.kill("n1")
         cluster.start("n1", environment=older)
         await until(lambda: cluster.exit_code("n1") is not None, "the older release refuses the data", blocking=True)
-        assert "format version 4, this program knows up to 3" in cluster.log_path("n1").read_text()
+        assert "format version 5" in cluster.log_path("n1").read_text()
 
 
-async def test_one_client_gets_batches_only_after_the_finish_and_the_logs_stay_readable_until_then(
-    tmp_path: Path, older: dict[str, str]
+async def test_a_client_gets_batches_as_in_the_older_release_and_the_logs_stay_readable_until_the_finish(
+    tmp_path: Path, older: dict[str, str], commit: str
 ) -> None:
     """The node takes no snapshot, so each release replays all entries that the other release has written."""
 
@@ -163,20 +179,22 @@ async def test_one_client_gets_batches_only_after_the_finish_and_the_logs_stay_r
         keys, orders = coordinator.keys(), coordinator.keys("orders")
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, coordinator:
             for release in (None, {}, older, {}):
-                assert await entry_count_with(release) >= CONCURRENT_WRITES
+                count = await entry_count_with(release)
+                assert count >= CONCURRENT_WRITES if commit == RELEASE_0_2 else count < CONCURRENT_WRITES / 2
             await client.call("finish_upgrade")
             assert await entry_count_with(None) < CONCURRENT_WRITES / 2
             assert 5 == (await client.get("key-0")).version == (await client.group("orders").get("other-0")).version
 
 
-async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path: Path, older: dict[str, str]) -> None:
+async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path: Path, older: dict[str, str], commit: str) -> None:
     with LocalCluster.create(tmp_path, nodes=2) as cluster:
         cluster.start("n1", environment=older)
         cluster.start("n2")
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "both serve", patience_s=90, blocking=True)
 
         assert ["older release", "may go back"] == states(Terminal(tmp_path))
-        assert [3, 3] == formats(cluster)
+        assert [DIRECTORY_FORMATS[commit]] * 2 == formats(cluster)
+        assert "An upgrade is not finished" in Terminal(tmp_path)("status").out
 
 
 async def test_the_older_release_cannot_join_after_the_finish(tmp_path: Path, older: dict[str, str]) -> None:
@@ -190,7 +208,29 @@ async def test_the_older_release_cannot_join_after_the_finish(tmp_path: Path, ol
         await until(lambda: "has finished its upgrade" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
 
 
-async def test_a_cluster_that_never_finished_its_last_upgrade_rolls_and_finishes_both(tmp_path: Path, older: dict[str, str]) -> None:
+async def test_release_0_2_cannot_join_a_cluster_that_is_being_upgraded_from_the_latest_release(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "nodes") as cluster:
+        for release in (install_older_release(tmp_path / "latest"), None):
+            cluster.start(environment=release)
+            cluster.wait_ready(timeout_s=PATIENCE_S)
+            cluster.stop(*cluster.names)
+        cluster.wipe("n3")
+        cluster.start("n1", "n2")
+        cluster.start("n3", environment=install_older_release(tmp_path / "older", RELEASE_0_2))
+
+        await until(lambda: "has finished its upgrade" in cluster.log_path("n3").read_text(), "n3 is refused", blocking=True)
+        assert [4, 4] == formats(cluster)[:2]
+
+
+@pytest.mark.parametrize(
+    ("commits", "stored_format"),
+    [(("512c06d", RELEASE_0_2), 2), (("512c06d", RELEASE_0_2, LATEST_RELEASE), 2), ((RELEASE_0_2, LATEST_RELEASE), 3)],
+)
+async def test_a_cluster_that_never_finished_its_earlier_upgrades_rolls_back_and_forth_and_finishes_all(
+    tmp_path: Path, commits: tuple[str, ...], stored_format: int
+) -> None:
+    first, *later = (install_older_release(tmp_path / commit, commit) for commit in commits)
+
     async def roll(release: dict[str, str]) -> None:
         for name in cluster.names:
             await asyncio.to_thread(cluster.stop, name)
@@ -199,14 +239,14 @@ async def test_a_cluster_that_never_finished_its_last_upgrade_rolls_and_finishes
             await load.progress(20)
 
     with LocalCluster.create(tmp_path / "nodes") as cluster:
-        cluster.start(environment=install_older_release(tmp_path / "oldest", "512c06d"))
+        cluster.start(environment=first)
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "the oldest release serves", patience_s=90, blocking=True)
         async with Workload(cluster.endpoints, writers=4, readers=1) as load:
-            await roll(older)
-            await roll({})
-            assert [2, 2, 2] == formats(cluster)
+            for release in (*later, {}, later[-1], {}):
+                await roll(release)
+            assert [stored_format] * 3 == formats(cluster)
             assert {"finished": True} == await asyncio.to_thread(Terminal(tmp_path / "nodes").json, "upgrade", "finish")
-            await until(lambda: [4, 4, 4] == formats(cluster), "all have finished")
+            await until(lambda: [5, 5, 5] == formats(cluster), "all have finished")
             await load.progress(20)
         assert [] == await load.verify()
 
@@ -237,8 +277,17 @@ def test_users_and_backups_work_before_the_finish_and_after_a_downgrade(tmp_path
         cluster.stop("n1")
         cluster.wipe("n1")
 
-        assert "version 3" in tour.run(f"! {old_restore} after --config {config}", codes=[0])
+        assert "version 4" in tour.run(f"! {old_restore} after --config {config}", codes=[0])
         tour.run(f"{old_restore} before --config {config}", codes=[0])
         start(older)
         assert "1" == tour.run("quorate get x", codes=[0])
         assert "ada" in tour.run("quorate user list", codes=[0])
+
+
+def test_an_embedded_node_finishes_its_own_upgrade(tmp_path: Path, older: dict[str, str]) -> None:
+    stored_formats = []
+    for release in (older, {}):
+        subprocess.run([sys.executable, "-P", "-c", EMBEDDED, tmp_path], env=os.environ | release, check=True, timeout=PATIENCE_S)
+        stored_formats.append(json.loads((tmp_path / "identity.json").read_text())["format"])
+
+    assert stored_formats[0] < stored_formats[1] == 5

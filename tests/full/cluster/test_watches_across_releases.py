@@ -1,4 +1,4 @@
-"""Idle watches between this release and the last one, in both directions, with a real node."""
+"""Idle watches between this release and 0.2.0, in both directions, with a real node."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_2, install_older_release
 
 PROGRAM = """
 import asyncio, sys
@@ -28,7 +28,7 @@ asyncio.run(main())
 
 @pytest.mark.parametrize("older_side", ["client", "node"])
 def test_an_older_client_is_advanced_and_an_older_node_still_serves(tmp_path: Path, older_side: str) -> None:
-    older = install_older_release(tmp_path / "older")
+    older = install_older_release(tmp_path / "older", RELEASE_0_2)
     with LocalCluster.create(tmp_path / "nodes", nodes=1) as cluster:
         cluster.start(environment=older if older_side == "node" else {})
         cluster.wait_ready()

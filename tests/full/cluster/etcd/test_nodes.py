@@ -16,7 +16,7 @@ from quorate import connect
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.processes import follower, running_cluster
 from tests.support.etcd.servers import Etcdctl
-from tests.support.older_release import install_older_release
+from tests.support.older_release import RELEASE_0_2, install_older_release
 from tests.support.terminal import Terminal
 from tests.support.waiting import PATIENCE_S, until, wait_until
 
@@ -126,8 +126,8 @@ def test_a_group_of_its_own_keeps_etcd_keys_apart(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_the_port_waits_for_the_end_of_a_rolling_upgrade_and_then_serves_the_old_data(tmp_path: Path) -> None:
-    older, quorate = install_older_release(tmp_path / "older"), Terminal(tmp_path / "cluster")
+def test_the_port_waits_for_the_end_of_an_upgrade_from_release_0_2_and_then_serves_the_old_data(tmp_path: Path) -> None:
+    older, quorate = install_older_release(tmp_path / "older", RELEASE_0_2), Terminal(tmp_path / "cluster")
     with LocalCluster.create(tmp_path / "cluster") as cluster:
         cluster.start(environment=older)
         wait_until(lambda: not quorate("put", "old", "value").code, "the older release serves", patience_s=90)
@@ -144,6 +144,18 @@ def test_the_port_waits_for_the_end_of_a_rolling_upgrade_and_then_serves_the_old
         wait_until(lambda: not quorate("upgrade", "finish").code, "the upgrade is finished")
         wait_until(lambda: get().is_success, "the port serves")
         assert ["dmFsdWU="] == [each["value"] for each in get().json()["kvs"]]
+
+
+def test_the_port_keeps_serving_during_an_upgrade_from_the_latest_release(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
+        cluster.enable_etcd()
+        url = f"http://{cluster.etcd_address('n1')}/v3/kv/put"
+        for release in (install_older_release(tmp_path / "older"), None):
+            cluster.start(environment=release)
+            cluster.wait_ready(timeout_s=PATIENCE_S)
+            wait_until(lambda: httpx.post(url, json={"key": "b2xk"}, trust_env=False, timeout=PATIENCE_S).is_success, "the port serves")
+            assert (release is not None) == cluster.status("n1").upgrade_finished
+            cluster.stop("n1")
 
 
 def test_a_node_whose_port_is_off_does_not_import_the_extra(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Clients of this release and of the latest one exclude each other, on the nodes of either release."""
+"""Clients of this release and of an earlier one exclude each other, on the nodes of either release."""
 
 import os
 import subprocess
@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.older_release import install_older_release
+from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, install_older_release
 from tests.support.waiting import PATIENCE_S
 
 PROGRAM = """
@@ -46,9 +46,10 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.parametrize("commit", [LATEST_RELEASE, RELEASE_0_2])
 @pytest.mark.parametrize("has_older_nodes", [False, True])
-def test_holders_of_both_releases_exclude_each_other(tmp_path, has_older_nodes):
-    older = install_older_release(tmp_path / "older")
+def test_holders_of_both_releases_exclude_each_other(tmp_path, has_older_nodes, commit):
+    older = install_older_release(tmp_path / "older", commit)
     (marks := tmp_path / "marks").mkdir()
     with LocalCluster.create(tmp_path / "cluster") as cluster:
         cluster.start(environment=older if has_older_nodes else None)

@@ -1,7 +1,7 @@
 """Data that earlier releases stored can be opened and has the same meaning as it had in those releases.
 
-The fixtures come from the commits 799a95c (`released`), 512c06d (`format2`) and 29d1e7e (`format3`). A directory of 29d1e7e whose upgrade
-was never finished has format 2.
+The fixtures come from the commits 799a95c (`released`), 512c06d (`format2`), 29d1e7e (`format3`) and 108a68b3 (`format4`). A directory
+whose upgrade was never finished has the format of an earlier release. The make.py in each folder describes the contents.
 """
 
 import json
@@ -10,16 +10,20 @@ from pathlib import Path
 
 import pytest
 
-from quorate import connect
+from quorate import Client, connect
 from quorate.cluster.backup.restoring import restore as restore_backup
-from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node import engines
+from quorate.cluster.node.node import Node
+from quorate.cluster.node.services import KEYVALUE, groups_of_services, make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import COMMANDS_VERSION
-from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.directory import FORMAT, DataDirectory
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Kind
+from quorate.transactions import Coordinator
+from quorate.transactions.errors import Outcome
+from quorate.transactions.records import began_ms
 from tests.contracts.machine import image, restore
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.cluster.storage.world import HandLoop
@@ -27,34 +31,60 @@ from tests.support.waiting import PATIENCE_S, until
 
 FIXTURES = Path(__file__).parent / "fixtures"
 KEYS_OF_29D1E7E = {b"before": b"the snapshot", b"after": b"the snapshot", b"leased": b"1", b"swapped": b"2"}
+MISTYPED_ID = "9f1c2e7ab04d4c55a3e86f0d1b7c4e21"
+
+
+def replayed(tmp_path: Path, fixture: str, group: str, last_index: int | None = None) -> GroupMachine:
+    """Returns the state of a group after its snapshot and its log, up to `last_index` if that is given."""
+    shutil.copytree(FIXTURES / fixture / "data", tmp_path / group)
+    engines.load("raft")  # The log cannot be decoded without the records of its engine.
+    machine = GroupMachine(make_machine(groups_of_services().get(group, KEYVALUE.name)))
+    with DataDirectory.open(tmp_path / group, cluster="released", node="n1", engine="raft") as directory:
+        journal = directory.open_journal(HandLoop(), JournalOptions(threads=False))
+        recovered = journal.group(group).load()
+        if (snapshot := recovered.snapshot) is not None:
+            restore(machine, list(SnapshotStore(directory.snapshots_path(group)).read(snapshot)))
+        for entry in recovered.entries:
+            if (snapshot.index if snapshot else 0) < entry.index <= (last_index or entry.index) and entry.kind == Kind.COMMAND:
+                machine.apply(entry)
+        directory.close_journal(journal)
+    return machine
+
+
+def versions(node: Node) -> set[int]:
+    return {replica.applier.machine.version for replica in node.replicas}
+
+
+async def check_data_of_108a68b3(node: Node, client: Client) -> None:
+    """Checks the keys and the transactions once the nodes have rolled back the undecided transactions, whose deadlines have passed."""
+    keys, coordinator, topics = (node.replica(group).machine for group in ("default", "_transactions", "_topics"))
+    await until(lambda: not keys.store.locks.branches and not topics.held, "the undecided transactions are rolled back")
+    suffixes = ("", "/batched/0", "/batched/1", "/batched/2", "/committed")
+    assert [name + suffix for name in ("after", "before") for suffix in suffixes] == [
+        item.key.decode() for item in (await client.range()).items
+    ]
+    assert 2 == len(topics.topics["events"].messages)
+    assert 2 == len(coordinator.locks), "the rows stay locked until their database has undone the changes"
+    async with Coordinator(client) as tx:
+        for gids in json.loads((FIXTURES / "format4" / "gids.json").read_text()).values():
+            assert [Outcome.COMMITTED, Outcome.ROLLING_BACK] == [await tx.outcome(gids[name]) for name in ("unconfirmed", "undecided")]
 
 
 @pytest.mark.parametrize(("fixture", "last_index", "header_bytes"), [("released", 5, 16), ("format3", 14, 0)])
 def test_replaying_the_log_gives_the_same_state(tmp_path: Path, fixture: str, last_index: int, header_bytes: int) -> None:
     """The log of 799a95c contains an unknown command, and the state of that release has no header with versions."""
-    shutil.copytree(FIXTURES / fixture / "data", tmp_path / "data")
-    engines.load("raft")  # The log cannot be decoded without the records of its engine.
-    with DataDirectory.open(tmp_path / "data", cluster="released", node="n1", engine="raft") as directory:
-        journal = directory.open_journal(HandLoop(), JournalOptions(threads=False))
-        recovered = journal.group("default").load()
-        snapshot = recovered.snapshot
-        assert snapshot is not None
-        machine = restore(GroupMachine(KeyValueMachine()), list(SnapshotStore(directory.snapshots_path("default")).read(snapshot)))
-        for entry in recovered.entries:
-            if snapshot.index < entry.index <= last_index and entry.kind == Kind.COMMAND:
-                machine.apply(entry)
-        directory.close_journal(journal)
+    machine = replayed(tmp_path, fixture, "default", last_index)
 
     assert (FIXTURES / fixture / "image").read_bytes() == image(machine)[header_bytes:]
 
 
-@pytest.mark.parametrize(("fixture", "format_before"), [("released", 2), ("format2", 2), ("format3", 3)])
+@pytest.mark.parametrize(("fixture", "format_before"), [("released", 2), ("format2", 2), ("format3", 3), ("format4", 4)])
 async def test_a_node_goes_on_with_it_and_raises_its_format_when_the_upgrade_is_finished(
     tmp_path: Path, fixture: str, format_before: int
 ) -> None:
     shutil.copytree(FIXTURES / fixture / "data", tmp_path / "data")
     config = alone(tmp_path, cluster="released", groups=["orders"])
-    for stored_format in (format_before, 4):
+    for stored_format in (format_before, FORMAT):
         async with running(config) as n1, connect(config.client.listen) as client:
             values = [await client.get("before"), await client.get("after"), await client.group("orders").get("order")]
             await client.put("new", "1")
@@ -76,3 +106,44 @@ async def test_a_backup_of_29d1e7e_is_restored_as_a_cluster_that_needs_no_upgrad
         assert b"1" == (await client.group("orders").get("order")).value
         assert (await client.lease_info((await client.get("leased")).lease)).id
         await until(lambda: COMMANDS_VERSION == n1.node.replica("default").applier.machine.version, "the log has the newest version")
+
+
+@pytest.mark.parametrize("group", ["default", "orders", "_transactions", "_topics"])
+def test_replaying_the_logs_of_108a68b3_gives_the_same_state(tmp_path: Path, group: str) -> None:
+    assert (FIXTURES / "format4" / "images" / group).read_bytes() == image(replayed(tmp_path, "format4", group))
+
+
+@pytest.mark.full  # A new leader waits for several seconds before it enforces deadlines.
+@pytest.mark.parametrize("source", ["directory", "backup"])
+async def test_the_transactions_of_108a68b3_continue_and_survive_the_upgrade(tmp_path: Path, source: str) -> None:
+    config = alone(tmp_path, cluster="released", groups=["orders"])
+    if source == "directory":
+        shutil.copytree(FIXTURES / "format4" / "data", tmp_path / "data")
+    else:
+        with (FIXTURES / "format4" / "cluster.backup").open("rb") as file:
+            restore_backup(file.read, file.name, config)
+
+    async with running(config) as n1, connect(config.client.listen, timeout=PATIENCE_S) as client:
+        for group in ("_transactions", "_topics"):
+            await client.group(group).members()
+        if source == "directory":
+            await check_data_of_108a68b3(n1.node, client)
+            assert {3} == versions(n1.node)
+            await client.call("finish_upgrade")
+        await until(lambda: {COMMANDS_VERSION} == versions(n1.node), "all logs have the newest version")
+        await check_data_of_108a68b3(n1.node, client)
+
+
+@pytest.mark.parametrize("source", ["snapshot", "replay"])
+async def test_a_directory_whose_coordinator_has_forgotten_a_mistyped_id_opens(tmp_path: Path, source: str) -> None:
+    fixture = f"format4/mistyped_id/{source}"
+    assert began_ms(MISTYPED_ID) == replayed(tmp_path, fixture, "_transactions").inner.outcomes.forgotten_ms
+    assert 1 == len(replayed(tmp_path, fixture, "default").inner.store.locks.branches)
+    shutil.copytree(FIXTURES / fixture / "data", tmp_path / "data")
+    config = alone(tmp_path, cluster="released", groups=["orders"])
+
+    async with running(config) as n1, connect(config.client.listen, timeout=PATIENCE_S) as client:
+        await client.call("finish_upgrade")
+        await until(lambda: {COMMANDS_VERSION} == versions(n1.node), "all logs have the newest version")
+
+        assert [b"committed"] == [item.key for item in (await client.range()).items]
