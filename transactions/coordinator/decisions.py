@@ -66,6 +66,8 @@ from quorate.transactions.records import (
     is_gid,
 )
 
+CLOCK_VERSION = 2
+"""The version of the coordinator's commands that introduced the log's clock (log_clock.py), `Start` and `StoreResult`."""
 TRANSACTIONS_MAX = 100_000
 """The maximum number of unfinished transactions.
 
@@ -96,6 +98,8 @@ class Decisions:
     Refusal has changed nothing.
     """
 
+    version: int | None = None
+
     def __init__(self) -> None:
         self.id = ""
         """The id that identifies this coordinator in the participating databases. It is empty until a client first requests it."""
@@ -116,8 +120,8 @@ class Decisions:
 
     @property
     def has_clock(self) -> bool:
-        """True once an entry has been applied under `machine.CLOCK_VERSION`. Earlier entries must keep the effect that they had."""
-        return self.outcomes.clock.wall_ms > 0
+        """True once the log has reached `CLOCK_VERSION`. Earlier entries must keep the effect that they had."""
+        return self.version is None or self.version >= CLOCK_VERSION
 
     # The decision
 

@@ -27,7 +27,7 @@ from quorate.transactions.commands import (
     ShowResult,
     Start,
 )
-from quorate.transactions.coordinator.decisions import Decisions, memory_bytes
+from quorate.transactions.coordinator.decisions import CLOCK_VERSION, Decisions, memory_bytes
 from quorate.transactions.coordinator.idempotency import KEY_BYTES, IdempotencyKeys
 from quorate.transactions.coordinator.outcomes import Outcomes, packed_slices
 from quorate.transactions.coordinator.row_locks import RowLocks
@@ -49,9 +49,7 @@ SNAPSHOT_VERSION = 3
 The oldest format that can hold the state is written, so that older releases can read the snapshot until an upgrade is finished.
 """
 BATCH_VERSION = 1
-"""The version of the coordinator's commands that introduced batches."""
-CLOCK_VERSION = 2
-"""The version that introduced the log's clock (log_clock.py), `Start` and `StoreResult`. All other commands have version 0."""
+"""The version of the coordinator's commands that introduced batches. The next one is `CLOCK_VERSION`."""
 KEYS_SHOWN = 3
 """The number of row keys of each branch that are shown to operators."""
 ROW_LOCK_BYTES = 200
@@ -112,7 +110,6 @@ class CoordinatorMachine(Decisions, StateMachine):
 
     newest_version = CLOCK_VERSION
     earlier_versions: Mapping[int, int] = {3: BATCH_VERSION}
-    version: int | None = None
 
     # Commands
 
@@ -120,18 +117,13 @@ class CoordinatorMachine(Decisions, StateMachine):
         tag = command[STAMP.size + 1 : STAMP.size + 2]  # It follows the one-byte header of the array.
         return BATCH_VERSION if is_batch(command) else CLOCK_VERSION if tag and tag[0] in (Command.START, Command.STORE_RESULT) else 0
 
-    @property
-    def is_newest(self) -> bool:
-        """True if the log has reached `CLOCK_VERSION`."""
-        return self.version is None or self.version >= CLOCK_VERSION
-
     def apply(self, entry: Entry) -> bytes:
         try:
             (now_ms,) = STAMP.unpack_from(entry.data)
             row = unpackb(entry.data[STAMP.size :])
         except MALFORMED as problem:
             return pack(_invalid(problem))
-        if self.is_newest:
+        if self.has_clock:
             self.outcomes.observe(now_ms)
         # A leader of an older release logs a batch like any other unknown command, so every replica must reject it until the upgrade.
         if self.version != 0 and is_batch(entry.data):
@@ -143,7 +135,7 @@ class CoordinatorMachine(Decisions, StateMachine):
     def _execute(self, now_ms: int, row: Any) -> tuple[object, ...]:
         try:
             tag, *arguments = row
-            return self._carry_out(now_ms, (_COMMANDS if self.is_newest else _OLDER_COMMANDS)[tag].checked(arguments))
+            return self._carry_out(now_ms, (_COMMANDS if self.has_clock else _OLDER_COMMANDS)[tag].checked(arguments))
         except Refusal as refusal:
             return Rejected(str(refusal)).row
         except (*MALFORMED, LookupError) as problem:

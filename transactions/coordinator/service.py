@@ -15,6 +15,7 @@ from msgpack import packb
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
@@ -169,8 +170,13 @@ class TransactionsService(Service):
     def _heartbeat(self, connection: ServerConnection, id: int, worker_id: str) -> None:
         """Responds with whether the process is registered, the time, and the count for `Start`, or None until that command is allowed."""
         driver = self._leading()
-        recorded_count = driver.machine.outcomes.recorded_count if driver.machine.is_newest else None
-        connection.reply(id, [driver.on_heartbeat(worker_id, self.node.clock.now_ms()), self.node.unix_ms(), recorded_count])
+        is_registered = driver.on_heartbeat(worker_id, self.node.clock.now_ms())
+
+        async def respond() -> list[object]:
+            await _wait_for_version(self.node.replica(GROUP))
+            return [is_registered, self.node.unix_ms(), driver.machine.outcomes.recorded_count if driver.machine.has_clock else None]
+
+        self.node.answer(connection, id, respond())
 
     def _claim(self, connection: ServerConnection, id: int, worker_id: str, claims: bytes, checks: bool) -> None:
         self._leading()
@@ -280,3 +286,13 @@ class TransactionsService(Service):
             yield
         finally:
             await finishing.close()
+
+
+async def _wait_for_version(replica: "Replica") -> None:
+    """Waits until a new leader has recorded the cluster's command version. Until then, a new cluster seems not to be upgraded."""
+    log = replica.applier.machine
+    assert isinstance(log, GroupMachine), log
+    if log.version < log.allowed_version():
+        async for _ in replica.changes():
+            if log.version >= log.allowed_version() or not replica.is_leader:
+                return

@@ -29,7 +29,7 @@ BRANCH = Branch("a", Mode.XA, "a")
 @pytest.fixture
 def cluster() -> Iterator[SimulatedCluster]:
     with quiet_cluster(1) as cluster:
-        assert cluster.run_until(lambda: cluster.leader(GROUP) is not None and leader(cluster).machine.is_newest, 10 * SECOND)
+        assert cluster.run_until(lambda: cluster.leader(GROUP) is not None and leader(cluster).machine.has_clock, 10 * SECOND)
         yield cluster
 
 

@@ -30,6 +30,7 @@ tests:
       - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "5x400"}
       - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="nobody is awaited"}', values: "0+10x400"}
       - {series: 'quorate_transactions_heuristic_branches{job="q", instance="n1"}', values: "0x400"}
+      - {series: 'quorate_transactions_ownerless_branches{job="q", instance="n1"}', values: "3x12 0x388"}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS[2h])', eval_time: 1h, exp_samples: []}
 
@@ -60,6 +61,7 @@ tests:
       - {series: 'quorate_access_refusals_total{job="q", instance="n1"}', values: "0+4x400"}
       - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="n1"}', values: "0+10x400"}
       - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_transactions_ownerless_branches{job="q", instance="n1"}', values: "1x400"}
       - {series: 'quorate_transactions_heuristic_branches{job="heuristic", instance="n1"}', values: "1x400"}
     promql_expr_test:
       # Of the alerts that fire after an hour, the second at which each first fired: at no evaluation before it did.
@@ -68,6 +70,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="QuorateAllNodesDown", job="quorate"}', value: 10}
           - {labels: '{alertname="QuorateBehind", job="q"}', value: 120}  # the offset of 1m, then 1m
+          - {labels: '{alertname="QuorateBranchesHaveNoOwner", job="q"}', value: 300}
           - {labels: '{alertname="QuorateCertificateEnds", job="q"}', value: 0}
           - {labels: '{alertname="QuorateCorruptFrames", job="q"}', value: 10}  # the first increase
           - {labels: '{alertname="QuorateDiskFull", job="q"}', value: 300}

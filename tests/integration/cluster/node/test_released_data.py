@@ -135,7 +135,10 @@ async def test_the_transactions_of_108a68b3_continue_and_survive_the_upgrade(tmp
 
 
 @pytest.mark.parametrize("source", ["snapshot", "replay"])
-async def test_a_directory_whose_coordinator_has_forgotten_a_mistyped_id_opens(tmp_path: Path, source: str) -> None:
+async def test_a_directory_whose_coordinator_has_forgotten_a_mistyped_id_recovers_when_it_is_upgraded(
+    tmp_path: Path, source: str, monkeypatch
+) -> None:
+    monkeypatch.setattr("quorate.transactions.coordinator.groups.UNKNOWN_TIMEOUT_S", 0.2)
     fixture = f"format4/mistyped_id/{source}"
     assert began_ms(MISTYPED_ID) == replayed(tmp_path, fixture, "_transactions").inner.outcomes.forgotten_ms
     assert 1 == len(replayed(tmp_path, fixture, "default").inner.store.locks.branches)
@@ -147,3 +150,11 @@ async def test_a_directory_whose_coordinator_has_forgotten_a_mistyped_id_opens(t
         await until(lambda: {COMMANDS_VERSION} == versions(n1.node), "all logs have the newest version")
 
         assert [b"committed"] == [item.key for item in (await client.range()).items]
+        await until(lambda: not n1.node.replica("default").machine.store.locks.branches, "the locked key has been released")
+        coordinator = Coordinator(client)
+        keys = coordinator.keys()
+        async with coordinator:
+            async with coordinator.begin():
+                await keys.put("locked", "free")
+            log = coordinator._log
+            await log.begin(log.new_gid(), [], phases=2, lasts=PATIENCE_S)  # This is how a client of the older release begins.

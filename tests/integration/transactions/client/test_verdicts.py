@@ -99,7 +99,7 @@ async def test_a_compensation_that_will_be_retried_is_listed(shop: Shop) -> None
                 await book()
                 raise Stop
 
-    assert (Outcome.ROLLED_BACK, ("book.1 has not been undone yet (database shop cannot be reached)",)) == (deal.outcome, deal.differences)
+    assert (Outcome.ROLLING_BACK, ("book.1 has not been undone yet (database shop cannot be reached)",)) == (deal.outcome, deal.differences)
 
 
 async def test_a_step_without_a_compensation_is_named_in_the_error(shop: Shop) -> None:

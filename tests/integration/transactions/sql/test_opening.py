@@ -161,15 +161,8 @@ async def test_rows_of_long_ago_are_removed(account: Account) -> None:
         async with database.engine.connect() as connection:
             return list((await connection.execute(text("SELECT gid FROM quorate_branches"))).scalars())
 
-    async def is_old_one_removed() -> bool:
-        return old.gid not in await gids()
-
     for branch in (old, recent):
         await database.run(branch, Operation.TRY, nothing)
-    await database.close()
-    database = await account.manager()
-    await until(is_old_one_removed)
-    async with database.connections.control() as connection:
-        await database.tables.remove_old(connection, unix_ms())
+    await database.remove_old(unix_ms())
 
     assert [recent.gid] == await gids()

@@ -1,0 +1,253 @@
+"""Only the owner of a branch finishes it: the same database, the same service, and a release that has the branch's handlers."""
+
+import shutil
+import sys
+from collections.abc import Callable
+from contextlib import aclosing
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+from sqlalchemy import text
+
+from quorate import BadRequest, Client, Unavailable
+from quorate.transactions import Coordinator, Outcome
+from quorate.transactions.administration import Administration
+from quorate.transactions.records import Branch, Mode, pack
+from tests.support.databases import mariadb, postgresql
+from tests.support.transactions.services import cluster, new_stock, only_connected, reason_of, rolled_back, sql, stock_of, until_ended
+from tests.support.waiting import until
+
+__all__ = ["cluster", "mariadb", "postgresql"]
+
+NO_PROCESS = "no connected process can finish it; it needs "
+
+
+async def unreachable(*arguments: object) -> None:
+    raise Unavailable("a short outage")
+
+
+class Shop:
+    """A process that declares the database "main". If it `fails`, it leaves its rollbacks unfinished."""
+
+    def __init__(self, cluster: Client, url: str, mode: str, *, fails: bool = False) -> None:
+        self.coordinator = Coordinator(cluster)
+        self.database = self.coordinator.database("main", url, mode=mode)
+
+        @self.database.action
+        async def take(session) -> None:
+            await session.execute(text("UPDATE stock SET n = n - 3"))
+
+        async def put_back(session) -> None:
+            await (unreachable() if fails else session.execute(text("UPDATE stock SET n = n + 3")))
+
+        self.take = take
+        if mode == "local":
+            take.cancel(put_back)
+        elif fails:
+            self.database._resource.undo = unreachable
+
+    async def leave_rollback(self) -> str:
+        async with self.coordinator:
+            return await rolled_back(self.coordinator, self.take)
+
+
+@pytest.mark.parametrize("mode", ["at", "local"])
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.full)])
+async def test_another_database_of_the_same_name_does_not_finish_a_branch(cluster: Client, tmp_path: Path, kind, mode, request) -> None:
+    server = kind != "sqlite" and request.getfixturevalue(kind)
+    orders, billing = [await new_stock(server, tmp_path, name) for name in ("orders", "billing")]
+    owner = Shop(cluster, orders, mode, fails=True)
+    gid = await owner.leave_rollback()
+
+    other = Shop(cluster, billing, mode)
+    async with only_connected(cluster, other.coordinator):
+        reason = await reason_of(cluster, gid)
+        assert reason.startswith(NO_PROCESS)
+        assert owner.database._resource.identity in reason
+        assert (Outcome.ROLLING_BACK, 7) == (await other.coordinator.outcome(gid, timeout=0.2), await stock_of(orders))
+        async with Shop(cluster, orders, mode).coordinator:
+            assert Outcome.ROLLED_BACK == await until_ended(cluster, gid)
+
+    assert [10, 10] == [await stock_of(orders), await stock_of(billing)]
+
+
+async def test_a_copy_of_a_database_has_another_identity(cluster: Client, tmp_path: Path) -> None:
+    async def identity_of(url: str) -> str:
+        shop = Shop(cluster, url, "local")
+        async with shop.coordinator:
+            return shop.database._resource.identity
+
+    url = await new_stock(None, tmp_path, "orders")
+    original = await identity_of(url)
+    shutil.copy(tmp_path / "orders.db", tmp_path / "copy.db")
+    (tmp_path / "link.db").symlink_to(tmp_path / "orders.db")
+
+    assert original != await identity_of(url.replace("orders.db", "copy.db"))
+    assert original == await identity_of(url.replace("orders.db", "link.db"))
+
+
+async def test_a_process_whose_url_now_leads_to_another_database_does_not_finish_the_branch(cluster: Client, tmp_path: Path) -> None:
+    url = await new_stock(None, tmp_path, "orders")
+    owner, worker = Shop(cluster, url, "at", fails=True), Shop(cluster, url, "at")
+    async with owner.coordinator, worker.coordinator:
+        identity = worker.database._resource.identity
+        await sql(url, "UPDATE quorate_branches SET operation = 'another' WHERE gid = 'identity'")
+        gid = await rolled_back(owner.coordinator, owner.take)
+
+        await until(lambda: worker.database._resource.identity != identity, "the worker has noticed the other database")
+        assert (Outcome.ROLLING_BACK, 7) == (await Administration(cluster).current_outcome(gid), await stock_of(url))
+
+
+def release(cluster: Client, calls: list[str], *kinds: str, name: str = "book", fails: bool = False, **options: str):
+    """Returns a coordinator and its saga step, which has the given kinds of handlers. The handlers append their kind to `calls`."""
+    coordinator = Coordinator(cluster, **options)
+
+    async def function() -> None: ...
+
+    function.__name__ = name
+    step = coordinator.action(function)
+    for kind in kinds:
+        getattr(step, kind)(unreachable if fails else lambda kind=kind: calls.append(kind))
+    return coordinator, step
+
+
+async def test_a_release_without_the_confirm_handler_leaves_the_branch_to_one_that_has_it(cluster: Client) -> None:
+    calls: list[str] = []
+    new, book = release(cluster, calls, "confirm", "cancel", fails=True, service="travel")
+    async with new, new.begin() as tx:
+        await book()
+
+    async with only_connected(cluster, release(cluster, calls, "cancel", service="travel")[0]):
+        assert f"{NO_PROCESS}the action book@travel with a confirm handler and a cancel handler" == await reason_of(cluster, tx.gid)
+        async with release(cluster, calls, "confirm", "cancel", service="travel")[0]:
+            assert Outcome.COMMITTED == await until_ended(cluster, tx.gid)
+
+    assert ["confirm"] == calls
+
+
+@pytest.mark.parametrize(("action", "expected"), [("book@travel+cancel", []), ("book", ["confirm"])], ids=["recorded", "older release"])
+async def test_a_confirm_handler_runs_unless_the_caller_is_known_to_have_had_none(cluster: Client, action: str, expected) -> None:
+    calls: list[str] = []
+    log = Administration(cluster)
+    gid = await log.begin_without_caller(lasts=60)
+    await log.register(gid, [Branch("book.1", Mode.ACTION, "", action, pack([[], {}]))], timeout=5)
+    await log.decide(gid, commit=True, ready=["book.1"], timeout=5)
+
+    async with release(cluster, calls, "confirm", "cancel", service="travel")[0]:
+        await until_ended(cluster, gid)
+
+    assert expected == calls
+
+
+@pytest.mark.parametrize(("service", "previous_name"), [("travel", "book"), ("tickets", "book@travel")])
+async def test_a_renamed_action_finishes_the_calls_of_its_previous_name(cluster: Client, service: str, previous_name: str) -> None:
+    calls: list[str] = []
+    old, book = release(cluster, calls, "cancel", fails=True, service="travel")
+    async with old:
+        gid = await rolled_back(old, book)
+    log = Administration(cluster)
+
+    async with only_connected(cluster, release(cluster, calls, "cancel", name="reserve", service=service)[0]):
+        assert (await reason_of(cluster, gid)).startswith(NO_PROCESS)
+        assert {gid: Outcome.ROLLING_BACK} == await log.with_action("book", limit=10)
+    new, reserve = release(cluster, calls, "cancel", name="reserve", service=service)
+    reserve.renamed_from(previous_name)
+    async with new:
+        assert Outcome.ROLLED_BACK == await until_ended(cluster, gid)
+
+    assert (["cancel"], {}) == (calls, await log.with_action("book", limit=10))
+
+
+async def test_another_service_leaves_a_step_alone_and_a_retired_one_is_still_compensated(cluster: Client, monkeypatch) -> None:
+    calls: list[str] = []
+    monkeypatch.setenv("QUORATE_SERVICE", "travel")
+    old, book = release(cluster, calls, "cancel", fails=True)
+    async with old:
+        gid = await rolled_back(old, book)
+    async with only_connected(cluster, release(cluster, calls, "cancel", service="library")[0]):
+        assert f"{NO_PROCESS}the action book@travel with a cancel handler" == await reason_of(cluster, gid)
+
+    new, retired = release(cluster, calls, "cancel")
+    retired.retire()
+    async with new:
+        await until_ended(cluster, gid)
+        with pytest.raises(BadRequest, match="book has been retired"):
+            await rolled_back(new, retired)
+
+    assert ["cancel"] == calls
+
+
+async def test_the_steps_of_unnamed_services_are_told_apart_by_their_databases(cluster: Client, tmp_path: Path) -> None:
+    calls: list[str] = []
+    (owner, book), (other, _) = release(cluster, calls, "cancel", fails=True), release(cluster, calls, "cancel")
+    for coordinator, name in (owner, "orders"), (other, "billing"):
+        coordinator.database("main", await new_stock(None, tmp_path, name), mode="local")
+    async with owner:
+        gid = await rolled_back(owner, book)
+
+    async with only_connected(cluster, other):
+        assert (await reason_of(cluster, gid)).startswith(NO_PROCESS)
+
+
+# Collisions
+
+
+def with_step(cluster: Client, function: Callable[..., object], handler: Callable[..., object], **options: str) -> Coordinator:
+    coordinator = Coordinator(cluster, **options)
+    function.__name__ = "charge"
+    coordinator.action(function).cancel(handler)
+    return coordinator
+
+
+def refund(*arguments: object) -> None: ...
+
+
+def discharge(*arguments: object) -> None: ...
+
+
+async def test_a_different_action_with_the_same_derived_name_is_refused_while_the_other_is_running(cluster: Client) -> None:
+    battery = with_step(cluster, lambda battery, percent: None, discharge)
+    async with with_step(cluster, lambda card: None, refund):
+        with pytest.raises(BadRequest, match=r"the action charge@tests is in use .*discharge here, refund there.*rename it"):
+            await battery.__aenter__()
+        next_release = with_step(cluster, lambda card, cents: None, refund)
+        async with next_release, with_step(cluster, lambda battery: None, discharge, service="batteries"):
+            pass
+
+    async with battery:
+        pass
+
+
+async def test_two_services_cannot_relay_one_outbox(cluster: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    url = await new_stock(None, tmp_path, "shared")
+
+    def relay(package: str, **options: str) -> Coordinator:
+        async def publish(topic: str, message: object) -> None: ...
+
+        monkeypatch.setitem(sys.modules, package, ModuleType(package))
+        publish.__module__ = package
+        coordinator = Coordinator(cluster, **options)
+        coordinator.database(package, url, mode="local").outbox(publish)
+        return coordinator
+
+    async with relay("orders"), relay("orders"), relay("orders", service="orders"):
+        with pytest.raises(BadRequest, match=r"outbox of the database .*one of billing here, one of orders there.*only one service"):
+            await relay("billing").__aenter__()
+        with pytest.raises(BadRequest, match="service: billing here, orders there"):
+            await relay("orders", service="billing").__aenter__()
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+async def test_two_services_cannot_share_a_consumer_group(cluster: Client, tmp_path: Path, is_named: bool) -> None:
+    orders, billing = coordinators = [Coordinator(cluster, service=name if is_named else None) for name in ("orders", "billing")]
+    for coordinator, name in zip(coordinators, ("orders", "billing")):
+        coordinator.database("main", await new_stock(None, tmp_path, name), mode="local")
+
+    async with orders, billing, aclosing(orders.messages("events", group="worker")) as messages:
+        await orders.send("events", 1)
+        await anext(messages)
+        with pytest.raises(BadRequest, match="the consumer group 'worker' of topic 'events' is in use"):
+            await anext(billing.messages("events", group="worker"))
+        async with aclosing(billing.messages("events", group="billing")) as own:
+            assert 1 == (await anext(own)).body

@@ -1,0 +1,129 @@
+"""A process finishes the branches that a database has brought back, and deletes old records only behind the coordinator's horizon."""
+
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from sqlalchemy import text
+
+from quorate import Client
+from quorate.transactions import Coordinator
+from quorate.transactions.administration import Administration
+from quorate.transactions.client import recovery
+from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.records import began_ms
+from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.database import SqlDatabase
+from quorate.transactions.sql.tables import RETENTION_MS
+from tests.support.databases import mariadb, postgresql
+from tests.support.transactions.services import Stop, cluster, new_stock, sql, stock_of, until_ended
+from tests.support.waiting import PATIENCE_S, until
+
+__all__ = ["cluster", "mariadb", "postgresql"]
+
+TAKE = text("UPDATE stock SET n = n - 3")
+KINDS = ["postgresql", "mariadb"]
+
+
+@pytest.fixture(autouse=True)
+def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recovery, "SCAN_INTERVAL_S", 0.02)
+    monkeypatch.setattr(recovery, "CLEANUP_INTERVAL_S", 0.02)
+
+
+async def prepare(url: str, branch: BranchId) -> SqlDatabase:
+    """Leaves a prepared branch in the database, as on a replica that has not received the branch's second phase."""
+    database = SqlDatabase("main", url)
+    await database.open(branch.coordinator)
+    work = await database.begin(branch, timeout=PATIENCE_S)
+    await work.session.execute(TAKE)
+    await work.prepare()
+    await database.close()
+    return database
+
+
+@pytest.mark.parametrize(("commit", "expected"), [(True, 7), (False, 10)])
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_prepared_branch_of_an_ended_transaction_is_finished(cluster: Client, tmp_path: Path, kind, commit, expected, request):
+    url = await new_stock(request.getfixturevalue(kind), tmp_path, "main")
+    log = Administration(cluster)
+    gid = await log.begin_without_caller(lasts=PATIENCE_S)
+    await log.decide(gid, commit=commit, timeout=PATIENCE_S)
+    branch = BranchId(log.id, gid, "main")
+    database = await prepare(url, branch)
+
+    async def is_finished() -> bool:
+        return branch not in await database.prepared()
+
+    coordinator = Coordinator(cluster)
+    coordinator.finish_branches_in("main", url)
+    async with coordinator:
+        await until(is_finished)
+    await database.close()
+
+    assert expected == await stock_of(url)
+
+
+async def test_a_prepared_branch_without_a_record_is_reported_and_left_alone(cluster: Client, tmp_path: Path, postgresql, caplog) -> None:
+    url = await new_stock(postgresql, tmp_path, "main")
+    coordinator = Coordinator(cluster)
+    coordinator.database("main", url, mode="xa")
+    async with coordinator:
+        branch = BranchId(coordinator._log.id, coordinator._log.new_gid(), "main")
+        await prepare(url, branch)
+        await until(lambda: any(str(branch) in record.message and record.levelname == "ERROR" for record in caplog.records))
+
+    await sql(url, f"ROLLBACK PREPARED '{branch}'")  # This fails if the branch has been finished.
+
+
+@pytest.mark.parametrize(("commit", "expected"), [(True, 7), (False, 10)])
+@pytest.mark.parametrize("kind", [KINDS[0], pytest.param(KINDS[1], marks=pytest.mark.full)])
+async def test_an_undo_record_of_an_ended_transaction_is_finished(cluster: Client, tmp_path: Path, kind, commit, expected, request) -> None:
+    url = await new_stock(request.getfixturevalue(kind), tmp_path, "main")
+    coordinator = Coordinator(cluster)
+    shop = coordinator.database("main", url, mode="at")
+
+    async def is_finished() -> bool:
+        return not await sql(url, "SELECT gid FROM quorate_undo WHERE LENGTH(changes) > 0")
+
+    async with coordinator:
+        with suppress(Stop):
+            async with coordinator.begin() as tx:
+                async with shop.session() as session:
+                    await session.execute(TAKE)
+                await sql(url, "CREATE TABLE replica AS SELECT * FROM quorate_undo")
+                if not commit:
+                    raise Stop
+        await until_ended(cluster, tx.gid)
+        await sql(url, "UPDATE stock SET n = 7", "INSERT INTO quorate_undo SELECT * FROM replica")
+        await until(is_finished)
+
+    assert expected == await stock_of(url)
+
+
+async def test_records_are_deleted_by_the_horizon_and_not_by_the_clock_of_the_process(cluster: Client, tmp_path: Path, monkeypatch) -> None:
+    url = await new_stock(None, tmp_path, "main")
+    coordinator = Coordinator(cluster)
+    coordinator.database("main", url, mode="local")
+    real, horizons, ancient = CoordinatorLog.cleanup_horizon_ms, [], f"{1:012x}{0:020x}"
+
+    async def recorded(log: CoordinatorLog) -> int:
+        horizons.append(await real(log))
+        return horizons[-1]
+
+    async def later(log: CoordinatorLog) -> int:
+        return began_ms(ancient) + RETENTION_MS + 1
+
+    async def gids() -> list[tuple[object, ...]]:
+        return await sql(url, "SELECT gid FROM quorate_branches WHERE gid <> 'identity'")
+
+    async def is_deleted() -> bool:
+        return not await gids()
+
+    async with coordinator:
+        await sql(url, f"INSERT INTO quorate_branches VALUES ('{ancient}', 'main', 1, 'commit')")
+        monkeypatch.setattr(CoordinatorLog, "cleanup_horizon_ms", recorded)
+        await until(lambda: len(horizons) > 1)
+        assert ({0}, [(ancient,)]) == (set(horizons), await gids())  # A new cluster has not watched its clock for a day yet.
+        monkeypatch.setattr(CoordinatorLog, "cleanup_horizon_ms", later)
+        await until(is_deleted)
