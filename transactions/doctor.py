@@ -76,12 +76,13 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
         async with database.connections.control() as connection:
             tables = await database.connections.tables(connection)
             product = database.dialect.product(connection)
+            durability = await database.dialect.durability(connection)
             if mode == "xa":
                 await database.dialect.check_xa(connection)
-                findings.append(Finding(name, "settings", True, f"{product} supports prepared transactions"))
+                findings.append(Finding(name, "settings", True, f"{product} supports prepared transactions; {durability}"))
                 await tables.check_recovery(connection)
             else:
-                findings.append(Finding(name, "settings", True, f'{product} supports mode="{mode}"'))
+                findings.append(Finding(name, "settings", True, f'{product} supports mode="{mode}"; {durability}'))
             if mode == "at":
                 await _dry_run_undo(database, tables, connection)
             await tables.dry_run(connection)

@@ -71,7 +71,7 @@ class OutboxAdministration:
         leases = select(OUTBOX.c.lease_token, func.count()).where(OUTBOX.c.lease_token.is_not(None), OUTBOX.c.due_at > self._now)
         letters = DEAD_LETTERS.c
         shown = select(letters.id, letters.topic, letters.ordering_key, letters.attempts, self._now - letters.died_at, letters.last_error)
-        async with self._store.transaction() as connection:
+        async with self._store.transaction(is_read_only=True) as connection:
             waiting, oldest_ms = (await connection.execute(select(func.count(), age).select_from(OUTBOX))).one()
             claimed: Counter[str] = Counter()
             for token, count in await connection.execute(leases.group_by(OUTBOX.c.lease_token)):

@@ -7,6 +7,8 @@ Invariants:
 - A relay holds a lock on a singleton row while it claims messages, so it sees what other relays have claimed. Otherwise two relays could
   claim messages with the same key.
 - Each lease has a token. A later update of a message has no effect if the message's row has a different token.
+- A claim commits durably, which also flushes the commits that wrote its messages. A crash of the database therefore cannot lose the
+  transaction of a published message, even if the application commits asynchronously.
 - The relay keeps no cursor, so a message whose transaction commits late is found like any other.
 """
 
@@ -54,12 +56,6 @@ ERROR_LENGTH_MAX = 500
 HOST_LENGTH_MAX = 64
 MYSQL_HEADERS_BYTES_MAX = 65_535
 """The capacity of a TEXT column in MariaDB and MySQL. Outside strict mode, these servers truncate a longer value without an error."""
-WITHOUT_SYNC = {"PostgreSQL": "SET LOCAL synchronous_commit = off"}
-"""The statement that turns off synchronous commit for the relay's transactions, by database.
-
-Synchronous commit would double the latency. With it turned off, a crash of the database server can lose a lease or a deletion, which only
-causes a message to be published again.
-"""
 
 
 class ClaimOrder(Enum):
@@ -202,16 +198,14 @@ class OutboxStore:
         await connection.execute(delete_by_key(OUTBOX, self._dialect).where(is_it))
 
     @asynccontextmanager
-    async def transaction(self) -> AsyncIterator[AsyncConnection]:
+    async def transaction(self, *, is_read_only: bool = False) -> AsyncIterator[AsyncConnection]:
         """Opens a transaction for the relay's own statements, and translates database errors into QuorateErrors."""
         # Each statement must see everything that was committed before the statement, not just before the transaction.
         transaction = await self._connections.begin(None, isolation="READ COMMITTED", timeout=TRANSACTION_TIMEOUT_S)
         try:
             async with with_privilege_advice(self._connections, OUTBOX_TABLES), asyncio.timeout(TRANSACTION_TIMEOUT_S):
-                if statement := WITHOUT_SYNC.get(self._dialect.label):
-                    await transaction.send(statement)
                 yield await transaction.session.connection()
-                await self._dialect.commit(transaction.send)
+                await (self._dialect.rollback(transaction.send, None) if is_read_only else self._dialect.commit(transaction.send))
         except BaseException as error:
             await transaction.rollback()
             if isinstance(error, Exception):

@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection, StaticPool
 
 from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
+from quorate.logs import application_logger
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
 from quorate.transactions.sql.open_transaction import OpenTransaction, discard, install
@@ -133,6 +134,11 @@ class Connections:
                 raise self.explained(error) from None
             raise
         await connection.close()
+
+    async def check_durability(self, connection: AsyncConnection) -> None:
+        """Raises BadRequest if a crash of the database process can lose commits, and logs the remedy if only a power failure can."""
+        if (durability := await self.dialect.durability(connection)).remedy:
+            application_logger().info("database does not flush commits to disk", database=self.name, reason=str(durability))
 
     async def tables(self, connection: AsyncConnection) -> Tables:
         """Returns Quorate's tables in the schema of these connections, whether or not the tables exist."""

@@ -2,12 +2,16 @@
 
 Quorate begins and ends each transaction with its own statements, several per round trip, bypassing the transaction handling of SQLAlchemy
 and the driver. Within a transaction, the application uses SQLAlchemy as usual.
+
+Invariant: a commit or prepare that has returned survives a crash of the database process. A dialect overrides the settings that would
+prevent this, or refuses to commit. See docs/guides/transactions/durability.md.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
 from functools import partial
+from typing import NamedTuple
 
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
@@ -48,6 +52,18 @@ class Failure(Enum):
     MISSING = "no such table"
     FORBIDDEN = "the user lacks a privilege"
     OTHER = "the database rejected the statement"
+
+
+class Durability(NamedTuple):
+    """The durability settings of a database whose commits survive a crash of the database process."""
+
+    settings: str
+    """The current values, for display."""
+    remedy: str = ""
+    """What to change so that commits also survive a power failure, or an empty string if they already do."""
+
+    def __str__(self) -> str:
+        return f"{self.settings}; a power failure can lose commits unless you {self.remedy}" if self.remedy else self.settings
 
 
 class Dialect(ABC):
@@ -127,6 +143,10 @@ class Dialect(ABC):
     async def schema(self, connection: AsyncConnection) -> str:
         """Returns the schema of Quorate's tables, quoted and with a trailing dot."""
 
+    @abstractmethod
+    async def durability(self, connection: AsyncConnection) -> Durability:
+        """Returns the durability settings. Raises BadRequest, with the remedy, if a crash of the database process can lose commits."""
+
     async def check_xa(self, connection: AsyncConnection) -> None:
         """Raises BadRequest, with the remedy, if the server cannot prepare transactions."""
         raise NotImplementedError(self.label)
@@ -153,7 +173,7 @@ class Dialect(ABC):
 
     @abstractmethod
     async def commit(self, send: Send, last: str = "") -> None:
-        """Commits a local transaction. If an SQL statement is passed as `last`, it is run just before the commit.
+        """Commits a local transaction durably. If an SQL statement is passed as `last`, it is run just before the commit.
 
         The statement and the commit share one round trip if the driver allows it.
         """

@@ -19,7 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, root, scalar
+from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Durability, Failure, Send, root, scalar
 from quorate.transactions.sql.statements import Routine, mysql_ending
 
 FAILURES = {
@@ -68,6 +68,18 @@ RESTORE = (
 The timeouts cannot be scoped to a transaction, and the application might use the connection next. MySQL has no idle_transaction_timeout, so
 wait_timeout is used instead. Only MariaDB runs /*M! comments, and only MySQL runs /*!50700 comments.
 """
+FLUSH_LOG = "@@innodb_flush_log_at_trx_commit"
+NOT_DURABLE = (
+    "innodb_flush_log_at_trx_commit is 0, so a crash of the server would lose commits that Quorate has reported. As an administrator, "
+    "run SET GLOBAL innodb_flush_log_at_trx_commit = 1, and change the option file too"
+)
+REQUIRE_DURABILITY = f"SET innodb_lock_wait_timeout = IF({FLUSH_LOG} = 0, NULL, @@innodb_lock_wait_timeout)"
+"""A statement that fails if commits are not written to the redo log, and has no effect otherwise.
+
+The setting is global and can change at any time, so the statement precedes each commit in the same round trip. It assigns an invalid value,
+because MySQL allows a conditional SIGNAL only in stored programs.
+"""
+WRONG_VALUE = 1231
 WITNESS = "quorate_begun"
 """The name of a savepoint that is set when a local transaction begins.
 
@@ -106,6 +118,15 @@ def _number(error: BaseException) -> object:
 
 def _is_witness_missing(error: BaseException) -> bool:
     return _number(error) == NO_SAVEPOINT and WITNESS in str(error)
+
+
+async def _send_durably(send: Send, statements: str) -> None:
+    try:
+        await send(f"{REQUIRE_DURABILITY}; {statements}")
+    except Exception as error:
+        if _number(error) == WRONG_VALUE and "innodb_lock_wait_timeout" in str(error):
+            raise Refused(NOT_DURABLE) from None
+        raise
 
 
 async def _roll_back(send: Send, statements: str) -> str:
@@ -183,6 +204,17 @@ class MariaDB(Dialect):
             raise BadRequest("the URL has no database name; add it at the end, as in mariadb://user:password@host/name")
         return f"{_quoted(str(name))}."
 
+    async def durability(self, connection: AsyncConnection) -> Durability:
+        flush, has_binlog, sync = (await connection.execute(text(f"SELECT {FLUSH_LOG}, @@log_bin, @@sync_binlog"))).one()
+        if flush == 0:
+            raise BadRequest(NOT_DURABLE)
+        if any(value == "OFF" for _, value in await connection.execute(text("SHOW GLOBAL STATUS LIKE 'Innodb_redo_log_enabled'"))):
+            raise BadRequest("the redo log is disabled, so a crash would lose the database. Run ALTER INSTANCE ENABLE INNODB REDO_LOG")
+        settings = f"innodb_flush_log_at_trx_commit = {flush}, " + (f"sync_binlog = {sync}" if has_binlog else "no binary log")
+        # Crash recovery rolls back a transaction that is missing from the binary log.
+        needed = ["innodb_flush_log_at_trx_commit = 1"] * (flush == 2) + ["sync_binlog = 1"] * bool(has_binlog and sync != 1)
+        return Durability(settings, f"set {' and '.join(needed)}" if needed else "")
+
     async def check_xa(self, connection: AsyncConnection) -> None:
         product, version = self.product(connection), connection.dialect.server_version_info or ()
         if version < XA_VERSIONS_MIN[product]:
@@ -228,7 +260,7 @@ class MariaDB(Dialect):
 
     async def commit(self, send: Send, last: str = "") -> None:
         try:
-            await send(f"RELEASE SAVEPOINT {WITNESS}; {f'{last}; ' if last else ''}COMMIT; {RESTORE}")
+            await _send_durably(send, f"RELEASE SAVEPOINT {WITNESS}; {f'{last}; ' if last else ''}COMMIT; {RESTORE}")
         except Exception as error:
             if _is_witness_missing(error):
                 raise Refused(ENDED_UNSEEN) from None
@@ -251,12 +283,15 @@ class MariaDB(Dialect):
         return await _roll_back(send, f"XA ROLLBACK {_xid(branch)}")
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
-        await send(f"{marker}; XA END {_xid(branch)}; XA PREPARE {_xid(branch)}")
+        await _send_durably(send, f"{marker}; XA END {_xid(branch)}; XA PREPARE {_xid(branch)}")
 
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
-        if is_own and not commit:
+        if commit:
+            await _send_durably(send, f"XA COMMIT {_xid(branch)}" + (f"; {RESTORE}" if is_own else ""))
+        elif is_own:
             return await _roll_back(send, f"XA ROLLBACK {_xid(branch)}")
-        await send(f"XA {'COMMIT' if commit else 'ROLLBACK'} {_xid(branch)}" + (f"; {RESTORE}" if is_own else ""))
+        else:
+            await send(f"XA ROLLBACK {_xid(branch)}")
         return ""
 
     async def free(self, connection: AsyncConnection, details: Mapping[str, str | int]) -> None:

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.dialect import Dialect, Failure, Send, scalar, verbatim
+from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, first_line, scalar, verbatim
 from quorate.transactions.sql.statements import standard_ending
 
 FAILURES = {
@@ -29,6 +29,7 @@ FAILURES = {
 }
 LOST = ("08", "57P")
 """The SQLSTATE prefixes that mean a lost connection: connection exceptions and server shutdown."""
+IN_FAILED_TRANSACTION = "25P02"
 TIMEOUT_MS_MAX = 2**31 - 1
 """The largest value of lock_timeout and idle_in_transaction_session_timeout: 24.8 days."""
 CONTROL = "quorate_control"
@@ -38,6 +39,12 @@ It is also the key in `Connection.info` that is set while a statement runs on su
 """
 PSYCOPG_IDLE = 0
 """The value of psycopg.pq.TransactionStatus.IDLE."""
+COMMIT_DURABLY = "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
+"""The SQL expression that makes the current transaction's commit wait for the disk. It leaves every value other than "off" unchanged.
+
+It is evaluated last, because the application, a trigger or a configuration reload can change the setting during the transaction.
+"""
+COMMIT = f"SELECT {COMMIT_DURABLY}; COMMIT"
 
 SCHEMA = """
     SELECT quote_ident(coalesce(current_schema(), (
@@ -141,10 +148,9 @@ class PostgreSQL(Dialect):
         return f"DO $quorate$ BEGIN IF current_user <> {current_user} OR session_user <> {session_user} THEN {reset}; END IF; END $quorate$"
 
     def install(self, engine: AsyncEngine) -> None:
-        if engine.dialect.driver == "asyncpg":
-            event.listen(engine.sync_engine, "before_cursor_execute", _begin_control_statement)
-            event.listen(engine.sync_engine, "after_cursor_execute", _commit_control_statement)
-            event.listen(engine.sync_engine, "handle_error", _roll_back_control_statement)
+        event.listen(engine.sync_engine, "before_cursor_execute", _begin_control_statement)
+        event.listen(engine.sync_engine, "after_cursor_execute", _commit_control_statement)
+        event.listen(engine.sync_engine, "handle_error", _roll_back_control_statement)
 
     def _failure(self, error: BaseException) -> Failure:
         code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)  # The second name is psycopg2's.
@@ -160,6 +166,11 @@ class PostgreSQL(Dialect):
                 "SET search_path = ..."
             )
         return f"{found}."
+
+    async def durability(self, connection: AsyncConnection) -> Durability:
+        fsync, level = (await connection.execute(text("SELECT current_setting('fsync'), current_setting('synchronous_commit')"))).one()
+        override = " (Quorate turns it on for its own commits)" if level == "off" else ""
+        return Durability(f"fsync = {fsync}, synchronous_commit = {level}{override}", "" if fsync == "on" else "set fsync = on")
 
     async def check_xa(self, connection: AsyncConnection) -> None:
         if await scalar(connection, "SELECT current_setting('max_prepared_transactions')::int") == 0:
@@ -185,17 +196,11 @@ class PostgreSQL(Dialect):
         await send(f"BEGIN{level}; SET LOCAL lock_timeout = {ms}; SET LOCAL idle_in_transaction_session_timeout = {ms}")
 
     async def commit(self, send: Send, last: str = "") -> None:
-        if (tag := await send(f"{last}; COMMIT" if last else "COMMIT")) != "COMMIT":
-            raise Refused(
-                f"the transaction was rolled back because an earlier statement failed (the server responded to COMMIT with {tag})"
-            )
+        await _end(send, f"{last}; {COMMIT}" if last else COMMIT)
 
     async def prepare(self, send: Send, branch: BranchId, marker: str) -> None:
-        # After a failed statement, the server responds with the tag ROLLBACK instead of an error.
-        if (tag := await send(f"{marker}; PREPARE TRANSACTION '{branch}'")) != "PREPARE TRANSACTION":
-            raise Refused(
-                f"the branch was rolled back because an earlier statement failed (the server responded to PREPARE TRANSACTION with {tag})"
-            )
+        # PREPARE and COMMIT PREPARED always wait for the local disk. The setting decides whether PREPARE also waits for a standby.
+        await _end(send, f"{marker}; SELECT {COMMIT_DURABLY}; PREPARE TRANSACTION '{branch}'")
 
     async def finish(self, send: Send, branch: BranchId, *, commit: bool, is_own: bool) -> str:
         await send(f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{branch}'")
@@ -204,6 +209,15 @@ class PostgreSQL(Dialect):
     async def prepared(self, connection: AsyncConnection) -> list[str]:
         names = await scalar(connection, "SELECT array_agg(gid) FROM pg_prepared_xacts WHERE database = current_database()")
         return [str(name) for name in names] if isinstance(names, list) else []
+
+
+async def _end(send: Send, statements: str) -> None:
+    try:
+        await send(statements)
+    except Exception as error:
+        if getattr(error, "sqlstate", None) == IN_FAILED_TRANSACTION:
+            raise Refused(f"the transaction was rolled back because an earlier statement failed: {first_line(error)}") from None
+        raise
 
 
 @cache
@@ -229,21 +243,22 @@ def _old_asyncpg_sender(connection: _Asyncpg) -> Send:
     return send
 
 
-# asyncpg prepares and executes a statement in two round trips. Outside a transaction a pooler may send them to different server
-# connections, so each statement of a control connection gets a transaction of its own.
+# A write on a control connection gets a transaction of its own, so that it commits durably. With asyncpg, so does every other statement:
+# asyncpg prepares and executes it in two round trips, which a pooler may send to different server connections outside a transaction.
 
 
-def _begin_control_statement(connection: Connection, *_: Any) -> None:
-    if CONTROL in connection.get_execution_options():
+def _begin_control_statement(connection: Connection, cursor: object, statement: str, *_: Any) -> None:
+    driver = connection.dialect.driver
+    if CONTROL in connection.get_execution_options() and (driver == "asyncpg" or not statement.startswith(("SELECT", "NOTIFY"))):
         with suppress(Exception):  # If the connection is lost, the statement itself fails, and SQLAlchemy notices that.
-            if not cast(_Asyncpg, connection.connection.driver_connection).is_in_transaction():
+            if PostgreSQL().has_left_transaction(driver, connection.connection.driver_connection):
                 _execute(connection, "BEGIN")
                 connection.info[CONTROL] = True
 
 
 def _commit_control_statement(connection: Connection, *_: Any) -> None:
     if CONTROL in connection.get_execution_options() and connection.info.pop(CONTROL, False):
-        _execute(connection, "COMMIT")
+        _execute(connection, COMMIT)
 
 
 def _roll_back_control_statement(context: ExceptionContext) -> None:
@@ -254,4 +269,7 @@ def _roll_back_control_statement(context: ExceptionContext) -> None:
 
 
 def _execute(connection: Connection, statement: str) -> None:
-    cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(lambda asyncpg: asyncpg.execute(statement))
+    def execute(driver: Any) -> Any:
+        return driver.execute(statement) if connection.dialect.driver == "asyncpg" else driver.execute(statement, prepare=False)
+
+    cast(AdaptedConnection, connection.connection.dbapi_connection).run_async(execute)

@@ -13,8 +13,9 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
+from quorate.errors import BadRequest
 from quorate.transactions.resources import BranchId
-from quorate.transactions.sql.dialect import Dialect, Failure, Send, verbatim
+from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, verbatim
 from quorate.transactions.sql.statements import standard_ending
 
 FAILURES = {
@@ -25,6 +26,14 @@ FAILURES = {
 }
 PRIMARY_CODE = 0xFF
 """The mask for the primary result code. The higher bytes hold the extended code."""
+DURABLE = "quorate_durable"
+"""The name of the execution option that marks Quorate's own transactions.
+
+It is also the key under which `Connection.info` keeps the application's value of PRAGMA synchronous while that value is overridden.
+"""
+EXTRA = 3
+"""The strongest value of PRAGMA synchronous. With FULL, a power failure can bring a deleted rollback journal back, undoing its commit."""
+SETTINGS = "SELECT synchronous, journal_mode, file FROM pragma_synchronous, pragma_journal_mode, pragma_database_list WHERE name = 'main'"
 
 
 class _Aiosqlite(Protocol):
@@ -40,6 +49,7 @@ class _Adapted(Protocol):
 class SQLite(Dialect):
     label = "SQLite"
     drivers = {"aiosqlite": "aiosqlite"}
+    transaction_options = control_options = {DURABLE: "yes"}
     has_xa = False
     has_one_writer = True
     engine_options = {}
@@ -73,6 +83,10 @@ class SQLite(Dialect):
     async def schema(self, connection: AsyncConnection) -> str:
         return "main."
 
+    async def durability(self, connection: AsyncConnection) -> Durability:
+        _, journal_mode, file = (await connection.exec_driver_sql(SETTINGS)).one()  # The "begin" listener has refused an unsafe mode.
+        return Durability(f"journal_mode = {journal_mode}, synchronous = EXTRA for Quorate's own commits" if file else "in memory")
+
     async def dry_run(self, connection: AsyncConnection, statement: str) -> None:
         await verbatim(connection, f"EXPLAIN {statement}")
 
@@ -88,10 +102,29 @@ class SQLite(Dialect):
         event.listen(engine.sync_engine, "begin", _begin)
 
 
+def check_journal_mode(mode: str, file: str) -> None:
+    """Raises BadRequest for a journal mode without atomic commits. Overriding the mode would not help, because a crash during one of the
+    application's own transactions could still corrupt the file.
+    """
+    if mode == "off" or (mode == "memory" and file):
+        raise BadRequest(
+            f"SQLite's journal_mode is {mode.upper()}, so a crash could corrupt the database; use PRAGMA journal_mode = WAL or DELETE"
+        )
+
+
 def _begin(connection: Connection) -> None:
     pooled = connection.connection
     # A "connect" listener would miss the connections that the application's engine has already opened.
     if "quorate_begins" not in pooled.info:
         cast(_Adapted, pooled.dbapi_connection).isolation_level = None
         pooled.info["quorate_begins"] = True
+    # PRAGMA synchronous cannot be changed inside a transaction.
+    if DURABLE in connection.get_execution_options():
+        synchronous, journal_mode, file = connection.exec_driver_sql(SETTINGS).one()
+        check_journal_mode(journal_mode, file)
+        if synchronous < EXTRA:
+            pooled.info[DURABLE] = synchronous
+            connection.exec_driver_sql(f"PRAGMA synchronous = {EXTRA}")
+    elif DURABLE in pooled.info:
+        connection.exec_driver_sql(f"PRAGMA synchronous = {pooled.info.pop(DURABLE)}")
     connection.exec_driver_sql("BEGIN IMMEDIATE")
