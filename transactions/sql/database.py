@@ -88,6 +88,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             raise BadRequest(f"a coordinator id must be 16 hexadecimal digits, got {coordinator!r:.80}")
         async with self.connections.control() as connection:
             try:
+                await self.connections.check_durability(connection)
                 tables = await self.connections.tables(connection)
                 if self.mode == "xa":
                     await self.dialect.check_xa(connection)
