@@ -15,6 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, Error, InternalError, connections, trans
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
+from quorate.django.durability import exists_durably, flushing
 from quorate.django.engines import adopt, engine_for, is_in_memory
 from quorate.django.guard import allow_writes
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
@@ -36,6 +37,7 @@ T = TypeVar("T")
 
 POSTGRESQL_TIMEOUTS = "SELECT set_config('lock_timeout', %(ms)s, true), set_config('idle_in_transaction_session_timeout', %(ms)s, true)"
 """The statement that keeps a paused process from blocking the cancel phase of its branch forever."""
+WRITTEN_BY = "SELECT operation FROM quorate_branches WHERE gid = %s AND branch = %s AND phase = %s"
 
 
 @overload
@@ -145,14 +147,14 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
     barrier, result = _Barrier(connection), None
     progress: list[str] = []
     turn: AbstractContextManager[object] = _in_memory_lock if is_in_memory(phase.alias) else nullcontext()
-    with turn, allow_writes(phase.alias):
+    with turn, allow_writes(phase.alias), flushing(connection):
         try:
             with transaction.atomic(phase.alias):
                 transaction.on_commit(lambda: progress.append("committed"), phase.alias)
                 barrier.limit_waits()
                 if admit(barrier.insert, barrier.written_by, phase.branch, phase.operation):
                     result = function(*args, **kwargs)
-                    barrier.check_intact(own, name_of(function))
+                barrier.check_intact(own, name_of(function))
                 progress.append("committing")
         except Error:
             if progress != ["committing"] or not barrier.has_committed(own):
@@ -177,14 +179,14 @@ class _Barrier:
 
     def written_by(self, row: Row) -> str | None:
         with self._connection.cursor() as cursor:
-            cursor.execute("SELECT operation FROM quorate_branches WHERE gid = %s AND branch = %s AND phase = %s", row[:3])
+            cursor.execute(WRITTEN_BY, row[:3])
             found = cursor.fetchone()
         return None if found is None else str(found[0])
 
     def check_intact(self, own: Row, function: str) -> None:
         """Raises Refused if the function has returned although its transaction has failed. Django would roll back without an error."""
         try:
-            is_intact = not self._connection.needs_rollback and self.written_by(own) is not None
+            is_intact = not self._connection.needs_rollback and exists_durably(self._connection, WRITTEN_BY, own[:3])
         except InternalError:  # PostgreSQL rejects every statement that follows an error.
             is_intact = False
         if not is_intact:

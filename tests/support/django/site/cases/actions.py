@@ -118,6 +118,34 @@ class Transactions(ActionCase):
             assert [("30s", "30s"), ("0", "0")] == [reserve("a"), timeouts()]
 
 
+class Durability(ActionCase):
+    def execute(self, statement: str) -> object:
+        with connection.cursor() as cursor:
+            cursor.execute(statement)
+            return cursor.fetchone()[0] if cursor.description else None
+
+    def run_try(self, function) -> None:
+        _run_phase(function, _Phase("default", BranchId("0" * 16, f"{unix_ms():012x}{token_hex(10)}", "shop.x.1"), Operation.TRY))
+
+    @skipUnless(connection.vendor == "postgresql", "a setting of PostgreSQL")
+    def test_a_phase_commits_synchronously_although_its_function_turns_that_off(self):
+        self.execute(
+            "CREATE FUNCTION require() RETURNS trigger LANGUAGE plpgsql AS "
+            "$$ BEGIN ASSERT current_setting('synchronous_commit') = 'on'; RETURN NULL; END $$; "
+            "CREATE CONSTRAINT TRIGGER require AFTER INSERT ON quorate_branches INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION require()"
+        )
+        self.addCleanup(self.execute, "DROP FUNCTION require CASCADE")
+        self.run_try(lambda: self.execute("SET LOCAL synchronous_commit = off"))
+
+    @skipUnless(connection.vendor == "sqlite", "a setting of SQLite")
+    def test_a_phase_overrides_pragma_synchronous_and_then_restores_it(self):
+        self.execute("PRAGMA synchronous = OFF")
+        seen = []
+        self.run_try(lambda: seen.append(self.execute("PRAGMA synchronous")))
+
+        assert ([3], 0) == (seen, self.execute("PRAGMA synchronous"))
+
+
 class Barrier(ActionCase):
     """The coordinator can repeat a phase, and a cancel can overtake its try."""
 
