@@ -73,7 +73,7 @@ NOT_DURABLE = (
     "innodb_flush_log_at_trx_commit is 0, so a crash of the server would lose commits that Quorate has reported. As an administrator, "
     "run SET GLOBAL innodb_flush_log_at_trx_commit = 1, and change the option file too"
 )
-REQUIRE_DURABILITY = f"SET innodb_lock_wait_timeout = IF({FLUSH_LOG} = 0, NULL, @@innodb_lock_wait_timeout)"
+REQUIRE_DURABILITY = f"SET completion_type = IF({FLUSH_LOG} = 0, 'quorate_not_durable', @@completion_type)"
 """A statement that fails if commits are not written to the redo log, and has no effect otherwise.
 
 The setting is global and can change at any time, so the statement precedes each commit in the same round trip. It assigns an invalid value,
@@ -124,7 +124,7 @@ async def _send_durably(send: Send, statements: str) -> None:
     try:
         await send(f"{REQUIRE_DURABILITY}; {statements}")
     except Exception as error:
-        if _number(error) == WRONG_VALUE and "innodb_lock_wait_timeout" in str(error):
+        if _number(error) == WRONG_VALUE and "quorate_not_durable" in str(error):
             raise Refused(NOT_DURABLE) from None
         raise
 
