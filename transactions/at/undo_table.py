@@ -110,6 +110,11 @@ class UndoTable:
         update = f"UPDATE {self.name} SET place = :place, changes = :changes WHERE gid = :gid AND branch = :branch"
         await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch, "place": position, "changes": changes})
 
+    async def park(self, connection: AsyncConnection, branch: BranchId) -> None:
+        """Marks a record as `PARKED` without sending it again, because it might exceed the server's current packet limit."""
+        update = f"UPDATE {self.name} SET place = {PARKED} WHERE gid = :gid AND branch = :branch"
+        await connection.execute(text(update), {"gid": branch.gid, "branch": branch.branch})
+
     async def remove(self, connection: AsyncConnection, branches: Sequence[BranchId]) -> None:
         await connection.exec_driver_sql(self.delete_statement(branches))
 
