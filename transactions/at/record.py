@@ -17,8 +17,13 @@ from msgpack import ExtType, packb, unpackb
 
 from quorate.transactions.at.catalog import Catalog, QualifiedName, Settings, Table
 from quorate.transactions.at.rows import Identity, Row, RowAccess, identity
+from quorate.transactions.at.sql import SqlExecutor
 
 FORMAT = 2
+STATEMENT_BYTES = 2048
+"""The space for the SQL around an undo record, including the statements that are sent together with it to commit."""
+COLUMN_BYTES = 128
+"""The space for the SQL around one value in a statement that restores a row."""
 
 
 class Change(NamedTuple):
@@ -54,6 +59,16 @@ def pack(steps: Iterable[Step]) -> bytes:
     # Older releases can report an unsupported format only if the array has three items.
     packed: bytes = packb((FORMAT, encoded, None), default=_extension)
     return packed
+
+
+def check_record_size(sql: SqlExecutor, steps: Sequence[Step]) -> None:
+    """Raises PacketTooLarge unless the undo record can be stored, and each of its rows can be restored, with one statement.
+
+    Both statements hold their data in hexadecimal.
+    """
+    if sql.has_packet_limit and steps:
+        column_count = max(len(table.columns) for step in steps for table in step.tables)
+        sql.check_size("the undo record in hexadecimal", 2 * len(pack(steps)) + STATEMENT_BYTES + COLUMN_BYTES * column_count)
 
 
 def decode(data: bytes) -> tuple[int, Any, Any]:

@@ -18,9 +18,9 @@ from quorate.transactions.at.capturing.locking_reads import WaitForRows, read_lo
 from quorate.transactions.at.capturing.modifications import modify
 from quorate.transactions.at.catalog import Settings, Table
 from quorate.transactions.at.dialects.base import ImageDialect
-from quorate.transactions.at.record import Change, Step, TableChanges
+from quorate.transactions.at.record import Change, Step, TableChanges, check_record_size
 from quorate.transactions.at.restoring.dry_run import dry_run_undo, forms_of, needs_dry_run
-from quorate.transactions.at.rows import Identity, batches, identity
+from quorate.transactions.at.rows import BATCH_ROWS_MAX, Identity, identity, in_batches
 from quorate.transactions.at.sql import MARKER, Result
 from quorate.transactions.at.syntax.analysis import analyze
 from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
@@ -76,16 +76,21 @@ class Recorder:
         if not isinstance(statement, Insert | Modification):
             self._capture.audit.start()
             return None
-        runs = [(text, parameters) for parameters in many]
         row = _ROW_OF_PLACEHOLDERS.search(text) if isinstance(statement, Insert) and self._capture.images.language == "mysql" else None
-        if row is not None and row[1].count("%s") == len(many[0]):  # MySQL drivers send all rows of a batch in one INSERT.
-            runs = [
-                (text[: row.start(1)] + ", ".join([row[1]] * len(batch)) + text[row.end(1) :], [value for each in batch for value in each])
-                for batch in batches(many, len(many[0]))
-            ]
+        if row is not None and row[1].count("%s") != len(many[0]):
+            row = None
+
+        def write(batch: Sequence[Any]) -> int:
+            joined, parameters = text, batch[0]
+            if row is not None:  # MySQL drivers send all rows of a batch in one INSERT.
+                joined = text[: row.start(1)] + ", ".join([row[1]] * len(batch)) + text[row.end(1) :]
+                parameters = [value for each in batch for value in each]
+            # A batch that fails after it has written rows is not repeated, because it leaves a refusal.
+            return max(0, self._write(self._analyze_and_bind(joined, parameters)).rowcount)
+
         write_count = self._capture.write_count
         try:
-            return Result(None, [], sum(max(0, self._write(self._analyze_and_bind(*run)).rowcount) for run in runs))
+            return Result(None, [], sum(in_batches(write, many, len(many[0]), BATCH_ROWS_MAX if row else 1)))
         except BadRequest as refusal:
             if self._capture.write_count != write_count:  # Part of the batch has already run.
                 self.refusal = refusal
@@ -211,6 +216,8 @@ class Recorder:
         audit = self._capture.audit
         if audit.is_continuous or self._has_deferred_work() or any(map(needs_dry_run, self._written())):
             return None
+        if self._capture.sql.has_packet_limit and self.recorded:
+            return None
         return (audit.guard() or None) if audit.has_unchecked else ""
 
     def guard_refusal(self, error: Refused) -> BadRequest | None:
@@ -221,6 +228,7 @@ class Recorder:
     def finish(self, steps: Sequence[Step]) -> None:
         """Runs the final checks after the application's last statement. Raises BadRequest if the session's changes cannot be undone."""
         capture = self._capture
+        check_record_size(capture.sql, steps)
         is_unproven = any(map(needs_dry_run, self._written()))
         if is_unproven or self._has_deferred_work():
             if self._has_deferred_work():

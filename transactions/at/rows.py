@@ -5,18 +5,21 @@ identified by all of its values, and identical anonymous rows are interchangeabl
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
-from quorate.transactions.at.sql import SqlExecutor
+from quorate.transactions.at.sql import PacketTooLarge, SqlExecutor
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 BATCH_ROWS_MAX = 500
 BATCH_VALUES_MAX = 30_000
 """The maximum number of values in one statement. Drivers allow about 32,000 parameters."""
+INDEXED_LENGTH_MAX = 3072
+"""The size of InnoDB's longest index key. A longer value is not repeated in a condition just so that an index can be used."""
 UNLIMITED = 2**62
 """A LIMIT that is never reached. An explicit LIMIT is needed to override MariaDB's sql_select_limit."""
 _COMPARABLE = re.compile(r"(^|\.)((small|medium|big)?int(\d|eger)?|uuid|text|varchar|date|datetime|timestamptz)$", re.IGNORECASE)
@@ -35,9 +38,18 @@ def identity(table: Table, row: Row) -> Identity:
     return tuple([(name, row[name]) for name in (table.stored if is_anonymous(table.key, row) else table.key) if name in row])
 
 
-def batches(items: Sequence[T], values_each: int, rows_max: int = BATCH_ROWS_MAX) -> Iterator[Sequence[T]]:
+def in_batches(run: Callable[[Sequence[T]], R], items: Sequence[T], values_each: int, rows_max: int = BATCH_ROWS_MAX) -> list[R]:
+    """Calls `run` for consecutive batches of the items, and returns the results. A batch whose statement is too large is halved."""
     size = max(1, min(rows_max, BATCH_VALUES_MAX // max(1, values_each)))
-    return (items[start : start + size] for start in range(0, len(items), size))
+    results, start = [], 0
+    while batch := items[start : start + size]:
+        try:
+            results.append(run(batch))
+            start += len(batch)
+        except PacketTooLarge:
+            if (size := len(batch) // 2) == 0:
+                raise
+    return results
 
 
 def any_of(conditions: Sequence[str]) -> str:
@@ -94,7 +106,7 @@ class RowAccess:
             if image is None:
                 yield f"{column} IS NULL"
                 continue
-            if not is_exact or name in table.indexed:
+            if not is_exact or (name in table.indexed and len(str(image)) <= INDEXED_LENGTH_MAX):
                 yield f"{column} = {self.value(table, name, image)}"
             if is_exact:
                 yield self.images.is_exactly(self.sql, table.columns[name], column, image)
@@ -112,14 +124,15 @@ class RowAccess:
         """Returns the complete images of the given rows, each specified by its identifying column values."""
         distinct = list(dict.fromkeys(identities))
         width = 2 * max(map(len, distinct), default=0) + 1
-        return [row for batch in batches(distinct, width) for row in self.select(table, self.matching(table, batch), locks, by_key=True)]
+        found = in_batches(lambda batch: self.select(table, self.matching(table, batch), locks, by_key=True), distinct, width)
+        return [row for rows in found for row in rows]
 
     def insert(self, table: Table, rows: Sequence[Row]) -> list[int]:
         """Inserts rows that have the same columns. Returns the number of affected rows for each statement."""
         names = [name for name in rows[0] if not table.columns[name].is_computed]
         head = f"INSERT INTO {table.sql} ({', '.join(map(self.column, names))}) {self.images.insert_override}VALUES "
         tuples = [f"({', '.join(self.value(table, name, row[name]) for name in names)})" for row in rows]
-        return [self.sql.execute(head + ", ".join(batch)).rowcount for batch in batches(tuples, len(names), self._write_rows_max)]
+        return in_batches(lambda batch: self.sql.execute(head + ", ".join(batch)).rowcount, tuples, len(names), self._write_rows_max)
 
     def update(self, table: Table, identity: Identity, values: Row) -> int:
         """Sets the given columns of a row. ON UPDATE CURRENT_TIMESTAMP columns that are not in `values` keep their current values."""
@@ -134,10 +147,12 @@ class RowAccess:
         If the database checks foreign keys after each row, the rows are deleted one at a time in the given order.
         """
         rows_max = 1 if self.images.checks_each_row and table.key else self._write_rows_max
-        return [
-            self.sql.execute(f"DELETE FROM {table.sql} WHERE {self.matching(table, batch)}").rowcount
-            for batch in batches(list(dict.fromkeys(identities)), 2 * max(map(len, identities), default=0) + 1, rows_max)
-        ]
+        return in_batches(
+            lambda batch: self.sql.execute(f"DELETE FROM {table.sql} WHERE {self.matching(table, batch)}").rowcount,
+            list(dict.fromkeys(identities)),
+            2 * max(map(len, identities), default=0) + 1,
+            rows_max,
+        )
 
     def delete_one(self, table: Table, identity: Identity) -> int:
         """Deletes one of several identical rows."""

@@ -13,11 +13,21 @@ from typing import Any, NamedTuple
 
 from sqlalchemy.engine import Connection
 
+from quorate.errors import BadRequest
+
 _PREFIX = f"quorate{secrets.token_hex(6)}_"
 """The prefix of markers. It is random, so that it does not occur in an application's string literals."""
 MARKER = re.compile(rf"{_PREFIX}(\d+)")
 CACHED_COUNT_MAX, CACHED_LENGTH_MAX = 1_000, 4_000
 """The limits of the cache of converted statements, which keep it below 10 MB."""
+PACKET_BYTES_MIN = 1024
+"""The smallest value of max_allowed_packet."""
+PACKET_HEADER_BYTES = 8
+"""The part of max_allowed_packet that is not available for the statement."""
+
+
+class PacketTooLarge(BadRequest):
+    """A statement was not sent, because MariaDB or MySQL would respond by closing the connection."""
 
 
 def marker(index: int) -> str:
@@ -51,6 +61,7 @@ class SqlExecutor:
         """
         self.default_schema: str | None = None
         """The connection's current database on MariaDB, once it has been read."""
+        self.has_packet_limit = connection.dialect.name in ("mariadb", "mysql")
         self._style = connection.dialect.paramstyle
 
     def bind(self, value: object) -> str:
@@ -59,9 +70,13 @@ class SqlExecutor:
         return marker(len(self.values) - 1)
 
     def execute(self, text: str) -> Result:
+        """Runs a statement. Raises PacketTooLarge, without sending the statement, if it exceeds max_allowed_packet."""
+        text, parameters = self._for_driver(text)
+        if self.has_packet_limit:
+            self.check_size("a statement that it needs", self._size(text, parameters))
         cursor: Any = self.connection.connection.cursor()
         try:
-            cursor.execute(*self._for_driver(text))
+            cursor.execute(text, parameters)
             description = cursor.description
             if not description:
                 return Result(None, [], cursor.rowcount, getattr(cursor, "lastrowid", None))
@@ -73,6 +88,25 @@ class SqlExecutor:
     def rows(self, text: str, *values: object) -> list[tuple[Any, ...]]:
         """Runs a query and returns its rows. If `values` are given, they are bound to the placeholders `{0}`, `{1}` and so on."""
         return self.execute(text.format(*map(self.bind, values)) if values else text).rows
+
+    def check_size(self, what: str, size: int) -> None:
+        """Raises PacketTooLarge if a statement of `size` bytes exceeds the server's limit."""
+        if not self.has_packet_limit or (size := size + PACKET_HEADER_BYTES) <= PACKET_BYTES_MIN:
+            return
+        known = self.connection.info  # A connection keeps the limit with which it was opened.
+        if "quorate_packet" not in known:
+            [(known["quorate_packet"],)] = self.rows("SELECT @@max_allowed_packet LIMIT 1")
+        if size > known["quorate_packet"]:
+            raise PacketTooLarge(
+                f"the rows are too large for AT mode: {what} takes {size:,} bytes, but max_allowed_packet is "
+                f'{known["quorate_packet"]:,}. Increase max_allowed_packet, change less data in one session, or use mode="xa"'
+            )
+
+    def _size(self, text: str, parameters: Any) -> int:
+        """Returns the size of a statement after a MySQL driver has replaced its placeholders with literals."""
+        driver: Any = self.connection.connection.driver_connection
+        values = parameters.values() if isinstance(parameters, dict) else parameters
+        return sum(len(each.encode(errors="replace")) for each in (text, *map(driver.escape, values)))
 
     def _for_driver(self, text: str) -> tuple[str, object]:
         text, indexes = (_cached_placeholders if len(text) <= CACHED_LENGTH_MAX else _placeholders)(text, self._style)

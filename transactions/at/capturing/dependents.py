@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from quorate.transactions.at.catalog import Catalog, ForeignKey, ReferentialAction, Table, cannot_undo
-from quorate.transactions.at.rows import Identity, Row, RowAccess, any_of, batches, identity, is_anonymous
+from quorate.transactions.at.rows import Identity, Row, RowAccess, any_of, identity, in_batches, is_anonymous
 from quorate.transactions.records import KEYS_MAX
 
 
@@ -48,7 +48,8 @@ def children(catalog: Catalog, rows: RowAccess, parent: AffectedRows) -> Iterato
 
 def _referring(rows: RowAccess, parent: AffectedRows, reference: ForeignKey, child: Table, locks: str) -> Iterator[Row]:
     keys = dict.fromkeys(tuple(row[name] for name in reference.referenced) for row in parent.rows)
-    for batch in batches([key for key in keys if None not in key], len(reference.columns)):
+
+    def select(batch: Sequence[tuple[object, ...]]) -> list[Row]:
         conditions = [
             " AND ".join(
                 f"{rows.column(column)} = {rows.value(parent.table, referenced, image)}"
@@ -56,7 +57,10 @@ def _referring(rows: RowAccess, parent: AffectedRows, reference: ForeignKey, chi
             )
             for key in batch
         ]
-        yield from rows.select(child, any_of(conditions), locks, limit=KEYS_MAX + 1)
+        return rows.select(child, any_of(conditions), locks, limit=KEYS_MAX + 1)
+
+    for found in in_batches(select, [key for key in keys if None not in key], len(reference.columns)):
+        yield from found
 
 
 def dependents(catalog: Catalog, rows: RowAccess, parents: Sequence[AffectedRows]) -> dict[Table, Dependents]:

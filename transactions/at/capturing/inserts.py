@@ -178,7 +178,8 @@ def _copying_old_rows(capture: CaptureContext, statement: Insert, table: Table) 
     The assignment leaves the row unchanged, but appends the row's before image, in hexadecimal, to a session variable.
     """
     qualifier = statement.target.qualifier
-    images = ", ".join(f"IFNULL(HEX({image}), '-')" for image in capture.rows.expressions(table, table.imaged, qualifier))
+    # MySQL's HEX returns NULL for a value that is too large. CONCAT_WS then omits the column, which `_copied_rows` notices.
+    images = ", ".join(f"IF({image} IS NULL, '-', HEX({image}))" for image in capture.rows.expressions(table, table.imaged, qualifier))
     column = capture.rows.column((table.key or table.stored)[0], qualifier)
     capture.sql.execute("SET @quorate_before = _ascii ''")
     copy = f"@quorate_before := CONCAT(@quorate_before, CONCAT_WS(',', {images}), ';')"

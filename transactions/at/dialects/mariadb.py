@@ -212,16 +212,16 @@ class MariaDBImageDialect(ImageDialect):
             case "float" | "double":
                 expression = f"CAST({expression} AS DOUBLE)"  # The default text form of a FLOAT loses digits.
             case "json":
-                expression = (
-                    f"CAST(CAST({expression} AS CHAR) AS JSON)"  # MySQL loses the scale of a DECIMAL when the JSON text is parsed again.
-                )
+                # MySQL loses the scale of a DECIMAL when the JSON text is parsed again.
+                expression = f"CAST(CONVERT({expression} USING utf8mb4) AS JSON)"
             case "bit":
                 expression = f"{expression} + 0"
             case "timestamp":
                 expression = f"UNIX_TIMESTAMP({expression})"  # Local time is ambiguous when daylight saving time ends.
             case other if other not in _PARSERS and not _BINARY.search(other):
                 expression = f"CONVERT({expression} USING utf8mb4)"
-        return f"CAST({expression} AS BINARY)"
+        # CAST truncates a value that is larger than max_allowed_packet, or turns it into NULL.
+        return f"CONVERT({expression} USING binary)" if column.type.endswith(("text", "blob", "json")) else f"CAST({expression} AS BINARY)"
 
     def decoded(self, column: Column, value: Any) -> Any:
         if value is None or _BINARY.search(column.type):

@@ -4,15 +4,18 @@ The rollback finds the branch's record in `quorate_undo` and applies it. If ever
 record is rewritten to hold only the remaining changes.
 """
 
+from contextlib import suppress
+
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import Unavailable
 from quorate.transactions.at.capturing.capture import CaptureContext
 from quorate.transactions.at.dialects.base import ImageDialect
-from quorate.transactions.at.record import FORMAT, Step, decode, pack, steps_of, steps_of_format_1
+from quorate.transactions.at.record import FORMAT, Step, check_record_size, decode, pack, steps_of, steps_of_format_1
 from quorate.transactions.at.restoring.undo import UndoPass, undo
 from quorate.transactions.at.restoring.writer import NotRestored, attempt
+from quorate.transactions.at.sql import PacketTooLarge, SqlExecutor
 from quorate.transactions.at.undo_table import PARKED, UndoLogRow, UndoTable
 from quorate.transactions.resources import BranchId
 
@@ -61,11 +64,17 @@ class BranchRollback:
         """Marks the whole undo record as `PARKED`, which leaves it for an operator to resolve."""
         if (found := await self._table.find(connection, self._branch)) is not None:
             await self._check_still_latest(connection, found)
-            await self._table.rewrite(connection, self._branch, PARKED, found.changes)
+            await self._table.park(connection, self._branch)
 
     def _undo(self, connection: Connection, found: UndoLogRow, parked: list[UndoLogRow]) -> UndoPass:
         capture = CaptureContext(self._images, connection)
-        return undo(capture, _steps(capture, found), [step for each in parked for step in _steps(capture, each)])
+        done = undo(capture, _steps(capture, found), [step for each in parked for step in _steps(capture, each)])
+        try:
+            check_record_size(capture.sql, done.remaining)
+        except PacketTooLarge as error:  # The limit has been lowered. The record cannot be rewritten, so it must stay true as it is.
+            capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
+            raise NotRestored(error.message) from None
+        return done
 
     async def _adjust(self, connection: AsyncConnection, earlier: BranchId, done: UndoPass) -> None:
         """Updates an earlier branch's undo record with the values that triggers set during this undo."""
@@ -74,7 +83,9 @@ class BranchRollback:
             steps = await connection.run_sync(lambda connection: _steps(CaptureContext(self._images, connection), found))
             adjusted = [done.adjusted(step) for step in reversed(steps)][::-1]
             if adjusted != steps:
-                await self._table.rewrite(connection, earlier, found.position, pack(adjusted))
+                with suppress(PacketTooLarge):  # The undo of the earlier branch then reports the triggers' values as differences.
+                    await connection.run_sync(lambda connection: check_record_size(SqlExecutor(connection), adjusted))
+                    await self._table.rewrite(connection, earlier, found.position, pack(adjusted))
 
     async def _check_still_latest(self, connection: AsyncConnection, found: UndoLogRow) -> None:
         """Checks again that the global transaction has no later branch that must be undone first.
