@@ -24,6 +24,7 @@ from quorate.transactions.sql.statements import Routine, mysql_ending
 
 FAILURES = {
     1397: Failure.UNKNOWN_BRANCH,
+    1020: Failure.BLOCKED,  # With innodb_snapshot_isolation, a row has changed since the transaction's snapshot.
     1205: Failure.BLOCKED,
     1213: Failure.BLOCKED,
     3572: Failure.BLOCKED,  # MySQL returns this for NOWAIT.

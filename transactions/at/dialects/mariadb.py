@@ -28,7 +28,8 @@ from quorate.transactions.at.catalog import (
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.syntax.statement import Kind
-from quorate.transactions.sql.mariadb import CLIENT_ERRORS
+from quorate.transactions.sql.dialect import Failure
+from quorate.transactions.sql.mariadb import MariaDB
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 ZERO_TIMESTAMP = "0000-00-00 00:00:00"
@@ -37,8 +38,11 @@ UNDO_SQL_MODE = "NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES"
 
 Strict mode is unnecessary, because the undo verifies the values that it writes.
 """
-TRANSIENT = {1021, 1030, 1037, 1038, 1041, 1047, 1053, 1114, 1180, 1197, 1205, 1206, 1213, 1290, 1317, 1412, 1792, 1836, 1927, 1969, 3024}
-"""The error numbers for a full disk, lack of memory, a shutdown, lock waits, a read-only server, and interrupted statements."""
+TRANSIENT = {1021, 1030, 1037, 1038, 1041, 1047, 1114, 1180, 1197, 1206, 1290, 1317, 1412, 1792, 1836, 1969, 3024}
+"""The error numbers for a full disk, lack of memory, a read-only server, and interrupted statements.
+
+Lock conflicts and lost connections, which the SQL dialect classifies, are transient too.
+"""
 WRITE_COUNTERS = "insert", "insert_select", "replace", "replace_select", "update", "update_multi", "delete", "delete_multi"
 COUNTS = f"SHOW SESSION STATUS WHERE variable_name IN ({', '.join(repr(f'Com_{name}') for name in WRITE_COUNTERS)})"
 """The query that reads the write counters.
@@ -296,8 +300,7 @@ class MariaDBImageDialect(ImageDialect):
         return Counter({None: sum(int(count) for _, count in sql.rows(COUNTS))})
 
     def is_transient(self, error: Exception) -> bool:
-        number = error.args[0] if error.args else None
-        return not isinstance(number, int) or number in TRANSIENT or number in CLIENT_ERRORS or number == 0
+        return MariaDB().failure(error) in (Failure.LOST, Failure.BLOCKED) or error.args[0] in (0, *TRANSIENT)
 
 
 def _opens_unknown_tables(sql: SqlExecutor, table: Table, visible: dict[QualifiedName, list[tuple[Any, ...]]]) -> bool:
