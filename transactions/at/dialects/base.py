@@ -23,6 +23,8 @@ class ImageDialect(SchemaReader):
     """The name of the dialect in sqlglot."""
     blob = "BLOB"
     """The type of the column that holds undo records."""
+    clock: str
+    """The query for the database's Unix time in seconds."""
     quote = '"'
     locks = " FOR UPDATE"
     """The clause that takes the same row locks as DELETE. It is empty if the database has a single writer."""

@@ -106,6 +106,7 @@ _PARSERS: dict[str, Callable[[str], object]] = {
 class MariaDBImageDialect(ImageDialect):
     language = "mysql"
     blob = "LONGBLOB"
+    clock = "SELECT UNIX_TIMESTAMP() LIMIT 1"
     quote = "`"
     counts_statements = checks_each_row = True
 

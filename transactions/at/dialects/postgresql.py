@@ -159,6 +159,7 @@ def _counts(rows: Sequence[tuple[Any, ...]]) -> Counter[Hashable]:
 
 class PostgreSQLImageDialect(ImageDialect):
     language = "postgres"
+    clock = "SELECT CAST(extract(epoch FROM now()) AS bigint)"
     blob = "BYTEA"
     update_locks = " FOR NO KEY UPDATE"
     continues_after_errors = False

@@ -48,6 +48,7 @@ _KEEPS_PARTIAL_WORK = re.compile(r"ON\s+CONFLICT\s+(REPLACE|FAIL)|RAISE\s*\(\s*F
 
 class SQLiteImageDialect(ImageDialect):
     language = "sqlite"
+    clock = "SELECT strftime('%s', 'now')"
     locks = update_locks = ""
     wait_s = 0.1  # The wait is short, because no other connection can write to the database in the meantime.
     has_hidden_writes = False

@@ -6,13 +6,13 @@ rows. The rows have their old values when they are read back. The database has c
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from decimal import Decimal, InvalidOperation
+from functools import cache
 from typing import Any, NamedTuple
 
-from quorate.clock import unix_ms
 from quorate.errors import BadRequest
 from quorate.transactions.at.capturing.capture import CaptureContext
 from quorate.transactions.at.capturing.dependents import AffectedRows, children
@@ -23,7 +23,7 @@ from quorate.transactions.at.rows import Identity, Row, identity, is_anonymous
 from quorate.transactions.sql.dialect import first_line
 
 NOW_TOLERANCE_S = 24 * 3600
-"""The maximum difference between a timestamp and the current time for the timestamp to count as "now".
+"""The maximum difference between a timestamp and the database's time for the timestamp to count as "now".
 
 The tolerance is large, because a timestamp without a time zone can be the local time of any zone.
 """
@@ -155,6 +155,7 @@ def _own_dependents(capture: CaptureContext, tables: dict[Table, list[Restoratio
 
 def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration]) -> Iterator[TriggerOverride]:
     rows, locks = capture.rows, capture.images.update_locks
+    now_s = cache(lambda: float(capture.sql.rows(capture.images.clock)[0][0]))  # Triggers read this clock, not the application's.
     wanted = {identity(table, row := (each.now or {}) | each.values): (each, row) for each in group if each.values is not None}
     deleted = {identity(table, each.now) for each in group if each.values is None and each.now and not is_anonymous(table.key, each.now)}
     found = {identity(table, row): row for row in rows.read(table, [*wanted, *deleted], locks)}
@@ -170,14 +171,14 @@ def _verify(capture: CaptureContext, table: Table, group: Sequence[Restoration])
             [actual], assigned = rows.read(table, [key], locks), assigned.intersection(wrong)
         for name in table.stored:
             if name in row and actual[name] != row[name]:
-                if not _trigger_may_set(table, name, (each.now or row)[name], actual[name], is_assigned=name in assigned):
+                if not _trigger_may_set(table, name, (each.now or row)[name], actual[name], now_s, is_assigned=name in assigned):
                     raise NotRestored(
                         f"the undo wrote {format_image(row[name])} to {name}, but the database stored {format_image(actual[name])}"
                     )
                 yield TriggerOverride(table.qualified_name, key, name, row[name], actual[name])
 
 
-def _trigger_may_set(table: Table, name: str, previous: object, actual: object, *, is_assigned: bool) -> bool:
+def _trigger_may_set(table: Table, name: str, previous: object, actual: object, now_s: Callable[[], float], *, is_assigned: bool) -> bool:
     """Returns True if a trigger is allowed to replace the restored value with another value (`actual`).
 
     The undo then still counts as complete. `previous` is the value before the undo. docs/guides/transactions/at.md lists the accepted
@@ -185,7 +186,7 @@ def _trigger_may_set(table: Table, name: str, previous: object, actual: object, 
     """
     if not table.has_triggers:
         return False
-    if _is_current_time(actual):
+    if _is_current_time(actual, now_s):
         return True
     if is_assigned:
         return False
@@ -196,13 +197,12 @@ def _trigger_may_set(table: Table, name: str, previous: object, actual: object, 
     return previous_number is not None and number - previous_number in INCREMENTS
 
 
-def _is_current_time(image: object) -> bool:
-    now_s = unix_ms() / 1000
+def _is_current_time(image: object, now_s: Callable[[], float]) -> bool:
     if (number := _number(image)) is not None:  # A Unix time in seconds, milliseconds or microseconds.
-        return any(abs(float(number) / unit - now_s) < NOW_TOLERANCE_S for unit in (1, 1e3, 1e6))
+        return any(abs(float(number) / unit - now_s()) < NOW_TOLERANCE_S for unit in (1, 1e3, 1e6))
     with suppress(ValueError):
         time = datetime.fromisoformat(str(image))
-        return abs(time.replace(tzinfo=time.tzinfo or UTC).timestamp() - now_s) < NOW_TOLERANCE_S
+        return abs(time.replace(tzinfo=time.tzinfo or UTC).timestamp() - now_s()) < NOW_TOLERANCE_S
     return False
 
 

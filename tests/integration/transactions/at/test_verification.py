@@ -1,5 +1,7 @@
 """An undo changes exactly its own rows, or the outcome is `mixed` with the difference. Triggers may not write anything else."""
 
+import time
+
 import pytest
 
 from quorate.errors import BadRequest
@@ -135,3 +137,25 @@ async def test_a_deferred_foreign_key_that_rejects_the_undo_is_a_difference(shop
         deal = await shop.rolled_back("INSERT INTO item (id) VALUES (1)", meanwhile=["INSERT INTO part VALUES (1)"])
 
     assert (Outcome.MIXED, [(1,)]) == (deal.outcome, await shop.rows("SELECT id FROM item"))
+
+
+@pytest.mark.parametrize(
+    "shop", ["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb"))], indirect=True
+)
+async def test_a_triggers_timestamp_is_compared_with_the_clock_of_the_database(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    stamp = {
+        "sqlite": ["CREATE TRIGGER stamp AFTER UPDATE ON note BEGIN UPDATE note SET changed = datetime('now') WHERE id = NEW.id; END"],
+        "mariadb": ["CREATE TRIGGER stamp BEFORE UPDATE ON note FOR EACH ROW SET NEW.changed = NOW()"],
+        "postgresql": [
+            "CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.changed = now(); RETURN NEW; END $$",
+            "CREATE TRIGGER stamp BEFORE UPDATE ON note FOR EACH ROW EXECUTE FUNCTION stamp()",
+        ],
+    }
+    create = "CREATE TABLE note (id INTEGER PRIMARY KEY, n INT, changed TIMESTAMP)"
+    await shop.execute(create, "INSERT INTO note VALUES (1, 0, '2020-01-01')", *stamp[shop.kind])
+    time_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: time_ns() + 7 * 24 * 3600 * 10**9)
+    async with shop.tx:
+        deal = await shop.rolled_back("UPDATE note SET n = 1, changed = '2021-01-01'")
+
+    assert (Outcome.ROLLED_BACK, [(0,)]) == (deal.outcome, await shop.rows("SELECT n FROM note"))
