@@ -1,5 +1,6 @@
 """The publisher for NATS JetStream, which drops duplicates within its duplicate window (two minutes by default)."""
 
+import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -17,6 +18,8 @@ OPTIONS = {"allow_reconnect": False, "max_reconnect_attempts": 1, "reconnect_tim
 The relay does its own retries. With the default options, one connection attempt would take two minutes.
 """
 EMPTY_HEADER_BLOCK = b"NATS/1.0\r\n\r\n"
+HEADER_NAME = re.compile(r"[^\x00-\x20:\x7f]+")
+LINE_BREAKS = str.maketrans("\r\n", "  ")
 STREAM_STATE_ERRORS = (10002, 10109)
 """The JetStream error codes that have status 400 but are caused by the stream, not the message: "account limits exceeded" and "stream
 sealed".
@@ -61,7 +64,7 @@ class JetStream(Broker["Client"]):
         import nats.errors
         from nats.js.errors import APIError, NoStreamResponseError
 
-        headers = {**message.headers, "Nats-Msg-Id": message.id, "Content-Type": message.content_type}
+        headers = _headers(message)
         client = await self.connection()
         _check(topic, headers, len(message.data), client.max_payload)
         try:
@@ -91,16 +94,32 @@ class JetStream(Broker["Client"]):
         await connection.close()
 
 
-def _check(subject: str, headers: Mapping[str, object], body_size: int, size_max: int) -> None:
+def _headers(message: OutboxMessage) -> dict[str, str]:
+    """Returns headers that take exactly one line each. Older versions of nats-py send names and values unchecked.
+
+    Line breaks in a value become spaces, as in newer versions. An invalid name raises MessageRejected.
+    """
+    own = {"Nats-Msg-Id": message.id, "Content-Type": message.content_type}
+    headers = {}
+    # The server searches the header block for the first occurrence of a name, even inside a value, so the id comes first.
+    for name, value in (own | {str(name).strip(): value for name, value in message.headers.items()} | own).items():
+        if not isinstance(value, str):
+            raise MessageRejected(f"NATS header {name!r} must be a string, got {value!r:.80}")
+        if HEADER_NAME.fullmatch(name):
+            headers[name] = value.strip().translate(LINE_BREAKS)
+        elif name:
+            raise MessageRejected(f"{name!r:.80} is not a valid NATS header name, because it contains a colon, space or control character")
+    return headers
+
+
+def _check(subject: str, headers: Mapping[str, str], body_size: int, size_max: int) -> None:
     """Raises MessageRejected for a message that the server would ignore, or that would make the server close the shared connection."""
     if not all(subject.split(".")) or any(character in subject for character in " \t\r\n"):
         raise MessageRejected(f"{subject!r} is not a valid NATS subject, because it contains whitespace or an empty token")
     size = len(EMPTY_HEADER_BLOCK) + body_size
     for name, value in headers.items():
-        if not isinstance(value, str):
-            raise MessageRejected(f"NATS header {name!r} must be a string, got {value!r:.80}")
         try:
-            size += len(f"{name.strip()}: {value.strip()}\r\n".encode())
+            size += len(f"{name}: {value}\r\n".encode())
         except UnicodeEncodeError as error:
             raise MessageRejected(f"NATS header {name!r} cannot be encoded: {error}") from None
     if size > size_max:

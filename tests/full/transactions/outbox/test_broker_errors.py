@@ -68,6 +68,8 @@ async def new_stream(server: Server, **limits: Any) -> str:
         ("", 1, {"trace": "x" * 70_000}, "header size exceeds maximum"),
         ("", 1, {"count": 7}, "must be a string"),
         ("", 1, {"file": "\udc80"}, "cannot be encoded"),
+        ("", 1, {"a: b\r\nNats-Rollup": "all"}, "not a valid NATS header name"),
+        ("", 1, {"Nats-Msg-Id:": "other"}, "not a valid NATS header name"),
         ("", 1, {"Nats-Expected-Stream": "other"}, "expected stream does not match"),
         (".new order", 1, {}, "not a valid NATS subject"),
         (".a\r\nb", 1, {}, "not a valid NATS subject"),
@@ -86,6 +88,20 @@ async def test_jetstream_rejects_a_bad_message_and_keeps_the_connection(
 
     assert client is await publisher.connection()
     await publisher.close()
+
+
+async def test_neither_a_header_nor_the_id_can_add_or_replace_a_nats_header(nats_server: Server) -> None:
+    """scripts/test-lowest runs this test with a version of nats-py that sends line breaks unchanged."""
+    stream, publisher = await new_stream(nats_server), JetStream(nats_server.url("", ""))
+    headers = {"trace": "a\r\nNats-Expected-Stream: other", " Nats-Msg-Id ": "same", "note": "Nats-Msg-Id: same"}
+    for id in "1\nrole: admin", "2", "2":
+        await publisher.publish(stream, OutboxMessage(id, stream, b"1", BYTES, "key\r\nrole: admin", headers))
+    jetstream = (await publisher.connection()).jetstream()
+    stored, count = await jetstream.get_msg(stream, 1), (await jetstream.stream_info(stream)).state.messages
+    await publisher.close()
+
+    expected = {"Nats-Msg-Id": "1 role: admin", "Content-Type": BYTES, "trace": "a  Nats-Expected-Stream: other", "note": headers["note"]}
+    assert (expected, 2) == (stored.headers, count)
 
 
 async def test_jetstream_takes_a_message_of_exactly_max_payload(nats_server: Server) -> None:
