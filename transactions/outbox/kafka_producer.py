@@ -25,10 +25,19 @@ T = TypeVar("T")
 
 POLL_TIMEOUT_S = 0.1
 """The longest time that the thread takes to notice that it must stop. A delivery report wakes it immediately."""
-BATCH_REJECTIONS = ("MSG_SIZE_TOO_LARGE", "RECORD_LIST_TOO_LARGE", "INVALID_RECORD", "INVALID_MSG", "INVALID_MSG_SIZE")
+BATCH_REJECTIONS = (
+    "MSG_SIZE_TOO_LARGE",
+    "RECORD_LIST_TOO_LARGE",
+    "INVALID_RECORD",
+    "_INVALID_DIFFERENT_RECORD",
+    "INVALID_MSG",
+    "INVALID_MSG_SIZE",
+)
 """The errors with which a broker rejects a whole batch, because of its total size or because of any one of its messages."""
 TOPIC_REJECTIONS = ("TOPIC_EXCEPTION", "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC")
-"""The errors for a topic that is invalid or does not exist. Every error that is in neither list is an outage."""
+"""The errors for a topic that is invalid or does not exist. Every error that is in neither list is an outage, which the relay
+confines to the topic.
+"""
 
 
 class Record(NamedTuple):

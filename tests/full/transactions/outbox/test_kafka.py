@@ -19,6 +19,7 @@ from confluent_kafka import KafkaError
 
 from quorate.errors import Unavailable
 from quorate.transactions import Coordinator, Kafka, MessageRejected, OutboxMessage
+from quorate.transactions.outbox.kafka_producer import BatchRejected, KafkaProducer
 from quorate.transactions.outbox.message import BYTES, SIZE_MAX
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.relay import RelaySettings
@@ -184,6 +185,20 @@ async def test_the_error_of_a_topic_is_classified_and_ends_when_the_topic_is_fix
     kafka.set_topic_error("orders", KafkaError.NO_ERROR)
     await publish_eventually(publisher, b"late")
     assert [b"late"] == stored(kafka)
+
+
+def test_of_all_errors_of_librdkafka_only_those_about_a_record_or_a_missing_topic_blame_the_message() -> None:
+    codes = {code for code in vars(KafkaError).values() if isinstance(code, int) and code != KafkaError.NO_ERROR}
+    names: dict[type, set[str]] = defaultdict(set)
+    for error in map(KafkaError, codes):
+        names[type(KafkaProducer({})._classify(error, "orders"))].add(error.name())
+
+    too_large = {"MSG_SIZE_TOO_LARGE", "RECORD_LIST_TOO_LARGE", "INVALID_MSG_SIZE"}
+    assert {*too_large, "INVALID_MSG", "INVALID_RECORD", "_INVALID_DIFFERENT_RECORD"} == names.pop(BatchRejected)
+    assert {"TOPIC_EXCEPTION", "UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC"} == names.pop(MessageRejected)
+    assert [Unavailable] == list(names)
+    # An administrator or a corrected clock ends these errors, so they must not produce dead letters.
+    assert {"TOPIC_AUTHORIZATION_FAILED", "POLICY_VIOLATION", "INVALID_TIMESTAMP", "UNSUPPORTED_FOR_MESSAGE_FORMAT"} <= names[Unavailable]
 
 
 # Outages
