@@ -81,7 +81,7 @@ class OutboxAdministration:
             dead = await connection.scalar(select(func.count()).select_from(DEAD_LETTERS))
             rows = await connection.execute(shown.order_by(letters.died_at.desc(), letters.seq.desc()).limit(SHOWN_MAX))
             return OutboxStatus(
-                self._name, waiting, int(oldest_ms or 0), dict(claimed), error, dead or 0, [DeadLetter(*row) for row in rows]
+                self._name, waiting, max(0, int(oldest_ms or 0)), dict(claimed), error, dead or 0, [DeadLetter(*row) for row in rows]
             )
 
     async def retry(self, ids: Collection[str]) -> int:
@@ -89,7 +89,9 @@ class OutboxAdministration:
         letters are moved.
         """
         copied = [name for name in (column.name for column in DEAD_LETTERS.c) if name not in ("seq", "attempts", "died_at")]
-        return await self._remove(ids, [*copied, "attempts", "due_at"], [*(DEAD_LETTERS.c[name] for name in copied), literal(0), self._now])
+        return await self._remove(
+            ids, [*copied, "attempts", "due_at"], [*(DEAD_LETTERS.c[name] for name in copied), literal(0), literal(0)]
+        )
 
     async def drop(self, ids: Collection[str]) -> int:
         return await self._remove(ids)

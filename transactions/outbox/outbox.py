@@ -18,7 +18,7 @@ from quorate.transactions.outbox.message import NAME_LENGTH_MAX, OutboxMessage, 
 from quorate.transactions.outbox.notifications import listen, notify
 from quorate.transactions.outbox.publisher import Destination, Publish, Publisher
 from quorate.transactions.outbox.relay import Relay, RelaySettings
-from quorate.transactions.outbox.store import OutboxStore
+from quorate.transactions.outbox.store import DELAY_S_MAX, OutboxStore
 from quorate.transactions.sql.connections import Connections
 
 if TYPE_CHECKING:
@@ -30,7 +30,6 @@ HAS_SENT = "quorate_has_sent"
 
 It is cleared when the connection returns to the pool, by which time the transaction has ended.
 """
-DELAY_S_MAX = 30 * 24 * 3600.0
 
 
 class Outbox(BackgroundService, RenamedMembers):

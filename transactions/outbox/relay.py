@@ -3,8 +3,9 @@
 An attempt starts only in the first half of a message's lease, so that it ends before the lease expires. Messages with the same topic and
 key are published one at a time. If one of them fails, the messages queued behind it are returned to the table.
 
-During an outage, the relay probes with only a few messages at a time, with backoff. The probes alternate between the oldest messages of
-different topics and the messages with the fewest attempts, because the failures may be confined to one topic or to the oldest messages.
+An outage is tracked for each topic, because it may be confined to that topic, as a missing permission or a full queue is. The relay probes
+a failing topic with only a few messages at a time, with backoff, and publishes the other topics as usual. The probes alternate between the
+oldest messages and those with the fewest attempts, because the failures may be confined to the oldest messages.
 """
 
 import asyncio
@@ -31,11 +32,15 @@ PROBE_COUNT = 8
 
 One message would not be enough, because that message might itself be invalid.
 """
+FAILING_TOPICS_MAX = 32
+"""The maximum number of topics with outages of their own. If more topics fail, the relay assumes a single outage of all topics."""
 POLL_INTERVAL_S = 1.0
 """The polling interval. The relay must poll because other processes also send messages and because delayed messages become due."""
 STOP_TIMEOUT_S = 5.0
 """How long the relay waits at shutdown for the messages that are being published."""
 BACKOFF_S_MIN = 0.1
+CLOCK_CHECK_INTERVAL_S = 5.0
+"""The interval between searches for messages that were scheduled while the database's clock was ahead."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +72,16 @@ class _Failure:
     """The inferred cause, if the publisher's error is unclassified."""
 
 
+@dataclass
+class _Outage:
+    """The state of a topic whose messages fail for a reason that has nothing to do with them."""
+
+    count: int = 0
+    """The number of consecutive batches that have failed."""
+    probe_at: float = 0.0
+    """The time of the next probe, on the event loop's clock."""
+
+
 class Relay:
     def __init__(self, name: str, store: OutboxStore, destination: Destination, settings: RelaySettings) -> None:
         self._name = name
@@ -79,9 +94,9 @@ class Relay:
         self._woken = asyncio.Event()
         self._stopping = asyncio.Event()
         self._failed_claims = 0
-        self._unresponsive_count = 0
-        """The number of consecutive batches in which the receiver did not respond to any message."""
-        self._response_count = 0
+        self._outages: dict[str | None, _Outage] = {}
+        """The outages by topic. The key None stands for all topics, and is then the only key."""
+        self._check_clock_at = 0.0
         self._in_flight = 0
         """The number of claimed messages whose results have not been recorded in the table yet."""
         self._published: list[ClaimedMessage] = []
@@ -114,13 +129,15 @@ class Relay:
             async with asyncio.TaskGroup() as publishing:
                 while not self._stopping.is_set():
                     self._woken.clear()
-                    room = PROBE_COUNT if self._unresponsive_count else BATCH_MAX
-                    begin_until = asyncio.get_running_loop().time() + self._settings.lease_s / 2
-                    claimed = await self._claim(room)
-                    batch = Batch(len(claimed))
-                    for chain in _chains(claimed):
-                        publishing.create_task(self._publish_in_order(chain, batch, begin_until))
-                    await self._wait(is_more=len(claimed) == room)
+                    try:
+                        is_more = await self._start_batches(publishing)
+                    except QuorateError as error:
+                        self._failed_claims += 1
+                        self._warn("cannot claim outbox messages", error)
+                        await wait_until_set(self._stopping, self._settings.backoff_s(self._failed_claims, self._rng))
+                    else:
+                        self._failed_claims = 0
+                        await self._wait(is_more=is_more)
         finally:
             settling.cancel()
             with suppress(asyncio.CancelledError):
@@ -129,36 +146,56 @@ class Relay:
 
     # Claim
 
-    async def _claim(self, count: int) -> Collection[ClaimedMessage]:
-        choice = (
-            ClaimOrder.OLDEST
-            if not self._unresponsive_count
-            else ClaimOrder.OLDEST_OF_EACH_TOPIC
-            if self._unresponsive_count % 2
-            else ClaimOrder.LEAST_TRIED
-        )
-        try:
-            claimed = await self._store.claim(count, self._settings.lease_s, choice=choice)
-        except QuorateError as error:
-            self._failed_claims += 1
-            self._warn("cannot claim outbox messages", error)
-            return ()
-        self._failed_claims = 0
+    async def _start_batches(self, publishing: asyncio.TaskGroup) -> bool:
+        """Starts a probe if one is due, and a batch from the topics that have no outage. Returns True if more messages may be due."""
+        if _now() >= self._check_clock_at and not await self._store.correct_times(self._settings.lease_s, self._settings.backoff_s_max):
+            self._check_clock_at = _now() + CLOCK_CHECK_INTERVAL_S
+        room = BATCH_MAX - await self._probe(publishing)
+        if None in self._outages:
+            return False
+        began, failing = _now(), [topic for topic in self._outages if topic is not None]
+        is_full = await self._start_batch(publishing, room, excluded=failing) == room
+        if failing and not is_full:  # The query has read past the whole backlog of the failing topics, and must not run continuously.
+            await wait_until_set(self._stopping, _now() - began)
+        return is_full
+
+    async def _probe(self, publishing: asyncio.TaskGroup) -> int:
+        """Starts the probe that has been due the longest, if any, and returns its number of messages."""
+        topic = min(self._outages, key=lambda topic: self._outages[topic].probe_at, default=None)
+        if (outage := self._outages.get(topic)) is None or outage.probe_at > _now():
+            return 0
+        choice = ClaimOrder.OLDEST_OF_EACH_TOPIC if outage.count % 2 else ClaimOrder.LEAST_TRIED
+        count = await self._start_batch(publishing, PROBE_COUNT, choice=choice, topic=topic)
+        outage.probe_at = _now() + self._settings.lease_s / 2  # The results of the probe replace this time.
+        if count < PROBE_COUNT:  # So few messages are paced by their own backoff, and need not delay new messages.
+            self._outages.pop(topic, None)
+        return count
+
+    async def _start_batch(
+        self,
+        publishing: asyncio.TaskGroup,
+        count: int,
+        *,
+        choice: ClaimOrder = ClaimOrder.OLDEST,
+        topic: str | None = None,
+        excluded: Collection[str] = (),
+    ) -> int:
+        """Claims up to `count` messages, starts to publish them, and returns their number."""
+        begin_until = _now() + self._settings.lease_s / 2
+        claimed = await self._store.claim(count, self._settings.lease_s, choice=choice, topic=topic, excluded=excluded)
         self._in_flight += len(claimed)
-        return claimed
+        batch = Batch(len(claimed))
+        for chain in _chains(claimed):
+            publishing.create_task(self._publish_in_order(chain, batch, begin_until))
+        return len(claimed)
 
     async def _wait(self, *, is_more: bool) -> None:
-        """Waits until new messages might be available and there is room to claim them."""
-        if self._failed_claims:
-            await wait_until_set(self._stopping, self._settings.backoff_s(self._failed_claims, self._rng))
-            return
-        if not is_more and not self._unresponsive_count:
-            await wait_until_set(self._woken, POLL_INTERVAL_S)
-        while self._in_flight > (0 if self._unresponsive_count else IN_FLIGHT_MAX - BATCH_MAX) and not self._stopping.is_set():
+        """Waits until new messages might be available or a probe is due, and until there is room to claim messages."""
+        if not is_more:
+            await wait_until_set(self._woken, min([POLL_INTERVAL_S, *(outage.probe_at - _now() for outage in self._outages.values())]))
+        while self._in_flight > IN_FLIGHT_MAX - BATCH_MAX and not self._stopping.is_set():
             self._has_settled.clear()
             await self._has_settled.wait()
-        if self._unresponsive_count:
-            await wait_until_set(self._stopping, self._settings.backoff_s(self._unresponsive_count, self._rng))
 
     # Publish
 
@@ -167,7 +204,7 @@ class Relay:
         passed: list[ReturnedMessage] = []  # These failed messages become dead letters if a message behind them is published now.
         lookahead_count = 0
         try:
-            while waiting and asyncio.get_running_loop().time() < begin_until and not self._stopping.is_set():
+            while waiting and _now() < begin_until and not self._stopping.is_set():
                 failure = await self._attempt(waiting.popleft(), batch)
                 if failure is None:
                     if passed:
@@ -202,7 +239,9 @@ class Relay:
             )
         if not claimed.has_valid_headers:
             return _Failure(ReturnedMessage(claimed, "the stored headers are not a JSON object", is_dead=True))
-        unresponsive_count, response_count, attempt_index = self._unresponsive_count, self._response_count, self._classifier.begin()
+        topic, attempt_index = claimed.message.topic, self._classifier.begin()
+        outage = self._outages.get(self._scope(topic))
+        failed_count = outage.count if outage else 0
         try:
             await self._destination.publish(claimed.message, timeout_s=self._settings.lease_s / 2)
         except (Exception, asyncio.CancelledError) as error:
@@ -216,14 +255,12 @@ class Relay:
             # If fewer than a full batch of messages are failing, they cannot keep other messages from being claimed, so the relay does not
             # back off.
             if not is_outage(error) and (cause is not Cause.OUTAGE or self._classifier.failing_count < BATCH_MAX):
-                self._on_response()
+                self._on_response(topic)
                 self._warn("outbox message was rejected", error, message=claimed.message.id)
-            elif response_count == self._response_count:
-                if not self._unresponsive_count:
-                    self._warn("cannot publish outbox messages; they will be retried", error)
-                self._unresponsive_count = max(self._unresponsive_count, unresponsive_count + 1)  # Concurrent failures count as one.
+            else:
+                self._on_outage(topic, error, failed_count if outage is self._outages.get(self._scope(topic)) else 0)
             return _Failure(self._returned_after(claimed, error, is_blamed=not is_outage(error) and cause is not Cause.OUTAGE), cause)
-        self._on_response()
+        self._on_response(topic)
         self._classifier.on_published(claimed.message.id, batch, attempt_index)
         self._published.append(claimed)
         self._has_results.set()
@@ -238,9 +275,26 @@ class Relay:
             is_dead=is_blamed and claimed.attempts >= self._settings.attempts,
         )
 
-    def _on_response(self) -> None:
-        self._unresponsive_count = 0
-        self._response_count += 1
+    def _scope(self, topic: str) -> str | None:
+        """Returns the key of `_outages` that applies to a topic."""
+        return None if None in self._outages else topic
+
+    def _on_response(self, topic: str) -> None:
+        if self._outages.pop(self._scope(topic), None) is not None:
+            self.wake()
+
+    def _on_outage(self, topic: str, error: BaseException, failed_count: int) -> None:
+        """Postpones the topic's next probe. `failed_count` is the outage's count when the attempt began, so that concurrent failures count
+        as one.
+        """
+        if self._scope(topic) not in self._outages:
+            self._warn("cannot publish outbox messages; they will be retried", error, topic=topic)
+            self._outages[topic] = _Outage()
+            if len(self._outages) > FAILING_TOPICS_MAX:
+                self._outages = {None: _Outage()}
+        outage = self._outages[self._scope(topic)]
+        outage.count = max(outage.count, failed_count + 1)
+        outage.probe_at = _now() + self._settings.backoff_s(outage.count, self._rng)
 
     def _return(self, *returned: ReturnedMessage) -> None:
         for each in returned:
@@ -298,6 +352,10 @@ def _chains(claimed: Collection[ClaimedMessage]) -> Collection[list[ClaimedMessa
     for each in claimed:
         chains.setdefault((each.message.topic, each.seq if each.message.key is None else each.message.key), []).append(each)
     return chains.values()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _is_cancelled() -> bool:

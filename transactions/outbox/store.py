@@ -10,19 +10,21 @@ Invariants:
 - A claim commits durably, which also flushes the commits that wrote its messages. A crash of the database therefore cannot lose the
   transaction of a published message, even if the application commits asynchronously.
 - The relay keeps no cursor, so a message whose transaction commits late is found like any other.
+- The clock decides only when a message is tried. A message is deleted only after it has been published or copied to the dead letters.
 """
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from enum import Enum
+from functools import cache
 from secrets import token_hex
 from socket import gethostname
 from typing import Any
 
-from sqlalchemy import ColumnElement, Row, Select, and_, bindparam, func, insert, literal_column, or_, select, tuple_
+from sqlalchemy import ColumnElement, Row, Select, and_, bindparam, case, func, insert, literal_column, or_, select, tuple_
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from quorate.errors import BadRequest
@@ -52,6 +54,9 @@ EXAMINED_MAX = 20_000
 
 At this limit, the query takes at most 0.1 s.
 """
+DELAY_S_MAX = 30 * 24 * 3600.0
+CORRECTED_MAX = 200
+"""The maximum number of messages whose times are corrected in one transaction, which updates them one at a time."""
 ERROR_LENGTH_MAX = 500
 HOST_LENGTH_MAX = 64
 MYSQL_HEADERS_BYTES_MAX = 65_535
@@ -99,7 +104,7 @@ class OutboxStore:
         self._now = now_ms(connections.dialect)
         # The statements are built once, because building one takes as long as running it.
         self.insert = insert(OUTBOX).values(created_at=self._now, due_at=self._now + bindparam("delay_ms"))
-        self._select_due = {choice: self._due(choice) for choice in ClaimOrder}
+        self._select_due = cache(self._due)
 
     async def create(self) -> None:
         async with self._connections.control() as connection, with_privilege_advice(self._connections, OUTBOX_TABLES, connection):
@@ -115,27 +120,73 @@ class OutboxStore:
         """Returns the parameters of the statement `insert`."""
         return outbox_row(self._connections.name, self._dialect, message, delay_s)
 
-    async def claim(self, count: int, lease_s: float, *, choice: ClaimOrder = ClaimOrder.OLDEST) -> list[ClaimedMessage]:
-        """Leases up to `count` messages that are due."""
+    async def claim(
+        self,
+        count: int,
+        lease_s: float,
+        *,
+        choice: ClaimOrder = ClaimOrder.OLDEST,
+        topic: str | None = None,
+        excluded: Collection[str] = (),
+    ) -> list[ClaimedMessage]:
+        """Leases up to `count` messages that are due, either of one `topic` or of all topics that are not `excluded`."""
+        due, lease_ms = self._select_due(choice, topic is not None, bool(excluded)), round(lease_s * 1000)
         async with self.transaction() as connection:
             if (await connection.execute(select(OUTBOX.c.seq).limit(1))).first() is None:
                 return []  # An idle relay does not write or lock anything.
             await self.lock_claims(connection)
-            rows = (await connection.execute(self._select_due[choice], {"count": count})).all()
+            rows = (await connection.execute(due, {"count": count, "only": topic, "excluded": list(excluded)})).all()
             if not rows:
                 return []
-            token = f"{gethostname()[:HOST_LENGTH_MAX]}:{os.getpid()}:{token_hex(8)}"  # The prefix identifies the relay to operators.
-            lease = {"lease_token": token, "due_at": self._now + round(lease_s * 1000), "attempts": OUTBOX.c.attempts + 1}
+            # The prefix identifies the relay to operators, and `correct_times` reads the suffix.
+            token = f"{gethostname()[:HOST_LENGTH_MAX]}:{os.getpid()}:{token_hex(8)}+{lease_ms}"
+            lease = {"lease_token": token, "due_at": self._now + lease_ms, "attempts": OUTBOX.c.attempts + 1}
             await connection.execute(update_by_key(OUTBOX).where(OUTBOX.c.seq.in_([row.seq for row in rows])).values(lease))
         return [_claimed(row, token) for row in rows]
+
+    async def correct_times(self, lease_s: float, backoff_s_max: float) -> bool:
+        """Restarts the delays, leases and backoffs that were set while the clock was ahead. Returns True if more of them may remain.
+
+        Such a wait has more time left than it had in total.
+        """
+        columns, lease_ms, backoff_ms = OUTBOX.c, round(lease_s * 1000), round(backoff_s_max * 1000)
+        left_ms, delay_ms = columns.due_at - self._now, columns.due_at - columns.created_at
+        total_ms = case(
+            (columns.lease_token.is_not(None), lease_ms),
+            (columns.attempts > 0, backoff_ms),
+            (delay_ms <= round(DELAY_S_MAX * 1000), delay_ms),
+            else_=0,
+        )
+        wrong = select(columns.seq, columns.due_at, columns.attempts, columns.lease_token, left_ms.label("left_ms"), total_ms.label("ms"))
+        wrong = wrong.where(columns.due_at > self._now, delay_ms != 0, left_ms > total_ms).order_by(columns.due_at.desc())
+        corrected_count = 0
+        async with self.transaction() as connection:
+            for row in (await connection.execute(wrong.limit(CORRECTED_MAX))).all():
+                if row.lease_token is not None:  # The lease may belong to a relay with other settings.
+                    stated = row.lease_token.rpartition("+")[2]
+                    if row.left_ms <= (wait_ms := int(stated) if stated.isdecimal() else lease_ms):
+                        continue
+                    times = {"due_at": self._now + wait_ms}
+                elif row.attempts:
+                    times = {"due_at": self._now}
+                else:
+                    times = {"created_at": self._now, "due_at": self._now + int(row.ms)}
+                await connection.execute(update_by_key(OUTBOX).where(columns.seq == row.seq, columns.due_at == row.due_at).values(times))
+                corrected_count += 1
+        return corrected_count == CORRECTED_MAX
 
     async def lock_claims(self, connection: AsyncConnection) -> None:
         """Prevents other relays from claiming messages until the end of the transaction."""
         await connection.execute(select(CLAIMS.c.singleton).with_for_update())
 
-    def _due(self, choice: ClaimOrder) -> Select[tuple[object, ...]]:
+    def _due(self, choice: ClaimOrder, has_topic: bool, has_excluded: bool) -> Select[tuple[object, ...]]:
         # `+ 0` disables the index on due_at. Most messages are due, but planners would use the index and then sort the whole backlog.
-        is_due = OUTBOX.c.due_at + 0 <= self._now
+        # A new message without a delay is due whatever the clock said when it was written.
+        is_due = or_(OUTBOX.c.due_at + 0 <= self._now, and_(OUTBOX.c.due_at == OUTBOX.c.created_at, OUTBOX.c.attempts == 0))
+        if has_topic:
+            is_due &= OUTBOX.c.topic == bindparam("only")
+        if has_excluded:
+            is_due &= OUTBOX.c.topic.not_in(bindparam("excluded", expanding=True))
         first = select(OUTBOX.c.seq, OUTBOX.c.topic, OUTBOX.c.ordering_key, OUTBOX.c.attempts).where(is_due).order_by(OUTBOX.c.seq)
         examined = first.limit(EXAMINED_MAX).subquery("examined").c
         if choice is ClaimOrder.LEAST_TRIED:
@@ -184,7 +235,10 @@ class OutboxStore:
                     await self._move_to_dead_letters(connection, OUTBOX.c.seq == each.claimed.seq)
 
     def _after(self, returned: ReturnedMessage) -> dict[str, object]:
-        after: dict[str, object] = {"lease_token": None, "due_at": self._now + round(returned.backoff_s * 1000)}
+        # A negative time is due whatever the clock says. A constant would repeat an entry of the unique index, and InnoDB's check for
+        # duplicates would then wait for a neighbouring row of an open transaction.
+        due_at = self._now + round(returned.backoff_s * 1000) if returned.backoff_s else -self._now
+        after: dict[str, object] = {"lease_token": None, "due_at": due_at}
         if not returned.is_tried:
             after["attempts"] = returned.claimed.attempts - 1
         if returned.error is not None:
