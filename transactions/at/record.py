@@ -62,7 +62,7 @@ def pack(steps: Iterable[Step]) -> bytes:
 
 
 def check_record_size(sql: SqlExecutor, steps: Sequence[Step]) -> None:
-    """Raises PacketTooLarge unless the undo record can be stored, and each of its rows can be restored, with one statement.
+    """Raises BadRequest unless the undo record can be stored, and each of its rows can be restored, with one statement.
 
     Both statements hold their data in hexadecimal.
     """

@@ -8,9 +8,10 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
+from quorate.errors import BadRequest
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
-from quorate.transactions.at.sql import PacketTooLarge, SqlExecutor
+from quorate.transactions.at.sql import TOO_LARGE, SqlExecutor
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -46,8 +47,8 @@ def in_batches(run: Callable[[Sequence[T]], R], items: Sequence[T], values_each:
         try:
             results.append(run(batch))
             start += len(batch)
-        except PacketTooLarge:
-            if (size := len(batch) // 2) == 0:
+        except BadRequest as error:
+            if not error.message.startswith(TOO_LARGE) or (size := len(batch) // 2) == 0:
                 raise
     return results
 

@@ -24,10 +24,8 @@ PACKET_BYTES_MIN = 1024
 """The smallest value of max_allowed_packet."""
 PACKET_HEADER_BYTES = 8
 """The part of max_allowed_packet that is not available for the statement."""
-
-
-class PacketTooLarge(BadRequest):
-    """A statement was not sent, because MariaDB or MySQL would respond by closing the connection."""
+TOO_LARGE = "the rows are too large for AT mode"
+"""The start of the error message for a statement that was not sent, because MariaDB or MySQL would respond by closing the connection."""
 
 
 def marker(index: int) -> str:
@@ -70,7 +68,7 @@ class SqlExecutor:
         return marker(len(self.values) - 1)
 
     def execute(self, text: str) -> Result:
-        """Runs a statement. Raises PacketTooLarge, without sending the statement, if it exceeds max_allowed_packet."""
+        """Runs a statement. Raises BadRequest, without sending the statement, if it exceeds max_allowed_packet."""
         text, parameters = self._for_driver(text)
         if self.has_packet_limit:
             self.check_size("a statement that it needs", self._size(text, parameters))
@@ -90,15 +88,15 @@ class SqlExecutor:
         return self.execute(text.format(*map(self.bind, values)) if values else text).rows
 
     def check_size(self, what: str, size: int) -> None:
-        """Raises PacketTooLarge if a statement of `size` bytes exceeds the server's limit."""
+        """Raises BadRequest if a statement of `size` bytes exceeds the server's limit."""
         if not self.has_packet_limit or (size := size + PACKET_HEADER_BYTES) <= PACKET_BYTES_MIN:
             return
         known = self.connection.info  # A connection keeps the limit with which it was opened.
         if "quorate_packet" not in known:
             [(known["quorate_packet"],)] = self.rows("SELECT @@max_allowed_packet LIMIT 1")
         if size > known["quorate_packet"]:
-            raise PacketTooLarge(
-                f"the rows are too large for AT mode: {what} takes {size:,} bytes, but max_allowed_packet is "
+            raise BadRequest(
+                f"{TOO_LARGE}: {what} takes {size:,} bytes, but max_allowed_packet is "
                 f'{known["quorate_packet"]:,}. Increase max_allowed_packet, change less data in one session, or use mode="xa"'
             )
 

@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Awaitable
 from typing import Protocol, cast
 
-from sqlalchemy import event
+from sqlalchemy import event, text
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -84,7 +84,7 @@ class SQLite(Dialect):
         return "main."
 
     async def durability(self, connection: AsyncConnection) -> Durability:
-        _, journal_mode, file = (await connection.exec_driver_sql(SETTINGS)).one()  # The "begin" listener has refused an unsafe mode.
+        _, journal_mode, file = (await connection.execute(text(SETTINGS))).one()  # The "begin" listener has refused an unsafe mode.
         return Durability(f"journal_mode = {journal_mode}, synchronous = EXTRA for Quorate's own commits" if file else "in memory")
 
     async def dry_run(self, connection: AsyncConnection, statement: str) -> None:

@@ -9,13 +9,13 @@ from contextlib import suppress
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from quorate.errors import Unavailable
+from quorate.errors import BadRequest, Unavailable
 from quorate.transactions.at.capturing.capture import CaptureContext
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.record import FORMAT, Step, check_record_size, decode, pack, steps_of, steps_of_format_1
 from quorate.transactions.at.restoring.undo import UndoPass, undo
 from quorate.transactions.at.restoring.writer import NotRestored, attempt
-from quorate.transactions.at.sql import PacketTooLarge, SqlExecutor
+from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import PARKED, UndoLogRow, UndoTable
 from quorate.transactions.resources import BranchId
 
@@ -71,7 +71,7 @@ class BranchRollback:
         done = undo(capture, _steps(capture, found), [step for each in parked for step in _steps(capture, each)])
         try:
             check_record_size(capture.sql, done.remaining)
-        except PacketTooLarge as error:  # The limit has been lowered. The record cannot be rewritten, so it must stay true as it is.
+        except BadRequest as error:  # The limit has been lowered. The record cannot be rewritten, so it must stay true as it is.
             capture.sql.execute("ROLLBACK TO SAVEPOINT quorate_undo")
             raise NotRestored(error.message) from None
         return done
@@ -83,7 +83,7 @@ class BranchRollback:
             steps = await connection.run_sync(lambda connection: _steps(CaptureContext(self._images, connection), found))
             adjusted = [done.adjusted(step) for step in reversed(steps)][::-1]
             if adjusted != steps:
-                with suppress(PacketTooLarge):  # The undo of the earlier branch then reports the triggers' values as differences.
+                with suppress(BadRequest):  # The undo of the earlier branch then reports the triggers' values as differences.
                     await connection.run_sync(lambda connection: check_record_size(SqlExecutor(connection), adjusted))
                     await self._table.rewrite(connection, earlier, found.position, pack(adjusted))
 
