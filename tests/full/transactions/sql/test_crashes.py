@@ -5,10 +5,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
+from types import SimpleNamespace
+from typing import Any
 
+import pymysql
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.django.durability import exists_durably
 from quorate.errors import BadRequest, QuorateError
 from quorate.transactions import Outcome
 from quorate.transactions.outbox.administration import OutboxAdministration
@@ -137,6 +141,19 @@ async def test_a_rollback_and_the_relay_wait_until_innodb_writes_its_log_again(s
 
         assert Outcome.ROLLED_BACK is await application.tx.outcome(deal.gid, timeout=PATIENCE_S)
         assert 100 == await ledger.balance()
+
+
+@pytest.mark.parametrize("server", [MariaDB], indirect=True)
+async def test_the_last_statement_of_a_django_action_checks_innodbs_log(server: Server) -> None:
+    with pymysql.connect(host="127.0.0.1", port=server.port, user="admin", password="secret") as driver:
+        connection: Any = SimpleNamespace(vendor="mysql", cursor=driver.cursor)
+        assert exists_durably(connection, "SELECT %s", (1,))
+        await server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 0")
+        try:
+            with pytest.raises(QuorateError, match="innodb_flush_log_at_trx_commit is 0"):
+                exists_durably(connection, "SELECT %s", (1,))
+        finally:
+            await server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 2")
 
 
 @pytest.mark.parametrize("server", [LoggingMariaDB, MySQL8], indirect=True)
