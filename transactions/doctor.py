@@ -6,6 +6,7 @@ linearizable read of the log.
 """
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from sqlalchemy.ext.asyncio import AsyncConnection
@@ -15,6 +16,7 @@ from quorate.transactions.administration import Administration, OutcomeLookup
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Outcome
 from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import Mode, SqlDatabase
 from quorate.transactions.sql.tables import Tables
 
@@ -53,23 +55,27 @@ class Orphan(NamedTuple):
                 return f"its transaction has ended: {self.known.outcome.value}"
 
 
-async def examine(name: str, address: str, log: Administration, *, finish: bool, mode: Mode = "xa") -> list[Finding]:
+async def examine(
+    name: str, address: str, log: Administration, *, finish: bool, mode: Mode = "xa", all_addresses: Mapping[str, str]
+) -> list[Finding]:
     """Checks that a database meets the requirements of the given mode, and returns the findings.
 
     If `finish` is true, it also commits or rolls back each orphaned branch, according to the outcome of the branch's transaction.
+    If the log has no record of that outcome, the databases in `all_addresses` are searched for one.
     """
     try:
-        # Opening a database in local mode would write its identity.
         database = SqlDatabase(name, address, mode="xa" if mode == "xa" else "at")
     except QuorateError as error:
         return [Finding(name, "settings", False, error.message)]
     try:
-        return await _examine(database, log, mode, finish=finish)
+        return await _examine(database, log, mode, all_addresses, finish=finish)
     finally:
         await database.close()
 
 
-async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, finish: bool) -> list[Finding]:
+async def _examine(
+    database: SqlDatabase, log: Administration, mode: Mode, all_addresses: Mapping[str, str], *, finish: bool
+) -> list[Finding]:
     name = database.name
     findings: list[Finding] = []
     try:
@@ -91,10 +97,10 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
                     Finding(name, "tables", True, "not used yet; the tables are created when an application declares this database")
                 )
                 return findings
-        await database.open(log.id)
+        await database.open(log.id, creates_identity=False)
     except QuorateError as error:
         return [*findings, Finding(name, "tables and rights" if findings else "settings", False, error.message)]
-    findings.append(Finding(name, "tables and rights", True, f"used by this coordinator, {log.id}"))
+    findings.append(Finding(name, "tables and rights", True, f"used by this coordinator, {log.id}; its identity is {database.identity}"))
     if mode != "xa":
         return findings
     orphans = await _orphans(database, log)
@@ -102,7 +108,9 @@ async def _examine(database: SqlDatabase, log: Administration, mode: Mode, *, fi
         findings.append(Finding(name, "orphans", True, "none"))
     for orphan in orphans:
         findings.append(
-            await _finish_orphan(database, orphan) if finish else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.reason}")
+            await _finish_orphan(database, orphan, all_addresses)
+            if finish
+            else Finding(name, "orphan", False, f"{orphan.branch}: {orphan.reason}")
         )
     return findings
 
@@ -145,16 +153,29 @@ async def _orphan_candidates(database: SqlDatabase, log: Administration) -> list
     return found
 
 
-async def _finish_orphan(database: SqlDatabase, orphan: Orphan) -> Finding:
-    if orphan.known.tag == ResultTag.FORGOTTEN:
-        return Finding(
-            database.name,
-            "orphan",
-            False,
-            f"{orphan.branch}: {orphan.reason}; check what the other participants did, and finish the branch manually",
-        )
+async def _finish_orphan(database: SqlDatabase, orphan: Orphan, all_addresses: Mapping[str, str]) -> Finding:
+    commit, reason = orphan.known.outcome is Outcome.COMMITTED, orphan.reason
     try:
-        finished = await database.finish(orphan.branch, commit=orphan.known.outcome is Outcome.COMMITTED, details={})
+        if orphan.known.outcome is Outcome.UNKNOWN and (witness := await _database_that_committed(orphan.branch.gid, all_addresses)):
+            commit, reason = True, f"another branch of its transaction has committed in {witness}"
+        elif orphan.known.tag == ResultTag.FORGOTTEN:
+            advice = "check what the other participants did, and finish the branch manually"
+            return Finding(database.name, "orphan", False, f"{orphan.branch}: {reason}; {advice}")
+        finished = await database.finish(orphan.branch, commit=commit, details={})
     except QuorateError as error:
         return Finding(database.name, "orphan", False, f"{orphan.branch}: {error.message}")
-    return Finding(database.name, "orphan", True, f"{orphan.branch}: {finished.value}, because {orphan.reason}")
+    return Finding(database.name, "orphan", True, f"{orphan.branch}: {finished.value}, because {reason}")
+
+
+async def _database_that_committed(gid: str, addresses: Mapping[str, str]) -> str | None:
+    """Returns the name of a database whose rows prove that the transaction committed. Raises QuorateError if one cannot be searched."""
+    for name, address in addresses.items():
+        connections = Connections(name, address)
+        try:
+            async with connections.control() as connection:
+                tables = await connections.tables(connection)
+                if await tables.coordinator_id(connection) and await tables.shows_commit(connection, gid):
+                    return name
+        finally:
+            await connections.close()
+    return None

@@ -52,7 +52,9 @@ def doctor(
     finish_orphans: Annotated[
         bool,
         typer.Option(
-            "--finish-orphans", help="Commit orphaned branches whose transaction was committed, and roll back all other orphaned branches."
+            "--finish-orphans",
+            help="Commit orphaned branches whose transaction was committed according to the coordinator or one of the given databases, "
+            "and roll back all other orphaned branches.",
         ),
     ] = False,
     mode: Annotated[
@@ -84,7 +86,7 @@ def doctor(
         await log.open()
         findings = []
         for name, address in addresses.items():
-            findings += await examine(name, address, log, finish=finish_orphans, mode=mode.value)
+            findings += await examine(name, address, log, finish=finish_orphans, mode=mode.value, all_addresses=addresses)
         return findings
 
     findings = invocation.with_client(examine_all)

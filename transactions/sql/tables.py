@@ -224,6 +224,11 @@ class Tables:
         found = connection.scalar(text(select), {"gid": row.gid, "branch": row.branch, "phase": row.phase})
         return None if found is None else str(found)
 
+    async def shows_commit(self, connection: AsyncConnection, gid: str) -> bool:
+        """Returns True if an XA branch of the transaction has committed here, or one of its TCC actions has been confirmed."""
+        select = f"SELECT COUNT(*) FROM {self.branches} WHERE gid = :gid AND operation IN ('{Mark.PREPARE}', '{Mark.CONFIRM}')"
+        return bool(await scalar(connection, select, gid=gid))
+
     async def unique_id(self, connection: AsyncConnection, *, creates: bool = False) -> str:
         """Returns the random id that is stored in this database, or an empty string. With `creates`, a missing id is created."""
         select = f"SELECT operation FROM {self.branches} WHERE gid = '{IDENTITY}'"

@@ -99,7 +99,7 @@ async def test_a_database_that_hangs_does_not_delay_the_check_backs_to_another()
 
     participants = Participants()
     for name, open in ("slow", lambda _: asyncio.Event().wait()), ("healthy", lambda _: asyncio.sleep(0)):
-        database = Mock(DecidingResource, settles=True, identity=name, open=open)
+        database = Mock(DecidingResource, settles=True, deciders=(name,), open=open)
         database.name = name
         participants.add_resource(database)
     answering = asyncio.create_task(StatusCheckResponder(Topics(), participants, "c").run())

@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import func, insert, select
 from sqlalchemy.ext.asyncio import AsyncSession
 
+from quorate.clock import unix_ms
 from quorate.transactions.outbox.administration import OutboxAdministration
 from quorate.transactions.outbox.inbox import REMOVED_MAX, Inbox
 from quorate.transactions.outbox.relay import BATCH_MAX, IN_FLIGHT_MAX
@@ -66,7 +67,8 @@ async def test_old_inbox_rows_are_removed_beside_an_open_consumer(server_shop: C
             await connection.execute(insert(INBOX), [{"consumer": "billing", "message_id": str(id), "seen_at": 1} for id in range(count)])
             await inbox.is_first_delivery(connection, "billing", "recent")
         async with server_shop.control() as connection:
-            while await inbox.remove_old(connection) == REMOVED_MAX:
+            assert 0 == await inbox.remove_old(connection, unix_ms() - RETENTION_MS * 1_000), "the database's clock alone deletes nothing"
+            while await inbox.remove_old(connection, unix_ms()) == REMOVED_MAX:
                 pass
 
             assert 1 == await connection.scalar(select(func.count()).select_from(INBOX))

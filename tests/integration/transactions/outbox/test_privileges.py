@@ -7,6 +7,7 @@ from secrets import token_hex
 import pytest
 from sqlalchemy import make_url
 
+from quorate.clock import unix_ms
 from quorate.errors import BadRequest
 from quorate.transactions.outbox.administration import OutboxAdministration
 from quorate.transactions.outbox.inbox import Inbox
@@ -94,7 +95,7 @@ async def test_one_piece_of_advice_is_enough_for_the_inbox_and_is_repeated_after
 
     assert not await first()
     async with user.connections.control() as connection:
-        assert 0 == await inbox.remove_old(connection)
+        assert 0 == await inbox.remove_old(connection, unix_ms())
 
 
 @pytest.mark.parametrize("user", ["postgresql"], indirect=True)

@@ -16,6 +16,7 @@ from quorate.django.actions import _Phase, _run_phase
 from quorate.sync import BadRequest, Refused
 from quorate.sync.bridge.calls import run
 from quorate.sync.transactions import NoTransaction, Outcome, RolledBack
+from quorate.transactions.records import Branch, Mode
 from quorate.transactions.resources import BranchId, Operation
 
 
@@ -158,7 +159,8 @@ class Barrier(ActionCase):
         _run_phase(lambda: Entry.objects.create(text="try a"), _Phase("default", self.branch, Operation.TRY))
 
     def finish(self, *, commit: bool):
-        run(lambda: reserve._inner.finish(self.branch, packb((["a"], {})), commit=commit))
+        logged = Branch(self.branch.branch, Mode.ACTION, "", reserve.name, packb((["a"], {})))
+        run(lambda: reserve._inner.finish(self.branch, logged, commit=commit))
 
     def test_a_repeated_cancel_takes_effect_once(self):
         self.attempt()
