@@ -16,6 +16,7 @@ from itertools import pairwise
 from typing import Any, Generic, TypeVar, cast
 
 from quorate.errors import BadRequest
+from quorate.interruptions import TIMER_SIGNALS, watching_for_interruptions
 
 T = TypeVar("T")
 
@@ -88,13 +89,14 @@ class Function(Generic[T]):
         if self._refusal:
             raise BadRequest(self._refusal)
         call = partial(self._function, *args, **kwargs)
-        result: object = call() if self._runs_on_loop else await self._call_in_thread(call)
-        if inspect.isawaitable(result):
-            self._runs_on_loop = True
-            if timeout_s is None:
-                return cast(T, await result)
-            async with asyncio.timeout(timeout_s):
-                return cast(T, await result)
+        with watching_for_interruptions(TIMER_SIGNALS):
+            result: object = call() if self._runs_on_loop else await self._call_in_thread(call)
+            if inspect.isawaitable(result):
+                self._runs_on_loop = True
+                if timeout_s is None:
+                    return cast(T, await result)
+                async with asyncio.timeout(timeout_s):
+                    return cast(T, await result)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             self._refusal = self._generator_message()
         elif self._takes_session:

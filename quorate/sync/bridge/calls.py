@@ -6,6 +6,7 @@ Invariants:
   is undone, so nothing is held that the thread does not know about.
 - CPython runs signal handlers only when a function starts, a loop repeats or a C function returns. Between the end of a wait and the
   application's code, there is either no such point or a handler that undoes the result. Results are therefore wrapped on the loop.
+- An interruption of a function that the waiting thread runs for the loop ends the wait too. The loop never sees it, so it cannot retry.
 - An `async with` block is entered and left by the same task, because timeouts and cancellations belong to a task.
 - A thread cannot be cancelled. A cancellation of its task stays pending, and takes effect at the thread's next call in that task.
 """
@@ -22,11 +23,13 @@ from queue import Empty
 from typing import Any, Generic, TypeVar
 
 from quorate.errors import QuorateError, Unavailable
+from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_interruptions
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 
 T = TypeVar("T")
 Work = Callable[[], Awaitable[T]]
 MakeError = Callable[[], Exception]
+OnInterrupt = Callable[[BaseException], object] | None
 
 UNWIND_S = 2.0
 """How long a thread waits for cleanup after it was interrupted or its generator was closed. The cleanup itself has no such limit."""
@@ -56,7 +59,19 @@ def without_await(text: str) -> str:
 class Call(Generic[T]):
     """One coroutine that runs on the loop while a thread waits for it."""
 
-    __slots__ = ("_callback", "_error", "_is_abandoned", "_is_done", "_mailbox", "_result", "_task", "_undo", "_work", "runtime")
+    __slots__ = (
+        "_callback",
+        "_error",
+        "_is_abandoned",
+        "_is_done",
+        "_is_served",
+        "_mailbox",
+        "_result",
+        "_task",
+        "_undo",
+        "_work",
+        "runtime",
+    )
 
     def __init__(self, runtime: Runtime, work: Work[T], undo: Callable[[T], object] | None = None) -> None:
         self.runtime = runtime
@@ -67,15 +82,21 @@ class Call(Generic[T]):
         self._callback: _Callback[Any] | None = None
         """The function that the waiting thread has been asked to run."""
         self._is_abandoned = self._is_done = False
+        self._is_served = False
+        """True if a thread runs the functions that this call offers. A thread that only waits briefly for cleanup does not."""
         self._error: BaseException | None = None
         self._result: T
 
     # In the thread
 
-    def wait(self, start: Callable[["Call[T]", str], object], cancelled: MakeError = _cancelled) -> T:
-        """Calls `start` on the loop, with this call and a name for its task, and waits for the outcome."""
+    def wait(self, start: Callable[["Call[T]", str], object], cancelled: MakeError = _cancelled, on_interrupt: OnInterrupt = None) -> T:
+        """Calls `start` on the loop, with this call and a name for its task, and waits for the outcome.
+
+        If an exception ends the wait, `on_interrupt` is called with it on the loop, before the coroutine is cancelled.
+        """
         # Lock diagnostics identify a holder by its task's name, so all tasks of one thread have the same name.
         name = f"Thread-{threading.get_ident()}"
+        self._is_served = True
         try:
             self.runtime.loop.call_soon_threadsafe(start, self, name)
             timeout: float | None = SIGNAL_CHECK_S
@@ -87,9 +108,11 @@ class Call(Generic[T]):
                     continue
                 if callback is None:
                     break
-                callback.run(Exception)
-        except BaseException:
+                callback.run(is_in_caller=True)
+        except BaseException as interruption:
             if not self.runtime.is_inherited:
+                if on_interrupt is not None:
+                    self.runtime.loop.call_soon_threadsafe(on_interrupt, interruption)
                 self.runtime.loop.call_soon_threadsafe(self._abandon)
                 self.wait_briefly()
             raise
@@ -152,7 +175,8 @@ class Call(Generic[T]):
 
     def offer(self, callback: "_Callback[Any]") -> bool:
         """Asks the waiting thread to run a function. Returns False if the thread has stopped waiting or is running another function."""
-        if self._is_done or self._is_abandoned or (self._callback is not None and not self._callback.is_finished):
+        is_busy = self._callback is not None and not self._callback.is_finished
+        if not self._is_served or self._is_done or self._is_abandoned or is_busy:
             return False
         self._callback = callback
         self._mailbox.put(callback)
@@ -227,7 +251,14 @@ class Channel:
 
         return self.run_even_if_cancelled(unless_cancelled, cancelled=cancelled, undo=undo)
 
-    def run_even_if_cancelled(self, work: Work[T], *, cancelled: MakeError = _cancelled, undo: Callable[[T], object] | None = None) -> T:
+    def run_even_if_cancelled(
+        self,
+        work: Work[T],
+        *,
+        cancelled: MakeError = _cancelled,
+        undo: Callable[[T], object] | None = None,
+        on_interrupt: OnInterrupt = None,
+    ) -> T:
         self.runtime.prepare_call()
         from_thread, from_task = copy_context(), []
 
@@ -243,7 +274,7 @@ class Channel:
                 from_task.extend(_differences(copy_context(), before))
 
         try:
-            return Call(self.runtime, with_context, undo).wait(self.receive, cancelled)
+            return Call(self.runtime, with_context, undo).wait(self.receive, cancelled, on_interrupt)
         finally:
             for variable, value in from_task:
                 variable.set(value)
@@ -341,14 +372,14 @@ class Block:
         if self in self._channel.blocks:
             clean_up(self._channel.runtime, partial(self.leave, asyncio.CancelledError()), self._channel)
 
-    def exit(self, error: BaseException | None) -> bool:
+    def exit(self, error: BaseException | None, on_interrupt: OnInterrupt = None) -> bool:
         """Leaves the block with the exception that its body raised, if any. Returns True if that exception is to be suppressed."""
         runtime, leave = self._channel.runtime, partial(self.leave, error)
         if isinstance(error, GeneratorExit) or runtime.is_inherited or sys.is_finalizing():
             clean_up(runtime, leave, self._channel)
             return False
         try:
-            return self._channel.run_even_if_cancelled(leave, cancelled=self._cancelled)
+            return self._channel.run_even_if_cancelled(leave, cancelled=self._cancelled, on_interrupt=on_interrupt)
         except BaseException as raised:
             self.abandon()
             if isinstance(raised.__cause__, asyncio.CancelledError) and error is not None:
@@ -391,12 +422,15 @@ class _Callback(Generic[T]):
         self._function = function
         self._context = copy_context()
 
-    def run(self, caught: type[BaseException]) -> None:
-        """Runs the function in the calling thread. An exception that is not an instance of `caught` propagates in this thread."""
+    def run(self, *, is_in_caller: bool) -> None:
+        """Runs the function in the calling thread. In the thread that is waiting for the task, an interruption propagates."""
         error = None
         try:
-            self.result = self._context.run(self._call)
-        except caught as raised:
+            with watching_for_interruptions(STOP_SIGNALS):
+                self.result = self._context.run(self._call)
+        except BaseException as raised:
+            if is_in_caller and (not isinstance(raised, Exception) or is_interruption(raised)):
+                raise
             error = raised
         if not self.channel.runtime.is_inherited:
             self.channel.runtime.loop.call_soon_threadsafe(self.finish, error)
@@ -428,7 +462,7 @@ async def call_in_thread(function: Callable[[], T], *, in_worker: bool = False, 
     cancelling_before = task.cancelling()
     if in_worker or caller is None or not caller.offer(callback):
         callback.contexts = worker_contexts
-        callback.channel.runtime.threads.start_worker(partial(callback.run, BaseException))
+        callback.channel.runtime.threads.start_worker(partial(callback.run, is_in_caller=False))
     await callback.channel.serve(lambda: callback.is_finished, on_cancel)
     if task.cancelling() > cancelling_before:
         raise asyncio.CancelledError from callback.error

@@ -101,9 +101,12 @@ class _TransactionBlock(Handle[C], Generic[C]):
         return cast(Self, _entered.setdefault(id(context), cast("Transaction", self)))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._block.exit(error)
-        if current.get() is self._object:  # The cleanup of a closed generator does not change the thread's context variables.
-            current.set(self._object._outer)
+        try:
+            self._block.exit(error, on_interrupt=self._object.fail)  # An interrupted commit rolls back unless it has been decided.
+        finally:
+            # The thread's context variables do not change if its generator was closed, or if it stopped waiting for the end of the block.
+            if current.get() is self._object:
+                current.set(self._object._outer)
         if self._block.is_inherited and error is None:
             raise self._inherited_error()
 
@@ -118,8 +121,9 @@ class _TransactionBlock(Handle[C], Generic[C]):
 class Transaction(_TransactionBlock[transaction.Transaction]):
     """A global transaction that this process began. Create it with `Coordinator.begin`. See `quorate.transactions.Transaction`.
 
-    The transaction commits at the end of the `with` block. An exception in the block, including `KeyboardInterrupt`, rolls the transaction
-    back and then propagates. After the timeout, the block's next statement or call raises `RolledBack`, and so does the end of the block.
+    The transaction commits at the end of the `with` block. An exception in the block, including `KeyboardInterrupt` and the time limit of a
+    task queue, rolls the transaction back and then propagates. After the timeout, the block's next statement or call raises `RolledBack`,
+    and so does the end of the block.
 
     Raises:
         RolledBack: If the transaction timed out, an operation in it failed, or a participant voted no.

@@ -1,0 +1,95 @@
+"""Tells the exceptions that interrupt an application's function, such as Celery's soft time limit, from the function's own failures.
+
+Quorate retries a function that has failed. An interruption is meant for the function's caller instead, and is raised only once, so a retry
+would lose it. Exceptions that do not derive from `Exception`, such as KeyboardInterrupt and `gevent.Timeout`, are never caught in the first
+place.
+
+Invariant: signal handlers are wrapped only while a function is being watched, and a wrapper changes nothing about what its handler does.
+"""
+
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from types import FrameType
+
+TIME_LIMITS = (("billiard.exceptions", "SoftTimeLimitExceeded"), ("rq.timeouts", "BaseTimeoutException"))
+"""The modules and names of the time limits of Celery and RQ. They are recognized by class, because RQ can raise its limit without a signal.
+"""
+CAUSE_COUNT_MAX = 32
+"""How far a chain of exceptions is searched for an interruption. Libraries wrap an error a few times, but a chain can also be a cycle."""
+_MARK = "_quorate_is_interruption"
+
+
+def _signals(*names: str) -> tuple[int, ...]:
+    return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
+
+
+TIMER_SIGNALS = _signals("SIGALRM", "SIGVTALRM", "SIGPROF", "SIGXCPU")
+STOP_SIGNALS = TIMER_SIGNALS + _signals("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGBREAK")
+"""The signals with which programs limit or stop their work. An event loop has its own use for those that are not timers."""
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Returns True if a time limit or a signal handler caused the error of a function that ran under `watching_for_interruptions`."""
+    return _MARK in vars(error) or any(isinstance(error, getattr(sys.modules.get(module), name, ())) for module, name in TIME_LIMITS)
+
+
+@contextmanager
+def watching_for_interruptions(signals: Sequence[int]) -> Iterator[None]:
+    """Makes `is_interruption` recognize an exception of the `with` block that a handler of one of these signals has caused.
+
+    A library may have wrapped the handler's exception in one of its own, as HTTP clients do with TimeoutError.
+    """
+    handled_by_caller = sys.exception()
+    watched: list[_WatchedHandler] = []
+    try:
+        if threading.current_thread() is threading.main_thread():  # Python runs signal handlers in no other thread.
+            for number in signals:
+                if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
+                    watched.append(handler if isinstance(handler, _WatchedHandler) else _WatchedHandler(number, handler))
+                    watched[-1].acquire()
+        yield
+    except Exception as error:
+        cause: BaseException | None = error
+        for _ in range(CAUSE_COUNT_MAX):
+            if cause is None or cause is handled_by_caller:  # The caller may be cleaning up after an earlier interruption.
+                break
+            if is_interruption(cause):
+                vars(error)[_MARK] = True
+            cause = cause.__cause__ or cause.__context__
+        raise
+    finally:
+        for each in watched:
+            each.release()
+
+
+class _WatchedHandler:
+    """Stands in for a signal handler, and marks the exceptions that the handler raises. Overlapping blocks share one instance."""
+
+    def __init__(self, number: int, handler: Callable[[int, FrameType | None], object]) -> None:
+        self._number = number
+        self._handler = handler
+        self._block_count = 0
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        try:
+            self._handler(number, frame)
+        except Exception as error:
+            vars(error)[_MARK] = True
+            raise
+
+    def acquire(self) -> None:
+        self._block_count += 1
+        self._replace(self._handler, self)
+
+    def release(self) -> None:
+        self._block_count -= 1
+        if self._block_count <= 0:
+            self._replace(self, self._handler)
+
+    def _replace(self, old: object, new: Callable[[int, FrameType | None], object]) -> None:
+        if signal.getsignal(self._number) is old:  # The function may have installed another handler.
+            with suppress(ValueError):  # A subinterpreter, as in mod_wsgi, cannot set handlers and never runs them.
+                signal.signal(self._number, new)
