@@ -20,6 +20,7 @@ from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
+from quorate.interruptions import is_interruption
 from quorate.transactions.actions.functions import Function, as_function
 from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_value, unpack_value
@@ -293,6 +294,9 @@ class SagaStep(CompensableAction[P, T]):
                 with _with_branch_key(branch):
                     return await self._function(*args, **kwargs)
             except Exception as error:
+                if is_interruption(error):
+                    transaction.fail(error)
+                    raise
                 if isinstance(error, Refused) and attempt == 1:
                     transaction.mark_no_effect(branch.branch)
                     raise

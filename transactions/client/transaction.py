@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import TypeVar, cast
 
 from quorate.errors import BadRequest, QuorateError, Uncertain
+from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.transactions.client.context import (
     OpenBranch,
@@ -99,6 +100,8 @@ class Transaction(TransactionContext):
         self._holder: asyncio.Task[object] | None = None
         """The task that entered the transaction block, or None once the block has ended."""
         self._inner_response: PendingResponse | None = None
+        self._interruption: Exception | None = None
+        """A time limit that expired in a function while the block was ending. It is raised once the transaction has ended."""
         self._is_in_log = False
         """True once the transaction's first entry has been sent to the log, even if no response has arrived.
 
@@ -250,9 +253,19 @@ class Transaction(TransactionContext):
         except asyncio.CancelledError as cancellation:
             cancellation.add_note(self._note)
             raise
+        except QuorateError:
+            if self._interruption is None:
+                raise
         finally:
             if error is not None:
                 error.add_note(self._note)
+        if self._interruption is not None:
+            self._interruption.add_note(self._note)
+            raise self._interruption
+
+    def _keep_if_interruption(self, error: Exception) -> None:
+        if is_interruption(error):
+            self._interruption = error
 
     @property
     def _note(self) -> str:
@@ -364,7 +377,10 @@ class Transaction(TransactionContext):
                     await self.prepare()
             else:
                 await self.prepare()
+            if self.failure is not None:  # The thread that holds the block was interrupted in the meantime.
+                raise RolledBack(f"it was interrupted: {error_text(self.failure)}")
         except Exception as error:
+            self._keep_if_interruption(error)
             is_late = isinstance(error, TimeoutError) or (
                 not needs_timer and self.until - asyncio.get_running_loop().time() < CLOCK_RESOLUTION_S
             )
@@ -490,6 +506,7 @@ class Transaction(TransactionContext):
         try:
             state, note = await self.participants.finish(self.log.id, self.gid, branch, commit=commit)
         except Exception as error:
+            self._keep_if_interruption(error)
             application_logger().warning(
                 "could not finish a branch; it will be retried", gid=self.gid, branch=branch.id, commit=commit, reason=str(error)
             )

@@ -1,0 +1,154 @@
+"""A time limit or a signal handler interrupts a transaction: the caller sees the exception, and an undecided transaction rolls back."""
+
+import asyncio
+import signal
+import threading
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded
+
+from quorate import transactions
+from quorate.sync.bridge.calls import Channel
+from quorate.sync.transactions import Coordinator, Outcome
+from quorate.transactions.client.context import TransactionContext
+from tests.support.waiting import until, wait_until
+
+
+def expire() -> None:
+    signal.raise_signal(signal.SIGVTALRM)  # pytest-timeout uses SIGALRM.
+
+
+@pytest.fixture(autouse=True)
+def limit() -> Iterator[None]:
+    def on_signal(*_: object) -> None:
+        raise TimeoutError("the limit")
+
+    previous = signal.signal(signal.SIGVTALRM, on_signal)
+    yield
+    assert on_signal is signal.signal(signal.SIGVTALRM, previous)
+
+
+def expire_in_a_library() -> None:
+    try:
+        expire()
+    except OSError as error:
+        raise ConnectionError(error) from None
+
+
+def expire_without_a_signal() -> None:
+    raise SoftTimeLimitExceeded("the limit")
+
+
+def test_an_interrupted_step_is_not_retried_but_a_failure_during_the_cleanup_is(coordinator: Coordinator) -> None:
+    calls, ways = [], [expire, expire_in_a_library, expire_without_a_signal]
+
+    @coordinator.action
+    def charge(index: int) -> None:
+        calls.append("charge")
+        ways[index]()
+
+    @coordinator.action
+    def report() -> None:
+        calls.append("report")
+        if calls.count("report") == 1:
+            raise TimeoutError
+
+    charge.cancel(lambda index: calls.append("refund"))
+    for index in range(len(ways)):
+        with pytest.raises(Exception, match="the limit"), coordinator.begin() as tx:
+            charge(index)
+        assert Outcome.ROLLED_BACK == tx.outcome
+    try:
+        expire()
+    except TimeoutError:
+        with coordinator.begin():
+            report()
+
+    assert ["charge", "refund"] * 3 + ["report"] * 2 == calls
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("phase", ["try", "confirm", "cancel"])
+def test_the_caller_sees_a_limit_that_expires_in_a_tcc_phase(coordinator: Coordinator, tmp_path: Path, phase: str) -> None:
+    finished = []
+
+    def run(name: str) -> None:
+        if name == phase and threading.current_thread() is threading.main_thread():
+            expire()
+        finished.append(name)
+
+    @coordinator.database("bank", f"sqlite:///{tmp_path}/bank.db", mode="local").action
+    def reserve(session: object) -> None:
+        run("try")
+
+    reserve.confirm(lambda session: run("confirm"))
+    reserve.cancel(lambda session: run("cancel"))
+    with pytest.raises(TimeoutError, match="the limit"), coordinator.begin():
+        reserve()
+        if phase == "cancel":
+            raise LookupError
+
+    wait_until(lambda: finished == ([] if phase == "try" else ["try", phase]), "a worker finishes the branch")
+
+
+def test_a_limit_that_expires_before_the_decision_rolls_back(coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls, prepare = [], TransactionContext.prepare
+
+    async def prepare_slowly(context: TransactionContext) -> None:
+        await prepare(context)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGVTALRM)
+        await until(lambda: context.failure is not None, "the thread is interrupted")
+
+    @coordinator.action
+    def charge() -> None: ...
+
+    charge.cancel(lambda: calls.append("refund"))
+    monkeypatch.setattr(TransactionContext, "prepare", prepare_slowly)
+    with pytest.raises(TimeoutError, match="the limit"), coordinator.begin() as tx:
+        charge()
+
+    wait_until(lambda: tx.outcome is Outcome.ROLLED_BACK, "the transaction is rolled back")
+    assert ["refund"] == calls
+
+
+@pytest.mark.full
+def test_a_limit_that_expires_just_as_the_block_ends_does_not_lose_the_compensation(coordinator: Coordinator, monkeypatch) -> None:
+    calls = []
+
+    @coordinator.action
+    def charge() -> None: ...
+
+    charge.cancel(lambda: calls.append("refund"))
+    with pytest.raises(TimeoutError, match="the limit"), coordinator.begin():
+        charge()
+        monkeypatch.setattr(Channel, "run_even_if_cancelled", lambda *_, **__: (monkeypatch.undo(), expire()))
+
+    wait_until(lambda: calls == ["refund"], "the step is compensated")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("place", "outcome"), [("step", Outcome.ROLLED_BACK), ("confirm", Outcome.COMMITTED)])
+async def test_a_limit_that_expires_in_a_coroutine_reaches_the_caller(tmp_path: Path, place: str, outcome: Outcome) -> None:
+    coordinator, places = transactions.Coordinator(data=tmp_path), [place]
+
+    async def run(name: str) -> None:
+        await asyncio.sleep(0)
+        if name in places:
+            places.clear()
+            expire()
+
+    @coordinator.action
+    async def charge() -> None:
+        await run("step")
+
+    charge.confirm(partial(run, "confirm"))
+    charge.cancel(lambda: None)
+    async with coordinator:
+        with pytest.raises(TimeoutError, match="the limit"):
+            async with coordinator.begin() as tx:
+                await charge()
+
+    assert outcome == tx.outcome
