@@ -7,9 +7,9 @@ cannot overtake it.
 import asyncio
 import dis
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import pairwise
@@ -17,6 +17,8 @@ from typing import Any, Generic, TypeVar, cast
 
 from quorate.errors import BadRequest
 from quorate.interruptions import TIMER_SIGNALS, watching_for_interruptions
+from quorate.transactions.client.context import current
+from quorate.transactions.client.responses import is_ending
 
 T = TypeVar("T")
 
@@ -144,6 +146,17 @@ class Function(Generic[T]):
 def as_function(function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> Function[T]:
     """Wraps a callable in a `Function`, unless it already is one. The synchronous API supplies its own subclass."""
     return function if isinstance(function, Function) else Function(function, role=role, takes_session=takes_session)
+
+
+@contextmanager
+def outside_transaction() -> Iterator[None]:
+    """Hides the current transaction, so that a confirm or cancel handler behaves the same at the end of the block as in a worker."""
+    transaction_token, ending_token = current.set(None), is_ending.set(False)
+    try:
+        yield
+    finally:
+        current.reset(transaction_token)
+        is_ending.reset(ending_token)
 
 
 def name_of(function: Callable[..., object]) -> str:

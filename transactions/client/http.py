@@ -6,9 +6,10 @@ from inspect import CO_COROUTINE
 from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate.errors import BadRequest, QuorateError
-from quorate.transactions.client.context import current
+from quorate.transactions.client.context import TransactionContext, current
 from quorate.transactions.client.joining import JoinedTransaction, invite, invite_from_thread, record_vote
 from quorate.transactions.client.responses import PendingResponse, ending
+from quorate.transactions.errors import Outcome
 from quorate.transactions.header import HEADER
 
 if TYPE_CHECKING:
@@ -140,9 +141,19 @@ def aiohttp_server(coordinator: CanJoin) -> Middleware:
     return join
 
 
+def transaction_to_propagate() -> TransactionContext | None:
+    """Returns the transaction that an outgoing request belongs to, or None.
+
+    A task can outlive the block in which it was created. After a commit, its requests are ordinary ones. After any other end, they still
+    belong to the transaction and raise Closed, because their effects would survive the rollback.
+    """
+    transaction = current.get()
+    return None if transaction is None or transaction.outcome is Outcome.COMMITTED else transaction
+
+
 async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType") -> "ClientResponse":
     """Propagates the current transaction to the called service, as a middleware of an aiohttp `ClientSession`."""
-    transaction = current.get()
+    transaction = transaction_to_propagate()
     if transaction is None:
         return await handler(request)
     request.headers[HEADER] = await invite(transaction)
@@ -156,9 +167,9 @@ async def aiohttp_client(request: "ClientRequest", handler: "ClientHandlerType")
 
 
 def read_vote(response: "httpx.Response") -> None:
-    """Records the vote in an httpx response, if there is a current transaction."""
+    """Records the vote in an httpx response, if its request belonged to the current transaction."""
     transaction = current.get()
-    if transaction is not None:
+    if transaction is not None and HEADER in response.request.headers:
         service = f"{response.url.scheme}://{response.url.netloc.decode()}"
         record_vote(transaction, response.headers.get(HEADER), service, response.status_code)
 
@@ -171,12 +182,12 @@ def _is_called_by_synchronous_client() -> bool:
 
 def _on_request(request: "httpx.Request") -> Any:
     async def add_header() -> None:
-        if (transaction := current.get()) is not None:
+        if (transaction := transaction_to_propagate()) is not None:
             request.headers[HEADER] = await invite(transaction)
 
     if not _is_called_by_synchronous_client():
         return add_header()
-    if (transaction := current.get()) is not None:
+    if (transaction := transaction_to_propagate()) is not None:
         request.headers[HEADER] = invite_from_thread(transaction)
     return None
 

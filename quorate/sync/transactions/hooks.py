@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction
-from quorate.transactions.client.context import TransactionContext, current
-from quorate.transactions.client.http import read_vote
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.http import read_vote, transaction_to_propagate
 from quorate.transactions.client.joining import invite, invite_from_thread
 from quorate.transactions.header import HEADER
 
@@ -23,7 +23,7 @@ def header_for(transaction: TransactionContext) -> str:
 
 
 def _add_header(request: "httpx.Request") -> None:
-    if (transaction := current.get()) is not None:
+    if (transaction := transaction_to_propagate()) is not None:
         request.headers[HEADER] = header_for(transaction)
 
 
