@@ -21,7 +21,7 @@ from typing import Generic, ParamSpec, TypeVar
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.interruptions import is_interruption
-from quorate.transactions.actions.functions import Function, as_function
+from quorate.transactions.actions.functions import Function, as_function, outside_transaction
 from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_value, unpack_value
 from quorate.transactions.client.context import TransactionContext
@@ -195,7 +195,8 @@ class CompensableAction(Action[P, T], BranchFinisher):
         if handler in self._result_takers:
             kwargs.setdefault(RESULT, unpack_value(branch.details) if branch.details else None)
         try:
-            return await self._finish(id, handler, args, kwargs, commit=commit)
+            with outside_transaction():
+                return await self._finish(id, handler, args, kwargs, commit=commit)
         except TimeoutError as error:
             if not isinstance(error.__cause__, asyncio.CancelledError):
                 raise

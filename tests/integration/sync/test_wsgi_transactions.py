@@ -146,6 +146,29 @@ def test_a_service_without_the_middleware_fails_the_transaction_even_if_the_erro
         assert "none" == http.post(url).text
 
 
+@pytest.mark.full
+def test_a_compensation_can_use_the_client_of_the_steps_and_begin_a_transaction(shop, http, tmp_path):
+    coordinator, app, seen = Coordinator(data=tmp_path), shop.flask(), []
+    app.get("/")(lambda: request.headers.get(HEADER, "no header"))
+
+    @coordinator.action
+    def book() -> None: ...
+
+    @book.cancel
+    def give_back() -> None:
+        with coordinator.begin() as own:
+            coordinator.send("refunds", 1)
+        coordinator.send("refunds", 2)
+        seen.extend([own.outcome.value, http.get(url).text])
+
+    with url_of(app) as url, coordinator:
+        with pytest.raises(LookupError), coordinator.begin():
+            book()
+            raise LookupError
+
+        assert ["committed", "no header"] == seen
+
+
 def test_a_call_after_the_timeout_is_not_sent(shop, http, url):
     with pytest.raises(RolledBack, match="timed out"), shop.caller.begin(timeout=0.01) as transaction:
         wait_until(lambda: transaction._block._channel.is_cancelled)

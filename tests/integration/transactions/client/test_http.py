@@ -4,6 +4,7 @@ the services run in this process, on ports of loopback."""
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextvars import copy_context
 from pathlib import Path
 
 import httpx
@@ -17,7 +18,8 @@ from starlette.routing import Route
 
 from quorate.cluster.embedded import embedded
 from quorate.errors import QuorateError
-from quorate.transactions import Coordinator, NotJoined, Outcome, RolledBack, TransactionMiddleware
+from quorate.transactions import Closed, Coordinator, NotJoined, Outcome, RolledBack, TransactionMiddleware
+from quorate.transactions.client.context import current
 from quorate.transactions.client.joining import record_vote, request_header
 from quorate.transactions.header import HEADER
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
@@ -170,6 +172,45 @@ async def test_a_request_that_is_left_by_closing_its_generator_leaves_nothing_op
 async def test_outside_of_a_transaction_requests_are_left_alone(world: World) -> None:
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=dict(world.shop_tx.httpx)) as client:
         assert "no header" == (await client.get("http://echo/")).text
+
+
+@pytest.mark.parametrize("commit", [True, False])
+async def test_a_handler_runs_outside_the_transaction_that_it_finishes(tmp_path: Path, commit: bool) -> None:
+    tx, seen = Coordinator(data=tmp_path), []
+
+    @tx.action
+    async def book() -> None: ...
+
+    @book.confirm
+    @book.cancel
+    async def finish() -> None:
+        seen.extend([current.get(), (await client.get("http://echo/")).text])
+        async with tx.begin() as own:
+            pass
+        seen.append(own.outcome)
+
+    async with tx, httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=tx.httpx) as client:
+        with suppress(LookupError):
+            async with tx.begin():
+                await book()
+                if not commit:
+                    raise LookupError
+
+        assert [None, "no header", Outcome.COMMITTED] == seen
+
+
+async def test_a_task_that_outlives_the_block_can_call_services_only_after_a_commit(world: World) -> None:
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=world.shop_tx.httpx) as client:
+        async with world.shop_tx.begin():
+            after_commit = copy_context()
+        with suppress(LookupError):
+            async with world.shop_tx.begin():
+                after_rollback = copy_context()
+                raise LookupError
+
+        assert "no header" == (await asyncio.create_task(client.get("http://echo/"), context=after_commit)).text
+        with pytest.raises(Closed):
+            await asyncio.create_task(client.get("http://echo/"), context=after_rollback)
 
 
 async def _echo(scope: dict[str, object], receive: object, send: Callable[[dict[str, object]], Awaitable[None]]) -> None:
