@@ -37,8 +37,8 @@ class TransactionMiddleware:
     """ASGI middleware that joins the caller's transaction, and delays each response until the request's work is prepared or committed.
 
     A request with a `Quorate-Transaction` header joins that transaction, and its response carries the service's vote. A FastAPI dependency
-    can keep a transaction or session open in an `async with` block. In every request, the middleware ends such blocks before the response
-    starts. If such a block cannot commit, its error replaces the response.
+    or another middleware can keep a transaction or session open in an `async with` block. In every request, this middleware ends such
+    blocks before the response starts. If such a block cannot commit, its error replaces the response.
 
     Args:
         app: The ASGI application to wrap.
@@ -59,6 +59,7 @@ class TransactionMiddleware:
             raise BadRequest(f"coordinator must be asynchronous, got {coordinator!r}; import Coordinator from `quorate.transactions`")
         self._app = app
         self._coordinator = coordinator
+        PendingResponse.is_in_use = True
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -94,6 +95,7 @@ class TransactionMiddleware:
             await send(message)
 
         with PendingResponse() as response:
+            response.adopt_outer_blocks(scope)
             try:
                 await self._app(scope, receive, send_when_decided)
             except Exception:

@@ -13,7 +13,7 @@ from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 
 from quorate.transactions.client.context import current
-from quorate.transactions.client.responses import PendingResponse, is_ending, is_held_across_response, pending_response
+from quorate.transactions.client.responses import OpenBlock, is_ending
 from quorate.transactions.errors import Closed
 
 S = TypeVar("S", bound=AsyncSession)
@@ -27,56 +27,45 @@ TOO_LATE = (
 class RequestSession(Generic[S]):
     """Wraps a session's context manager so that the session can be ended when the HTTP response starts.
 
-    Outside a request, or if the handler itself opened the session, the wrapper simply delegates to the wrapped context manager.
+    If the block ends before any response starts, the wrapper simply delegates to the wrapped context manager.
     """
 
     def __init__(self, block: AbstractAsyncContextManager[S]) -> None:
         self._block = block
-        self._responses: list[PendingResponse] = []
-        """The pending HTTP responses that this session is registered with. The session ends when the first of these responses starts."""
-        self._is_ended = False
         self._last_call: greenlet | None = None
         """The greenlet of the latest call on the session. SQLAlchemy runs each awaited call in a new greenlet, which is dead once the call
         has returned.
         """
 
     async def __aenter__(self) -> S:
-        session = await self._block.__aenter__()
+        self._session = await self._block.__aenter__()
         transaction = current.get()
         assert transaction is not None, "a session block can be entered only inside a transaction"
-        responses = [each for each in (pending_response(), transaction.inner_response()) if each is not None and not each.has_started]
-        if responses and is_held_across_response():
-            self._responses = responses
-            for response in responses:
-                response.blocks.append(self._end)
-            event.listen(session.sync_session, "do_orm_execute", self._on_use)
-            event.listen(session.sync_session, "before_flush", self._on_use)
-            if isinstance(session.bind, AsyncConnection):
-                event.listen(session.bind.sync_connection, "before_cursor_execute", self._on_use)
-        return session
+        self._open = OpenBlock(self._end, transaction.inner_response())
+        if self._open.holder.is_across_response:
+            self._watch()
+        return self._session
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> bool | None:
-        if self._is_ended:
-            return None
-        self._unregister()
-        return await self._block.__aexit__(kind, error, trace)
+        return None if self._open.take() is None else await self._block.__aexit__(kind, error, trace)
+
+    def _watch(self) -> None:
+        event.listen(self._session.sync_session, "do_orm_execute", self._on_use)
+        event.listen(self._session.sync_session, "before_flush", self._on_use)
+        if isinstance(self._session.bind, AsyncConnection):
+            event.listen(self._session.bind.sync_connection, "before_cursor_execute", self._on_use)
 
     async def _end(self, error: BaseException | None) -> None:
-        self._is_ended = True
-        self._unregister()
+        if not self._open.holder.is_across_response:
+            self._watch()
         if error is None and self._last_call is not None and not self._last_call.dead:
             closed = Closed(TOO_LATE)
             await self._block.__aexit__(Closed, closed, None)
             raise closed
         await self._block.__aexit__(None if error is None else type(error), error, None)
 
-    def _unregister(self) -> None:
-        for response in self._responses:
-            if self._end in response.blocks:
-                response.blocks.remove(self._end)
-
     def _on_use(self, *_: object) -> None:
-        if not any(response.has_started for response in self._responses):
+        if not any(response.has_started for response in self._open.responses):
             self._last_call = getcurrent()
         elif not is_ending.get():
             raise Closed(TOO_LATE)

@@ -3,17 +3,23 @@
 FastAPI runs the exit code of a dependency with `yield` after the response has been sent, except in versions 0.106 to 0.117. A commit at
 that point would be too late to change the status code, and a vote would wait forever for the session.
 
-Invariant: under `TransactionMiddleware`, every such block that a dependency or a middleware holds has ended before the first byte of the
-response is sent.
+Invariant: under `TransactionMiddleware`, every block that can end only after the response has ended before the response's first byte.
+
+Such a block is one that the sending task is inside, because that task entered the block or was created in it. Only a response that is
+relayed from another task, as by Starlette's `BaseHTTPMiddleware`, needs more: see `_find_holder`.
 """
 
+import asyncio
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache
+from http import HTTPStatus
+from itertools import count
 from types import FrameType
+from typing import NamedTuple
 
 from quorate.logs import application_logger
 from quorate.transactions.errors import RolledBack
@@ -24,7 +30,6 @@ End = Callable[[BaseException | None], Awaitable[None]]
 is None, the block ends normally.
 """
 
-ASGI_ARGUMENTS = ("scope", "receive", "send")
 LATE_EXIT_STACKS = ("fastapi_inner_astack", "fastapi_astack")
 """The keys of the ASGI scope under which FastAPI stores the exit stack that it closes after the response."""
 EXIT_DEPTH_MAX = 16
@@ -33,10 +38,42 @@ nested context managers.
 """
 
 _pending: ContextVar["PendingResponse | None"] = ContextVar("quorate_response", default=None)
+_enclosing: ContextVar[tuple["OpenBlock", ...]] = ContextVar("quorate_blocks", default=())
+"""The blocks that the current task has entered or was created in. Some of them may have ended."""
+_block_numbers = count()
 is_ending: ContextVar[bool] = ContextVar("quorate_is_ending", default=False)
 """True while Quorate flushes, prepares and commits before a response. During that time, Quorate may still use the sessions, but the
 application may not.
 """
+
+
+class OpenBlock:
+    """The `async with` block of a transaction or session, which is ended either by its own exit or by the start of a response.
+
+    Create it when the block is entered. `inner` is the result of `TransactionContext.inner_response`, for a session.
+    """
+
+    def __init__(self, end: End, inner: "PendingResponse | None" = None) -> None:
+        self._end: End | None = end
+        self.number = next(_block_numbers)
+        self.loop = asyncio.get_running_loop()
+        self.responses = [each for each in (_pending.get(), inner) if each is not None and not each.has_started]
+        self.holder = _find_holder() if self.responses or PendingResponse.is_in_use else Holder(is_across_response=False)
+        if self.holder.is_across_response:
+            for response in self.responses:
+                response.held.add(self)
+        _enclosing.set((*(each for each in _enclosing.get() if each.is_open), self))
+
+    @property
+    def is_open(self) -> bool:
+        return self._end is not None
+
+    def take(self) -> End | None:
+        """Makes the caller responsible for ending the block. Returns None if another caller has already taken it."""
+        end, self._end = self._end, None
+        for response in self.responses:
+            response.held.discard(self)
+        return end
 
 
 class PendingResponse:
@@ -45,12 +82,24 @@ class PendingResponse:
     Entering this object in a `with` statement makes it the current response.
     """
 
+    is_in_use = False
+    """True once the process has created a `TransactionMiddleware`. Other processes do not pay for `_find_holder`."""
+
     def __init__(self) -> None:
         self.has_started = False
-        self.blocks: list[End] = []
-        """The open `async with` blocks of transactions and sessions, outermost first. A block that exits normally removes itself from the
-        list.
+        self.held: set[OpenBlock] = set()
+        """The open blocks of dependencies and middleware, which must end even if another task sends the response."""
+
+    def adopt_outer_blocks(self, scope: Mapping[str, object]) -> None:
+        """Takes charge of the blocks that middleware outside `TransactionMiddleware` holds around this request.
+
+        Other enclosing blocks belong to a caller in the same process, such as a test, and must stay open.
         """
+        for block in _enclosing.get():
+            # Middleware may pass on a copy of the scope, but the copy shares the list of headers.
+            if not block.responses and block.holder.headers is scope.get("headers", ()):
+                block.responses.append(self)
+                self.held.add(block)
 
     def __enter__(self) -> "PendingResponse":
         self._outer = _pending.get()
@@ -65,12 +114,14 @@ class PendingResponse:
     async def start(self, status: int) -> None:
         """Ends the open transactions and sessions, innermost first. If one of them cannot commit, its error is raised.
 
-        An HTTP response with a 5xx status rolls them all back, because a timeout middleware might have produced that status while the
-        handler was still working.
+        The status 408 or 5xx rolls them all back, because a timeout middleware might have produced it while the handler was still working.
         """
         self.has_started = True
-        if self.blocks:
-            await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if status >= 500 else None))
+        loop = asyncio.get_running_loop()  # A thread's blocks belong to the loop of the synchronous API.
+        self.held.update(block for block in _enclosing.get() if self in block.responses and block.loop is loop and block.is_open)
+        if self.held:
+            has_failed = status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.REQUEST_TIMEOUT
+            await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if has_failed else None))
 
     async def end_blocks(self, reason: BaseException | None) -> None:
         """Ends the open transactions and sessions as if the exception `reason` had been raised in their `async with` blocks. If that causes
@@ -79,9 +130,10 @@ class PendingResponse:
         self.has_started = True
         error = reason
         with ending():
-            while self.blocks:
+            for block in sorted(self.held, key=lambda block: block.number, reverse=True):
                 try:
-                    await self.blocks.pop()(error)
+                    if (end := block.take()) is not None:
+                        await end(error)
                 except Exception as raised:
                     error = raised
         if error is not None and error is not reason:
@@ -98,32 +150,45 @@ def ending() -> Iterator[None]:
         is_ending.reset(token)
 
 
-def pending_response() -> PendingResponse | None:
-    """Returns the `PendingResponse` of the current request under `TransactionMiddleware`, or None if the response has already started."""
-    response = _pending.get()
-    return None if response is None or response.has_started else response
+class Holder(NamedTuple):
+    """What `_find_holder` knows about the code that enters a block."""
+
+    is_across_response: bool
+    """True for a dependency or a middleware, which keeps its block open while the response is sent."""
+    headers: object = None
+    """For a middleware, the headers in its ASGI scope, which identify the request."""
 
 
-def is_held_across_response() -> bool:
-    """Returns True if the `async with` block that is being entered might stay open until after the HTTP response.
+def _find_holder() -> Holder:
+    """Classifies the code that is entering a block, for the case that the block does not enclose the sending of the response.
 
-    Only the call stack reveals this. A dependency's block is entered by the request's own task, through an asynchronous generator or an
-    exit stack. A middleware's block is entered directly by an ASGI callable. A block in a handler, in a task that the handler has started,
-    or in the body of a streaming response must not be ended early, because only part of its work would be committed.
+    Behind `BaseHTTPMiddleware`, the tasks look the same for a dependency that waits for the response, for a streaming body that has just
+    begun, and for a task that the handler has started. The last two must not be ended early, because only part of their work would be
+    committed. Only the call stack tells them apart. Its nearest ASGI call is recognized by the values of its arguments.
     """
-    is_direct, is_suspendable = True, False
+    is_suspendable = False
     for frame in _callers():
         module, code = frame.f_globals.get("__name__", ""), frame.f_code
         if module == "starlette.responses":
-            return False
+            break
         if module == "contextlib":
             is_suspendable |= code.co_name == "enter_async_context"
-        elif code.co_argcount >= 3 and code.co_varnames[code.co_argcount - 3 : code.co_argcount] == ASGI_ARGUMENTS:
-            return is_direct or is_suspendable
-        elif not module.startswith("quorate."):
-            is_direct = False
+        elif code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR) and not module.startswith("quorate."):
             is_suspendable |= bool(code.co_flags & inspect.CO_ASYNC_GENERATOR)
-    return False
+            if (scope := _asgi_scope(frame)) is not None:
+                is_framework = module.startswith(("starlette.", "fastapi."))
+                return Holder(is_suspendable) if is_framework else Holder(is_across_response=True, headers=scope["headers"])
+    return Holder(is_across_response=False)
+
+
+def _asgi_scope(frame: FrameType) -> Mapping[str, object] | None:
+    """Returns the HTTP scope among the arguments of a call, provided that another argument could be its `send` function."""
+    names, variadic, _, values = inspect.getargvalues(frame)
+    arguments = [values.get(name) for name in names]
+    if variadic is not None and type(rest := values.get(variadic)) is tuple:
+        arguments += rest
+    scopes = (each for each in arguments if type(each) is dict and "headers" in each and each.get("type") == "http")
+    return next(scopes, None) if any(map(callable, arguments)) else None
 
 
 def warn_if_response_was_sent() -> None:

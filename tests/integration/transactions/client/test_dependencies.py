@@ -75,11 +75,12 @@ async def test_a_transaction_that_commits_after_the_response_is_reported(shop: W
 
 @pytest.mark.full
 @pytest.mark.parametrize("mode", ["at"])
-async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop) -> None:
+@pytest.mark.parametrize("is_outermost", [False, True])
+async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop, is_outermost: bool) -> None:
     def transactional(app):
-        async def call(scope, receive, send) -> None:
+        async def call(scope, recv, send) -> None:
             async with shop.tx.begin(timeout=TIMEOUT_S), shop.database.session() as scope["db"]:
-                await app(scope, receive, send)
+                await app(scope, recv, send)
 
         return call
 
@@ -90,7 +91,7 @@ async def test_a_starlette_middleware_may_hold_the_transaction(shop: WebShop) ->
 
     passing_on = Middleware(BaseHTTPMiddleware, dispatch=lambda request, call_next: call_next(request))
     middleware = [Middleware(TransactionMiddleware, coordinator=shop.tx), passing_on, Middleware(transactional)]
-    async with shop.in_process(Starlette(routes=[Route("/", order)], middleware=middleware)):
+    async with shop.in_process(Starlette(routes=[Route("/", order)], middleware=middleware[::-1] if is_outermost else middleware)):
         assert (500, []) == ((await shop.client.get("/?code=1")).status_code, await shop.ids())
         assert (200, [0, 1]) == ((await shop.client.get("/?code=2")).status_code, await shop.ids())
 

@@ -174,7 +174,7 @@ async def test_outside_of_a_transaction_requests_are_left_alone(world: World) ->
         assert "no header" == (await client.get("http://echo/")).text
 
 
-@pytest.mark.parametrize("commit", [True, False])
+@pytest.mark.parametrize("commit", [pytest.param(True, marks=pytest.mark.full), False])
 async def test_a_handler_runs_outside_the_transaction_that_it_finishes(tmp_path: Path, commit: bool) -> None:
     tx, seen = Coordinator(data=tmp_path), []
 
@@ -199,6 +199,7 @@ async def test_a_handler_runs_outside_the_transaction_that_it_finishes(tmp_path:
         assert [None, "no header", Outcome.COMMITTED] == seen
 
 
+@pytest.mark.full
 async def test_a_task_that_outlives_the_block_can_call_services_only_after_a_commit(world: World) -> None:
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=world.shop_tx.httpx) as client:
         async with world.shop_tx.begin():

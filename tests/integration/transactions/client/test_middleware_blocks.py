@@ -1,0 +1,91 @@
+"""A block that ASGI middleware holds ends before the response starts, however the middleware is written and wherever it runs."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from functools import partial
+from itertools import product
+from pathlib import Path
+
+import httpx
+import pytest
+from starlette.middleware.base import BaseHTTPMiddleware
+from starlette.responses import PlainTextResponse, StreamingResponse
+
+from quorate.transactions import Coordinator, Outcome, TransactionMiddleware
+
+
+@pytest.fixture
+async def tx(tmp_path: Path) -> AsyncIterator[Coordinator]:
+    async with Coordinator(data=tmp_path) as coordinator:
+        yield coordinator
+
+
+def browser(app) -> httpx.AsyncClient:
+    return httpx.AsyncClient(transport=httpx.ASGITransport(app, raise_app_exceptions=False), base_url="http://shop")
+
+
+def relayed(app):
+    return BaseHTTPMiddleware(app, dispatch=lambda request, call_next: call_next(request))
+
+
+def in_a_task(app):
+    return lambda *arguments: asyncio.create_task(app(*arguments))
+
+
+async def test_the_status_follows_the_outcome_of_the_transaction_of_any_middleware(tx: Coordinator) -> None:
+    begun = []
+
+    async def endpoint(scope, receive, send) -> None:
+        if scope["path"] == "/fail":
+            with suppress(LookupError):
+                async with tx.begin():
+                    raise LookupError
+        await StreamingResponse(iter(["done"]))(scope, receive, send)
+
+    async def atomically(work) -> None:
+        async with tx.begin() as transaction:
+            begun.append(transaction)
+            await work()
+
+    async def renamed(app, connection, recv, respond) -> None:
+        await atomically(lambda: app(connection, recv, respond))
+
+    async def variadic(app, *arguments) -> None:
+        await atomically(partial(app, dict(arguments[0]), *arguments[1:]))
+
+    guarded = partial(TransactionMiddleware, coordinator=tx)
+    stacks = {
+        "inside": lambda holding: guarded(holding(endpoint)),
+        "outside": lambda holding: holding(guarded(endpoint)),
+        "between tasks": lambda holding: guarded(in_a_task(holding(in_a_task(endpoint)))),
+        "behind a relay": lambda holding: guarded(relayed(in_a_task(holding(endpoint)))),
+        "before a relay": lambda holding: guarded(holding(relayed(endpoint))),
+    }
+    for (place, stack), middleware in product(stacks.items(), [renamed, variadic]):
+        async with browser(stack(partial(partial, middleware))) as client:
+            results = [((await client.get(path)).status_code, begun[-1].outcome) for path in ("/", "/fail")]
+
+        assert [(200, Outcome.COMMITTED), (500, Outcome.ROLLED_BACK)] == results, (place, middleware)
+
+
+@pytest.mark.full
+async def test_a_response_does_not_end_the_transaction_of_a_caller_in_the_same_task(tx: Coordinator) -> None:
+    async with browser(TransactionMiddleware(PlainTextResponse("done"), tx)) as client, tx.begin() as own:
+        await client.get("/")
+
+        assert Outcome.UNDECIDED == own.outcome
+
+
+@pytest.mark.full
+async def test_a_timeout_response_does_not_commit_the_unfinished_work_of_a_request(tx: Coordinator) -> None:
+    async def timing_out(scope, receive, send) -> None:
+        async with tx.begin() as transaction:
+            await PlainTextResponse("too slow", 408)(scope, receive, send)
+        outcomes.append(transaction.outcome)
+
+    outcomes = []
+    async with browser(TransactionMiddleware(timing_out, tx)) as client:
+        await client.get("/")
+
+    assert [Outcome.ROLLED_BACK] == outcomes
