@@ -25,13 +25,7 @@ from quorate.transactions.client.context import (
     local_mode_error,
 )
 from quorate.transactions.client.participants import Participants
-from quorate.transactions.client.responses import (
-    PendingResponse,
-    is_ending,
-    is_held_across_response,
-    pending_response,
-    warn_if_response_was_sent,
-)
+from quorate.transactions.client.responses import OpenBlock, PendingResponse, is_ending, warn_if_response_was_sent
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import DuplicateTransaction, InDoubt, Mixed, Outcome, RolledBack, RollingBack
 from quorate.transactions.log import CoordinatorLog, Opening, run_to_completion
@@ -93,10 +87,7 @@ class Transaction(TransactionContext):
         self._timer: asyncio.Timeout
         self._outer: TransactionContext | None = None
         """The transaction of the enclosing `async with` block, if there is one."""
-        self._response: PendingResponse | None = None
-        """The HTTP response that must not start until this transaction block has ended. It is set only if a dependency or a middleware
-        holds the block.
-        """
+        self._block: OpenBlock
         self._holder: asyncio.Task[object] | None = None
         """The task that entered the transaction block, or None once the block has ended."""
         self._inner_response: PendingResponse | None = None
@@ -134,9 +125,7 @@ class Transaction(TransactionContext):
         self._timer = asyncio.timeout_at(self.until)
         await self._timer.__aenter__()
         self._holder = asyncio.current_task()
-        if (response := pending_response()) is not None and is_held_across_response():
-            self._response = response
-            self._response.blocks.append(self._end_before_response)
+        self._block = OpenBlock(self._end_before_response)
         if is_nested:
             return cast(Transaction, outer)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
         current.set(self)
@@ -171,14 +160,11 @@ class Transaction(TransactionContext):
         if kind is GeneratorExit and not has_loop():
             return  # The event loop was closed without cancelling this task, so nothing can be awaited.
         try:
-            # The block was already ended when the response started.
-            if self._response is not None and self._end_before_response not in self._response.blocks:
+            if self._block.take() is None:  # The block was already ended when the response started.
                 if error is not None and self._status is not Status.NESTED and self._note not in getattr(error, "__notes__", ()):
                     error.add_note(self._note)
                 return
-            if self._response is not None:
-                self._response.blocks.remove(self._end_before_response)
-            elif error is None and self._status is not Status.NESTED:
+            if error is None and self._status is not Status.NESTED and not self._block.responses:
                 warn_if_response_was_sent()
             await self._leave(kind, error, trace)
         finally:
