@@ -105,10 +105,31 @@ def test_only_what_is_undecided_is_rolled_back(typed: Command, undecided: str, s
     assert "cannot be rolled back" in refused.err
 
 
+def test_a_transaction_is_found_by_its_label_and_by_its_action(typed: Command, world: World) -> None:
+    async def leave() -> str:
+        async with connect(world.cluster.endpoints) as client:
+            log = Administration(client)
+            gid = await log.begin_without_caller(lasts=60, label="order 7")
+            await log.register(gid, [Branch("book.1", Mode.ACTION, "", "book@travel+cancel")], timeout=5)
+            await log.decide(gid, commit=False, timeout=5)
+            return gid
+
+    gid = asyncio.run(leave())
+    listed, by_action = typed().out, json.loads(typed("find", "--action", "book", "--json").out)
+    typed("resolve", gid, "book.1", "rolled-back", "--reason", "cancelled by phone")
+
+    assert "order 7" in listed and "it needs the action book@travel with a cancel handler" in listed
+    assert [{"gid": gid, "outcome": "rolling back"}] == by_action
+    assert [{"gid": gid, "outcome": "rolled back"}] == json.loads(typed("find", "--label", "order 7", "--json").out)
+    assert (1, "no such transactions\n") == typed("find", "--action", "book")[:2]
+    assert "label: order 7" in typed("show", gid).out
+
+
 MISTAKES: list[tuple[list[str], int, str]] = [
     (["show", "abc"], 2, "32 hexadecimal digits"),
     (["show", UNKNOWN], 1, ""),
     (["rollback", UNKNOWN], 1, ""),
+    (["find"], 2, "pass either --label or --action"),
     (["retry"], 2, "pass either a transaction id or --database"),
     (["resolve", UNKNOWN, "bank", "maybe", "--reason", "x"], 2, "`committed` or `rolled-back`"),
     (["resolve", UNKNOWN, "bank", "committed", "--reason", "x"], 5, "nothing to resolve"),

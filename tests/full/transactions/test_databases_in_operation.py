@@ -28,6 +28,7 @@ from quorate.transactions.sql.database import SqlDatabase
 from tests.full.transactions.live_cluster import Node, World
 from tests.support.cli.command import Command
 from tests.support.databases import WITH_MYSQL, mariadb, mysql, mysql8, postgresql
+from tests.support.transactions.services import sql
 from tests.support.transactions.sql.account import Account, new_account
 
 __all__ = ["mariadb", "mysql", "mysql8", "postgresql"]
@@ -129,6 +130,15 @@ async def test_the_doctor_finds_a_branch_that_nobody_will_finish_and_ends_it_whe
     fit = [("settings", True), ("tables and rights", True)]
     assert [(1, [*fit, ("orphan", False)]), (0, [*fit, ("orphan", True)]), (0, [*fit, ("orphans", True)])] == [found, finished, healthy]
     assert 0 == await bank.read()
+
+
+async def test_the_doctor_commits_an_orphan_whose_transaction_has_committed_another_branch(bank: Bank, quorate: Command) -> None:
+    gid = await bank.leave(is_registered=False)
+    await sql(bank.account.url, f"INSERT INTO quorate_branches VALUES ('{gid}', 'shop', 1, 'prepare')")
+    code, found = await examined(quorate, bank, bank.account.url, "--finish-orphans")
+
+    assert (0, 5) == (code, await bank.read())
+    assert "another branch of its transaction has committed in bank" in found[-1]["detail"]
 
 
 async def test_the_worker_finishes_what_a_dead_process_has_left(bank: Bank, nodes: list[Node]) -> None:

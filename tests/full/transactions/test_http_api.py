@@ -186,3 +186,34 @@ async def test_browsers_get_a_page_and_programs_get_json(nodes: list[Node]) -> N
 
     assert [True] * 3 == [gid in [each["gid"] for each in answer.body["transactions"]] for answer in listed]
     assert gid in page and "its initiator to decide" in page
+
+
+async def test_a_request_about_an_unknown_id_reports_that_and_records_nothing(nodes: list[Node]) -> None:
+    path = "/transactions/9f1c2e7ab04d4c55a3e86f0d1b7c4e21"
+    answers = [await nodes[0].post(f"{path}/rollback"), await nodes[1].post(f"{path}/commit"), await nodes[2].get(path)]
+
+    assert [(404, "unknown"), (404, "unknown"), (200, "unknown")] == [(answer.status, answer.body["outcome"]) for answer in answers]
+
+
+async def test_a_rollback_is_reported_as_complete_only_after_the_cancel_call(world: World, nodes: list[Node]) -> None:
+    gid = await nodes[1].begin()
+    await nodes[1].post(f"/transactions/{gid}/branches", RESERVE | {"try": False})
+    requested, shown = await nodes[1].post(f"/transactions/{gid}/rollback"), await nodes[2].get(f"/transactions/{gid}")
+    async with WebService().listen(world.port):
+        finished = await nodes[1].finished(gid)
+
+    assert (200, "rolling back", "rolling back") == (requested.status, requested.body["outcome"], shown.body["outcome"])
+    assert "rolled back" == finished["outcome"]
+
+
+async def test_a_repeated_begin_with_an_idempotency_key_names_the_first_transaction(nodes: list[Node]) -> None:
+    body = {"idempotency_key": "checkout-1", "label": "order <7>"}
+    gid = (await nodes[0].post("/transactions", body)).body["gid"]
+    running, page = await nodes[1].post("/transactions", body), await nodes[2].page()
+    await nodes[0].post(f"/transactions/{gid}/commit")
+    committed = await nodes[2].post("/transactions", body)
+
+    assert [(409, gid, "undecided"), (409, gid, "committed")] == [
+        (answer.status, answer.body["gid"], answer.body["outcome"]) for answer in (running, committed)
+    ]
+    assert "order &lt;7&gt;" in page

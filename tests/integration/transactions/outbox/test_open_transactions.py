@@ -67,7 +67,7 @@ async def test_old_inbox_rows_are_removed_beside_an_open_consumer(server_shop: C
             await connection.execute(insert(INBOX), [{"consumer": "billing", "message_id": str(id), "seen_at": 1} for id in range(count)])
             await inbox.is_first_delivery(connection, "billing", "recent")
         async with server_shop.control() as connection:
-            assert 0 == await inbox.remove_old(connection, unix_ms() - RETENTION_MS * 1_000), "the database's clock alone deletes nothing"
+            assert 0 == await inbox.remove_old(connection, 0), "the database's clock alone deletes nothing"
             while await inbox.remove_old(connection, unix_ms()) == REMOVED_MAX:
                 pass
 
