@@ -31,7 +31,8 @@ OPTION = "quorate_transaction"
 The option holds a weak reference. A strong one would create a reference cycle, so that sessions and connections would be freed only by the
 garbage collector.
 """
-
+CONTROL_OPTION = "quorate_own_statements"
+"""The name of the execution option that marks a connection which runs only Quorate's own statements."""
 
 RESPONSE_TIMEOUT_S = 1.0
 """The timeout for statements that need no locks. If the database takes longer, the connection is closed, and the database rolls back its
@@ -314,6 +315,12 @@ def install(engine: AsyncEngine) -> None:
 def transaction_of(connection: Connection) -> OpenTransaction | None:
     found: ref[OpenTransaction] | None = connection.get_execution_options().get(OPTION)
     return found() if found is not None else None
+
+
+def is_quorate_connection(connection: Connection) -> bool:
+    """Returns True unless the application decides whether the connection's writes commit."""
+    options = connection.get_execution_options()
+    return OPTION in options or CONTROL_OPTION in options
 
 
 def _on_begin(connection: Connection) -> None:

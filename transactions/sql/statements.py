@@ -6,6 +6,7 @@ statement has run. Source: "Statements That Cause an Implicit Commit" in the MyS
 
 import re
 from collections.abc import Callable
+from typing import Any
 
 Routine = tuple[str | None, str]
 """The schema and the name of a stored procedure. A schema of None means the current database."""
@@ -41,13 +42,14 @@ _MYSQL_CALL = re.compile(r"\bCALL\s+(?:(`[^`]+`|[\w$]+)\s*\.\s*)?(`[^`]+`|[\w$]+
 
 _HARMLESS = re.compile(
     r"""[\s(]*(?:$ | (?:
-        SHOW | DESC | DESCRIBE | SET(?!\s+STATEMENT\b(?!.*?\bFOR\s+SELECT\b)) | RESET | USE | PRAGMA | LISTEN | UNLISTEN
+        SHOW | DESC | DESCRIBE | SET(?!\s+STATEMENT\b(?!.*?\bFOR\s+SELECT\b)) | RESET | USE | PRAGMA | LISTEN | UNLISTEN | NOTIFY
         | FETCH | MOVE | CLOSE
         | BEGIN(?!\s+NOT\b) | START | SAVEPOINT | RELEASE | COMMIT | END | ROLLBACK | LOCK | UNLOCK | EXPLAIN(?!.*\bANALY[SZ]E\b)
     )\b)""",
     _FLAGS,
 )
 _QUERY = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|DECLARE|EXPLAIN)\b", _FLAGS)
+_COUNTED = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b(?!.*;)", _FLAGS)
 _ROW_LOCK = re.compile(r"\bFOR\s+(?:NO\s+KEY\s+)?UPDATE\b", _FLAGS)
 _WRITE_IN_QUERY = re.compile(r"(?<![\w$.])(?:INTO\b(?!\s*@) | UPDATE\b.*\bSET\b | DELETE\s | CREATE\s)", _FLAGS)
 
@@ -59,6 +61,12 @@ def is_write(sql: str, *, is_mysql: bool) -> bool:
         not _HARMLESS.match(statement) and (not _QUERY.match(statement) or _WRITE_IN_QUERY.search(_ROW_LOCK.sub(" ", statement)))
         for statement in code.split(";")
     )
+
+
+def has_changed_nothing(sql: str, cursor: Any) -> bool:
+    """Returns True if the DBAPI cursor that has just run the write `sql` proves that no row was changed."""
+    # The row count omits the writes of a CTE. SQLite counts the rows of a RETURNING clause only once they have been fetched.
+    return cursor.rowcount == 0 and not cursor.description and _COUNTED.match(sql) is not None
 
 
 def is_ordinary(sql: str) -> bool:

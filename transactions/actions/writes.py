@@ -1,0 +1,176 @@
+"""Decides whether a write on an ordinary connection may run inside a global transaction. Django and SQLAlchemy share these rules.
+
+Invariants:
+
+- Such a write runs only if the application has allowed it, or if it belongs to a running saga step that has a compensation.
+- A refused write never reaches the database, and it fails the global transaction even if the application catches the error.
+- A step whose write may remain is compensated, even if the step raises `Refused`.
+"""
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import wraps
+from typing import Any, NamedTuple, TypeVar, cast, overload
+
+from quorate.errors import BadRequest, Refused
+from quorate.transactions.client.context import TransactionContext, current
+
+F = TypeVar("F", bound=Callable[..., object])
+
+
+class WriteOutsideAction(BadRequest):
+    """A statement tried to write through an ordinary session or connection inside a global transaction.
+
+    Such a write would survive a rollback. The statement was not run, and the global transaction will roll back.
+    """
+
+
+class StepWrites:
+    """The writes that one attempt of a saga step has made on ordinary connections."""
+
+    def __init__(self, name: str, *, has_cancel: bool) -> None:
+        self.name = name
+        self.has_cancel = has_cancel
+        self.is_running = True
+        self.writes: dict[object, Callable[[], bool]] = {}
+        """For each write or local transaction, a function that returns False if the database has rolled it back."""
+
+    @property
+    def may_remain(self) -> bool:
+        """True if a write has been committed or can still be committed."""
+        return any(remains() for remains in list(self.writes.values()))
+
+
+class _Scope(NamedTuple):
+    """What the running code may write. A scope applies to one transaction only."""
+
+    transaction: TransactionContext | None = None
+    allowed: tuple[object, ...] = ()
+    """Database names, Django aliases and Django connections. None stands for every database."""
+    step: StepWrites | None = None
+
+
+_NO_SCOPE = _Scope()
+_scope: ContextVar[_Scope] = ContextVar("quorate_write_scope", default=_NO_SCOPE)
+
+
+def _current_scope() -> _Scope:
+    scope, transaction = _scope.get(), current.get()
+    return scope if scope.transaction is transaction else _Scope(transaction)
+
+
+class WritePermission:
+    """The context manager and decorator that `allow_writes` returns."""
+
+    def __init__(self, target: object) -> None:
+        self._target = target
+        self._outer: list[_Scope] = []
+
+    def __enter__(self) -> None:
+        self._outer.append(_scope.get())
+        scope = _current_scope()
+        _scope.set(scope._replace(allowed=(*scope.allowed, self._target)))
+
+    def __exit__(self, *_: object) -> None:
+        # `reset` could unset the variable. The synchronous API copies only set variables to a thread's task, which would stay permitted.
+        _scope.set(self._outer.pop())
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.__exit__()
+
+    def __call__(self, function: F) -> F:
+        def call(*args: object, **kwargs: object) -> Any:
+            with WritePermission(self._target):
+                return function(*args, **kwargs)
+
+        async def call_and_await(*args: object, **kwargs: object) -> object:
+            with WritePermission(self._target):
+                return await cast(Any, function)(*args, **kwargs)
+
+        return cast(F, wraps(function)(call_and_await if inspect.iscoroutinefunction(function) else call))
+
+
+@overload
+def allow_writes(using: F) -> F: ...
+
+
+@overload
+def allow_writes(using: str | None = None) -> WritePermission: ...
+
+
+def allow_writes(using: str | Callable[..., object] | None = None) -> object:
+    """Allows writes inside the current global transaction that are not part of it. Use it as a context manager or as a decorator.
+
+    The writes commit as they would without Quorate, and **they remain if the global transaction is rolled back**. That suits an audit log
+    or a database cache. Tasks that are created in the block keep the permission. It does not extend to a transaction that begins inside
+    the block.
+
+    Args:
+        using: The name of a declared database, or the alias of a Django database. By default, all databases may be written.
+
+    Raises:
+        BadRequest: If `using` is neither a string nor a function.
+    """
+    if callable(using):  # Like Django's `transaction.atomic`, the decorator needs no parentheses.
+        return WritePermission(None)(using)
+    if not isinstance(using, str | None):
+        raise BadRequest(f"using must be the name or the alias of a database, got {using!r:.80}")
+    return WritePermission(using)
+
+
+@contextmanager
+def running_step(step: StepWrites) -> Iterator[None]:
+    """Attributes the writes in the `with` block to a saga step."""
+    outer, scope = _scope.get(), _current_scope()
+    _scope.set(scope._replace(step=step))
+    try:
+        yield
+    except Refused as error:
+        if step.may_remain and scope.transaction is not None:
+            reason = (
+                f"step {step.name} raised Refused ({error}) after it had written to a database, so it must be compensated. Roll the "
+                "write back first, or wrap it in `with allow_writes():` if it should remain"
+            )
+            error.add_note(reason)
+            scope.transaction.fail(Refused(reason))
+        raise
+    finally:
+        step.is_running = False
+        _scope.set(outer)
+
+
+def guarded_transaction() -> TransactionContext | None:
+    """Returns the current transaction if it can still be failed. Confirm and cancel handlers run later, so they are never guarded."""
+    transaction = current.get()
+    return transaction if transaction is not None and (not transaction.is_closed or transaction.is_preparing) else None
+
+
+def current_step() -> StepWrites | None:
+    """Returns the saga step to which the calling code belongs."""
+    return _current_scope().step
+
+
+def admit_write(transaction: TransactionContext, sql: str, name: str, *synonyms: object, remedy: str) -> StepWrites | None:
+    """Returns the saga step that must record the write, or None if the application has allowed it. Raises WriteOutsideAction otherwise.
+
+    `name` and `synonyms` are the values by which a permission can refer to the connection. `remedy` names the proper place for the write.
+    """
+    scope = _current_scope()
+    if any(target in scope.allowed for target in (None, name, *synonyms)):
+        return None
+    if scope.step is not None and scope.step.is_running:
+        if scope.step.has_cancel:
+            return scope.step
+        remedy = f"Declare a compensation with `@{scope.step.name}.cancel`"
+    refusal = WriteOutsideAction(
+        f"this write to database {name!r} is not part of transaction {transaction.gid}, so a rollback would not undo it: "
+        f"{' '.join(sql.split(maxsplit=3)[:3]):.80} ... {remedy}, move the write out of the transaction, or wrap it in "
+        "`with allow_writes():` if it should survive a rollback"
+    )
+    transaction.fail(refusal)
+    raise refusal
