@@ -17,7 +17,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
 from quorate.django.durability import exists_durably, flushing
 from quorate.django.engines import adopt, engine_for, is_in_memory
-from quorate.django.guard import allow_writes
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
 from quorate.django.statements import insert_unless_present
 from quorate.errors import Refused, Uncertain
@@ -25,6 +24,7 @@ from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.transactions.actions.actions import TccAction
 from quorate.transactions.actions.functions import name_of
+from quorate.transactions.actions.writes import WritePermission
 from quorate.transactions.client.context import current
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
@@ -147,7 +147,7 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
     barrier, result = _Barrier(connection), None
     progress: list[str] = []
     turn: AbstractContextManager[object] = _in_memory_lock if is_in_memory(phase.alias) else nullcontext()
-    with turn, allow_writes(phase.alias), flushing(connection):
+    with turn, WritePermission(connection), flushing(connection):  # Another thread's connection would be outside the atomic block.
         try:
             with transaction.atomic(phase.alias):
                 transaction.on_commit(lambda: progress.append("committed"), phase.alias)

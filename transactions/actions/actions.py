@@ -24,6 +24,7 @@ from quorate.interruptions import is_interruption
 from quorate.transactions.actions.functions import Function, as_function, outside_transaction
 from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_value, unpack_value
+from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.origins import origin_of
 from quorate.transactions.client.participants import BranchFinisher
@@ -291,18 +292,17 @@ class SagaStep(CompensableAction[P, T]):
         """Calls the function, and retries it while its outcome is unknown."""
         attempt = 1
         while True:
+            writes = StepWrites(self.name, has_cancel=self._cancel is not None)
             try:
-                with _with_branch_key(branch):
+                with _with_branch_key(branch), running_step(writes):
                     return await self._function(*args, **kwargs)
             except Exception as error:
-                if is_interruption(error):
-                    transaction.fail(error)
-                    raise
-                if isinstance(error, Refused) and attempt == 1:
+                if isinstance(error, Refused) and attempt == 1 and not writes.may_remain and not is_interruption(error):
                     transaction.mark_no_effect(branch.branch)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
-                if isinstance(error, Refused) or not self._retries.allows_retry(error, attempt):
+                is_final = isinstance(error, Refused | WriteOutsideAction) or is_interruption(error)
+                if is_final or not self._retries.allows_retry(error, attempt):
                     transaction.fail(error)
                     raise
             await asyncio.sleep(self._retries.delay_s(attempt))

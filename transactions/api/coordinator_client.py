@@ -172,10 +172,12 @@ class Coordinator:
         Raises:
             BadRequest: If an argument is invalid, the name is already declared, or the coordinator has already been entered.
         """
+        from quorate.transactions.api.write_guard import guard_engines
         from quorate.transactions.at.resource_manager import ATDatabase
 
         self._check_declaring(f"database {name!r}")
         self._participants.add_resource(ATDatabase(check_name(name, "database"), url, only_finishes=True))
+        guard_engines()
 
     def keys(self, group: str = DEFAULT_GROUP) -> "Keys":
         """Declares a key-value group of the coordinator's cluster as a participant in transactions.

@@ -11,6 +11,7 @@ from quorate._renamed import RenamedMembers, renamed_arguments
 from quorate.errors import BadRequest
 from quorate.transactions.actions.actions import TccAction, XaAction
 from quorate.transactions.actions.functions import name_of
+from quorate.transactions.api.write_guard import guard_engines
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.origins import origin_of
 from quorate.transactions.client.participants import Participants
@@ -81,6 +82,7 @@ class Database(RenamedMembers, Generic[S]):
             self._resource = SqlDatabase(name, database, mode=mode)
         self._resource.connections.sessions = sessions
         replace_inherited_connections(self.engine)
+        guard_engines()
         self._participants = participants
         self._current = current
         self._check_declaring = check_declaring

@@ -164,6 +164,11 @@ class TransactionContext(RenamedMembers, ABC):
 
     :meta private:
     """
+    is_preparing = False
+    """True while the block has ended but the application's code can still run, for example in a session's `before_commit` listener.
+
+    :meta private:
+    """
     lock_s: float | None = None
     """How long to wait for a global row lock, in seconds. None means that the database's own setting applies."""
 
@@ -497,10 +502,21 @@ class TransactionContext(RenamedMembers, ABC):
             for _, run in self._deferred:
                 await run()
         self._close()
-        for ended in list(self._interruptible.values()):
-            await ended.wait()
+        self.is_preparing = True
+        try:
+            await self._prepare_branches()
+        finally:
+            self.is_preparing = False
+        self._check_not_failed()
+
+    def _check_not_failed(self) -> None:
         if self.failure is not None:
             raise RolledBack(f"one of its operations failed: {error_text(self.failure)}") from self.failure
+
+    async def _prepare_branches(self) -> None:
+        for ended in list(self._interruptible.values()):
+            await ended.wait()
+        self._check_not_failed()
         if self._registering_early is not None:
             await self._registering_early
             self._registering_early = None  # The task's context refers to this transaction, which would create a reference cycle.

@@ -17,7 +17,8 @@ from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.logs import application_logger
 from quorate.transactions.resources import BranchId, check_name
 from quorate.transactions.sql.dialect import Failure, first_line
-from quorate.transactions.sql.open_transaction import OpenTransaction, discard, install
+from quorate.transactions.sql.location import Location, locate
+from quorate.transactions.sql.open_transaction import CONTROL_OPTION, OpenTransaction, discard, install
 from quorate.transactions.sql.sessions import Sessions, plain_session
 from quorate.transactions.sql.tables import Tables
 from quorate.transactions.sql.urls import make_engine, supported
@@ -58,6 +59,10 @@ class Connections:
         self.check_first: Callable[[AsyncConnection], Awaitable[None]] | None = None
         """A check that a connection must pass before any connection is used. It is removed once it has succeeded."""
         self.on_close: Callable[[], Awaitable[None]] | None = None
+        self.known_engines = [self.engine.sync_engine]
+        """The engines that lead to this database by declaration."""
+        self.location: Location | None = None
+        """Where the latest control connection led. It identifies the application's other engines for this database."""
         install(self.engine)
         self.dialect.install(self.engine)
 
@@ -122,9 +127,9 @@ class Connections:
         connection = await self.connect(timeout=CONNECT_TIMEOUT_S)
         try:
             async with asyncio.timeout(CONTROL_TIMEOUT_S):
-                await connection.execution_options(**self.dialect.control_options)
+                await connection.execution_options(**self.dialect.control_options, **{CONTROL_OPTION: True})
                 with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice and reconnect.
-                    await connection.exec_driver_sql("SELECT 1")
+                    self.location = await connection.run_sync(locate)
                 await connection.rollback()
                 yield connection
                 await connection.commit()
