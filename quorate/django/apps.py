@@ -14,6 +14,7 @@ from quorate.django.testing import release_test_database, reset_tables
 from quorate.django.threads import managing_connections
 from quorate.sync.bridge.calls import worker_contexts
 from quorate.sync.bridge.threads import worker_finalizers
+from quorate.transactions.api.write_guard import guard_engines
 
 
 class QuorateConfig(AppConfig):
@@ -26,6 +27,7 @@ class QuorateConfig(AppConfig):
         connection_created.connect(install_guard)
         for connection in connections.all(initialized_only=True):
             install_guard(connection)
+        guard_engines()
         connection_created.connect(release_test_database)
         post_migrate.connect(reset_tables, sender=self)
         if managing_connections not in worker_contexts:  # Tests that change INSTALLED_APPS call this method again.

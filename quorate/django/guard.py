@@ -1,60 +1,15 @@
-"""Refuses writes through Django's connections that a global transaction could not roll back.
+"""Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database."""
 
-Invariant: a refused write never reaches the database, and it fails the global transaction even if the application catches the error.
-"""
+from collections.abc import Callable, Mapping
+from typing import Any
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import _GeneratorContextManager, contextmanager
-from contextvars import ContextVar
-from typing import Any, TypeVar, overload
-
+from django.conf import settings
+from django.core.cache import caches
+from django.core.cache.backends.db import BaseDatabaseCache
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from quorate.errors import BadRequest
-from quorate.transactions.client.context import TransactionContext, current
-from quorate.transactions.sql.statements import is_write
-
-F = TypeVar("F", bound=Callable[..., object])
-
-_permission: ContextVar[tuple[TransactionContext | None, str | None]] = ContextVar("quorate_write_permission", default=(None, None))
-"""The transaction in which writes are allowed, and the only alias that they may use, or None for every alias."""
-
-
-class WriteOutsideAction(BadRequest):
-    """A statement tried to write through a Django connection inside a global transaction, but outside an action.
-
-    Such a write would survive a rollback. The statement was not run, and the global transaction will roll back.
-    """
-
-
-@overload
-def allow_writes(using: F) -> F: ...
-
-
-@overload
-def allow_writes(using: str | None = None) -> "_GeneratorContextManager[None]": ...
-
-
-def allow_writes(using: str | Callable[..., object] | None = None) -> object:
-    """Allows writes inside the current global transaction that are not part of it. Use it in a `with` statement or as a decorator.
-
-    The writes commit as they would without Quorate, and **they remain if the global transaction is rolled back**. That suits an audit log
-    or a database cache. The permission does not extend to a transaction that begins inside the block.
-
-    Args:
-        using: The alias of the only database that may be written. By default, all databases may be written.
-    """
-    # Like `transaction.atomic`, the decorator needs no parentheses.
-    return _allowing(None)(using) if callable(using) else _allowing(using)
-
-
-@contextmanager
-def _allowing(using: str | None) -> Iterator[None]:
-    token = _permission.set((current.get(), using))
-    try:
-        yield
-    finally:
-        _permission.reset(token)
+from quorate.transactions.actions.writes import StepWrites, admit_write, guarded_transaction
+from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write
 
 
 def install_guard(connection: BaseDatabaseWrapper, **_: object) -> None:
@@ -64,18 +19,34 @@ def install_guard(connection: BaseDatabaseWrapper, **_: object) -> None:
 
 
 def _guard(execute: Callable[..., object], sql: Any, parameters: object, many: bool, context: Mapping[str, Any]) -> object:
-    transaction = current.get()
-    if transaction is not None and not transaction.is_closed:
-        connection = context["connection"]
-        if _permission.get() not in ((transaction, None), (transaction, connection.alias)):
-            text = sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql  # psycopg composes SQL from objects.
-            text = text.decode(errors="replace") if isinstance(text, bytes) else text
-            if is_write(text, is_mysql=connection.vendor == "mysql"):
-                refusal = WriteOutsideAction(
-                    f"this write to database {connection.alias!r} is not part of transaction {transaction.gid}, so a rollback would not "
-                    f"undo it: {' '.join(text.split()[:3]):.80} ... Move it into an `@action` of that database or out of the "
-                    "transaction, or wrap it in `with allow_writes():` if it should survive a rollback"
-                )
-                transaction.fail(refusal)
-                raise refusal
-    return execute(sql, parameters, many, context)
+    if (transaction := guarded_transaction()) is None:
+        return execute(sql, parameters, many, context)
+    connection, step = context["connection"], None
+    text = sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql  # psycopg composes SQL from objects.
+    text = text.decode(errors="replace") if isinstance(text, bytes) else text
+    if is_write(text, is_mysql=connection.vendor == "mysql") and not _is_cache_eviction(connection, text):
+        step = admit_write(transaction, text, connection.alias, connection, remedy="Use an `@action` of that database")
+    result = execute(sql, parameters, many, context)
+    if step is not None and not has_changed_nothing(text, context["cursor"]):
+        _record(step, connection, text)
+    return result
+
+
+def _is_cache_eviction(connection: BaseDatabaseWrapper, sql: str) -> bool:
+    """Returns True if `sql` deletes entries of a database cache, as reading an expired entry does. A cache may lose entries at any time."""
+    return is_ordinary(sql) and any(
+        f"{sql} ".startswith(f"DELETE FROM {connection.ops.quote_name(str(cache.get('LOCATION')))} ")
+        and isinstance(caches[alias], BaseDatabaseCache)
+        for alias, cache in settings.CACHES.items()
+    )
+
+
+def _record(step: StepWrites, connection: BaseDatabaseWrapper, sql: str) -> None:
+    def keep() -> None:
+        step.writes[keep] = lambda: True
+
+    if connection.in_atomic_block and is_ordinary(sql):  # MariaDB and MySQL commit DDL implicitly.
+        connection.on_commit(keep)  # Django discards the hook if it rolls back the transaction or the savepoint.
+        step.writes[keep] = lambda: any(entry[1] is keep for entry in connection.run_on_commit)
+    else:
+        keep()

@@ -10,7 +10,6 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.configuration import current_configuration
-from quorate.django.guard import allow_writes
 from quorate.django.project import is_in_test_case, is_in_transaction
 from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest
@@ -151,7 +150,7 @@ def _waker(alias: str) -> Callable[[], None]:
         if (wake := relays.get(alias)) is not None:
             wake()
         elif connections[alias].vendor == "postgresql":
-            with allow_writes(alias), connections[alias].cursor() as cursor:
+            with connections[alias].cursor() as cursor:
                 cursor.execute(f"NOTIFY {CHANNEL}")
 
     return wake_relays

@@ -4,8 +4,7 @@ Invariant: importing this module reads no setting and opens nothing. Both object
 on first use after a fork or a change of the configuration.
 """
 
-from collections.abc import Callable
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from django.apps import apps
 from django.db import connections
@@ -13,7 +12,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.cluster import client as aio
 from quorate.django.configuration import Configuration, InvalidSetting, UnconfiguredClient, configuration_or_problem
-from quorate.django.guard import allow_writes
 from quorate.errors import BadRequest
 from quorate.forks import register_at_fork
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
@@ -23,8 +21,6 @@ from quorate.sync.transactions.lifetime import Instance, Lifetime, State
 from quorate.sync.transactions.transaction import Transaction
 from quorate.transactions.api import coordinator_client
 from quorate.transactions.client.context import current
-
-T = TypeVar("T")
 
 _made: list[object] = []
 """The asyncio objects that this process has made from the current configuration."""
@@ -88,7 +84,6 @@ class _ProjectLifetime(Lifetime):
 class _ProjectCoordinator(Coordinator):
     def __init__(self) -> None:
         self._lifetime = lifetime
-        self._around_steps = _call_with_writes
 
     def begin(
         self,
@@ -104,11 +99,6 @@ class _ProjectCoordinator(Coordinator):
                 if is_in_transaction(connection) and not is_in_test_case(connection):
                     raise atomic_block_error("a global transaction cannot begin", connection)
         return super().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key)
-
-
-def _call_with_writes(function: Callable[..., T], /, *args: object, **kwargs: object) -> T:
-    with allow_writes():
-        return function(*args, **kwargs)
 
 
 def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
@@ -144,5 +134,6 @@ lifetime = _ProjectLifetime()
 coordinator: Coordinator = _ProjectCoordinator()
 """The project's `quorate.sync.transactions.Coordinator`, which starts on first use.
 
-Its `begin` raises `BadRequest` inside `transaction.atomic()`. The saga steps that its `action` decorator declares may use the ORM.
+Its `begin` raises `BadRequest` inside `transaction.atomic()`. The saga steps that its `action` decorator declares may use the ORM, but may
+write only if they have a compensation.
 """

@@ -14,7 +14,7 @@ from quorate.sync.bridge.calls import clean_up, run
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.wrappers import documented_like, iterate
 from quorate.sync.client import Client
-from quorate.sync.transactions.actions import Action, Around
+from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.hooks import HTTPX
 from quorate.sync.transactions.keys import Keys
 from quorate.sync.transactions.lifetime import Declared, Lifetime
@@ -68,8 +68,6 @@ class Coordinator:
                 session.execute(credit)
         ```
     """
-
-    _around_steps: Around | None = None
 
     def __init__(
         self,
@@ -183,7 +181,7 @@ class Coordinator:
         """
         if function is None:
             return partial(self.action, **retries)
-        return Action(self._lifetime, function, lambda plain: self._lifetime.coordinator.action(plain, **retries), self._around_steps)
+        return Action(self._lifetime, function, lambda plain: self._lifetime.coordinator.action(plain, **retries))
 
     # Starting and stopping
 

@@ -78,7 +78,10 @@ class Database(Declared[aio.Database[AsyncSession]], Generic[S]):
 
     @property
     def engine(self) -> Engine:
-        """An ordinary SQLAlchemy engine, for work outside global transactions. It is the application's own engine if one was given."""
+        """An ordinary SQLAlchemy engine, for work outside global transactions. It is the application's own engine if one was given.
+
+        Inside a global transaction, a write through this engine raises `WriteOutsideAction`.
+        """
         return self._engines.engine
 
     def session(self) -> AbstractContextManager[S]:

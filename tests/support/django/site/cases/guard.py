@@ -1,24 +1,33 @@
 """Writes inside a global transaction."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from tempfile import TemporaryDirectory
 from unittest import skipUnless
 
 from asgiref.sync import async_to_sync
+from django.core.cache import cache
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
 from django.db import connection, connections, transaction
-from shop.actions import hooks, reserve
+from django.test import override_settings
+from shop.actions import announce, book, hold, hooks, reserve
 from shop.models import Entry, entries
 
 from cases.actions import ActionCase, fail
 from quorate.django import WriteOutsideAction, allow_writes, coordinator, outbox
 from quorate.django.guard import _guard
-from quorate.sync.transactions import RolledBack
+from quorate.sync.transactions import Outcome, Refused, RolledBack
 from quorate.transactions import Coordinator
 
 
 async def create_asynchronously() -> None:
     await Entry.objects.acreate(text="stray")
+
+
+def decline() -> None:
+    raise Refused("declined")
 
 
 class Guard(ActionCase):
@@ -96,6 +105,70 @@ class Guard(ActionCase):
             reserve("a")
 
         assert ([], []) == (entries(), entries("other"))
+
+    def test_an_action_cannot_write_on_the_connection_of_another_thread(self):
+        def write():
+            try:
+                Entry.objects.create(text="stray")
+            finally:
+                connection.close()
+
+        hooks["try"] = lambda: pool.submit(copy_context().run, write).result()
+        with ThreadPoolExecutor(1) as pool, self.assertRaises(WriteOutsideAction), coordinator.begin():
+            reserve("a")
+
+        assert [] == entries()
+
+    def test_a_step_without_a_compensation_cannot_write(self):
+        with self.assertRaisesMessage(WriteOutsideAction, "@announce.cancel"), coordinator.begin():
+            announce("a")
+
+        assert [] == entries()
+
+    def test_a_step_that_is_refused_after_a_write_is_compensated(self):
+        def commit_and_decline():
+            with transaction.atomic():
+                Entry.objects.create(text="atomic")
+            decline()
+
+        for expected, hook in (["stray"], lambda: (Entry.objects.create(text="stray"), decline())), (["atomic"], commit_and_decline):
+            Entry.objects.all().delete()
+            hooks["hold"] = hook
+            with self.assertRaisesMessage(RolledBack, "after it had written"), coordinator.begin(), suppress(Refused):
+                hold()
+
+            assert [*expected, "release"] == entries()
+
+    def test_a_step_that_is_refused_without_a_lasting_write_has_no_effect(self):
+        def attempt():
+            Entry.objects.filter(text="missing").update(text="stray")
+            with transaction.atomic(), suppress(Refused), transaction.atomic():
+                Entry.objects.create(text="savepoint")
+                decline()
+            with transaction.atomic():
+                Entry.objects.create(text="atomic")
+                decline()
+
+        hooks["hold"] = attempt
+        with coordinator.begin() as tx:
+            with self.assertRaises(Refused):
+                hold()
+            book("b")
+
+        assert (Outcome.COMMITTED, ["book b"]) == (tx.outcome, entries())
+
+    @override_settings(CACHES={"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "shop_cache"}})
+    def test_a_database_cache_can_lose_entries_but_cannot_gain_any(self):
+        call_command("createcachetable")
+        self.addCleanup(lambda: connection.cursor().execute("DROP TABLE shop_cache"))
+        cache.set("expired", 1, timeout=-60)
+        cache.set("stale", 2)
+        with coordinator.begin():
+            assert {"stale": 2} == cache.get_many(["expired", "stale"])
+            assert cache.delete("stale")
+            cache.clear()
+        with self.assertRaises(WriteOutsideAction), coordinator.begin():
+            cache.set("undecided", 3)
 
     def test_the_guard_outlives_a_wrapper_inside_which_the_connection_was_opened(self):
         fresh = connections.create_connection("default")

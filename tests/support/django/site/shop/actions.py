@@ -48,3 +48,18 @@ def book(name: str) -> None:
 @book.cancel
 def unbook(name: str) -> None:
     record("unbook", name)
+
+
+@coordinator.action
+def hold() -> None:
+    hooks["hold"]()
+
+
+@hold.cancel
+def release() -> None:
+    Entry.objects.create(text="release")
+
+
+@coordinator.action
+def announce(name: str) -> None:
+    record("announce", name)

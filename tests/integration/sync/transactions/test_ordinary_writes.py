@@ -1,0 +1,246 @@
+"""Inside a global transaction, a write on an ordinary session or connection is compensated or refused."""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from pathlib import Path
+
+import pytest
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import Engine, NullPool, create_engine, event, insert, make_url, text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.orm import Session
+
+from quorate import BadRequest
+from quorate.sync.transactions import Coordinator, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes
+from tests.support.sync.bank import KINDS, MODES, OPENING, SERVERS, Entry, Stop, Store, add, new_store, only_with_all
+
+every_mode = pytest.mark.parametrize("store", MODES, indirect=True)
+every_driver = pytest.mark.parametrize("store", [*KINDS, *only_with_all("postgresql+psycopg2")], indirect=True)
+
+
+def note(engine: Engine, *notes: str) -> None:
+    with engine.begin() as connection:
+        connection.execute(insert(Entry), [{"account_id": 1, "note": each} for each in notes])
+
+
+def assert_refused(coordinator: Coordinator, write: Callable[[], object]) -> None:
+    with pytest.raises(RolledBack, match="is not part of transaction"), coordinator.begin(), pytest.raises(WriteOutsideAction):
+        write()
+
+
+@every_mode
+def test_each_kind_of_write_is_refused_and_fails_the_transaction(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode=store.mode)
+    outbox = bank.outbox()
+
+    def flush(session: Session) -> None:
+        session.add_all(Entry(account_id=0, note=each) for each in "ab")
+        session.commit()
+
+    cte = "WITH gone AS (DELETE FROM account RETURNING id) SELECT * FROM gone"
+    writes = [
+        flush,
+        lambda session: add(session, 1),
+        lambda session: session.connection().exec_driver_sql("/* SELECT */ delete from account"),
+        lambda session: session.execute(text(cte)),
+        lambda session: outbox.send(session, "orders", 1),
+        lambda session: bank.is_first_delivery(session, "billing", "1"),
+    ]
+    for write in writes:
+        for open_session in lambda: Session(bank.engine), bank.reading_session:
+            with open_session() as session:
+                assert_refused(coordinator, lambda: write(session))  # noqa: B023
+    assert_refused(coordinator, lambda: note(bank.engine, "a", "b"))
+    assert_refused(coordinator, lambda: note(bank.engine.execution_options(isolation_level="AUTOCOMMIT"), "a"))
+    with ThreadPoolExecutor(1) as pool:
+        assert_refused(coordinator, lambda: pool.submit(copy_context().run, note, bank.engine, "a").result())
+
+    assert (OPENING, [], 0) == (store.balances(), store.notes(), outbox.status().waiting)
+
+
+def test_the_session_of_flask_sqlalchemy_reads_but_does_not_write(coordinator: Coordinator, store: Store) -> None:
+    app = Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = store.url
+    db = SQLAlchemy(app)
+    with app.app_context():
+        coordinator.database("bank", db.engine, mode="local")
+        with coordinator.begin():
+            assert 4 == db.session.scalar(text("SELECT count(*) FROM account"))
+        db.session.add(Entry(account_id=0, note="stray"))
+        assert_refused(coordinator, db.session.commit)
+        db.session.remove()
+        db.engine.dispose()
+
+    assert [] == store.notes()
+
+
+@every_driver
+def test_another_engine_is_refused_only_if_it_reaches_a_declared_database(
+    coordinator: Coordinator, store: Store, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    coordinator.database("bank", store.url, mode="local")
+    (tmp_path / "other").mkdir()
+    (tmp_path / "link").symlink_to(tmp_path)
+    undeclared, url = new_store(request, tmp_path / "other", store.kind), store.engine.url
+    respelled = url.set(database=f"{tmp_path}/link/sqlite.db") if store.kind == "sqlite" else url.set(host="localhost")
+    opaque = create_engine(f"{url.drivername}://", creator=lambda: store.engine.dialect.connect(*arguments, **options), poolclass=NullPool)
+    arguments, options = store.engine.dialect.create_connect_args(url)
+
+    for engine in store.engine, create_engine(respelled, poolclass=NullPool), opaque:
+        assert_refused(coordinator, lambda: note(engine, "stray"))  # noqa: B023
+    with coordinator.begin():
+        note(undeclared.engine, "free")
+
+    assert ([], ["free"]) == (store.notes(), undeclared.notes())
+
+
+@pytest.mark.parametrize("store", SERVERS[:1], indirect=True)
+def test_another_schema_of_postgresql_is_another_database(coordinator: Coordinator, store: Store) -> None:
+    coordinator.database("bank", store.url, mode="xa")
+    with store.engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA audit")
+    audit = Store(make_url(store.url).update_query_dict({"options": "-csearch_path=audit"}).render_as_string(False), "local")
+
+    with coordinator.begin():
+        note(audit.engine, "free")
+
+    assert ["free"] == audit.notes()
+
+
+def test_a_write_that_was_sent_before_the_block_can_be_committed_in_it(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode="local")
+    coordinator.start()
+    with Session(bank.engine) as session:
+        add(session, 1)
+        with coordinator.begin():
+            session.commit()
+
+    assert 101 == store.balances()[0]
+
+
+def test_a_permission_covers_one_block_of_one_transaction(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode="local")
+
+    @coordinator.action
+    def announce() -> None:
+        with pytest.raises(WriteOutsideAction):
+            note(bank.engine, "stray")
+        raise Refused("declined")
+
+    with pytest.raises(Refused, match="declined"), coordinator.begin() as tx:
+        with allow_writes("bank"), allow_writes("other"):
+            note(bank.engine, "audit")
+            tx.send("orders", 1)  # The transaction's task sees the permission, and must not keep it.
+        announce()
+    assert_refused(coordinator, allow_writes("other")(lambda: note(bank.engine, "stray")))
+    with allow_writes():
+        assert_refused(coordinator, lambda: note(bank.engine, "stray"))
+    with pytest.raises(BadRequest, match="using must be the name"):
+        allow_writes(bank)
+
+    assert ["audit"] == store.notes()
+
+
+def test_a_try_phase_writes_only_through_its_session_but_its_handlers_are_free(
+    coordinator: Coordinator, store: Store, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    other = new_store(request, tmp_path, "sqlite-at")
+    bank, shop = coordinator.database("bank", store.url, mode="local"), coordinator.database("shop", other.url, mode="at")
+
+    @bank.action
+    def reserve(session: Session, is_stray: bool) -> None:
+        if is_stray:
+            note(shop.engine, "stray")
+
+    reserve.confirm(lambda session, is_stray: note(shop.engine, "confirm"))
+    reserve.cancel(lambda session, is_stray: note(shop.engine, "cancel"))
+
+    with coordinator.begin():
+        reserve(False)
+    assert_refused(coordinator, lambda: (reserve(False), reserve(True)))
+
+    assert ["confirm", "cancel"] == other.notes()
+
+
+@pytest.mark.parametrize("store", ["sqlite-at", *only_with_all("postgresql-xa", "mariadb-xa")], indirect=True)
+def test_a_check_handler_cannot_write(coordinator: Coordinator, store: Store) -> None:
+    debit = coordinator.database("bank", store.url, mode=store.mode).action(add)
+
+    @debit.check
+    def can_debit(session: Session, amount: int) -> bool:
+        with suppress(WriteOutsideAction):
+            add(session, 1, account=1)
+            session.commit()
+        return True
+
+    with pytest.raises(RolledBack, match="is not part of transaction"), coordinator.begin(phases=3):
+        debit(-1)
+
+    assert OPENING == store.balances()
+
+
+@pytest.mark.parametrize("store", ["sqlite-local", *only_with_all("postgresql-xa", "mariadb-xa")], indirect=True)
+def test_a_listener_that_runs_after_the_block_cannot_write(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode=store.mode)
+
+    def write(session: Session) -> None:
+        with suppress(WriteOutsideAction):
+            note(bank.engine, "stray")
+
+    with pytest.raises(RolledBack, match="is not part of transaction"), coordinator.begin(), bank.session() as session:
+        add(session, 1)
+        event.listen(session, "before_commit", write)
+
+    assert (OPENING, []) == (store.balances(), store.notes())
+
+
+def test_a_step_without_a_compensation_cannot_write_and_is_not_retried(coordinator: Coordinator, store: Store) -> None:
+    bank, attempts = coordinator.database("bank", store.url, mode="local"), []
+
+    @coordinator.action
+    def announce() -> None:
+        attempts.append(1)
+        note(bank.engine, "stray")
+
+    with pytest.raises(WriteOutsideAction, match=r"@announce\.cancel"), coordinator.begin():
+        announce()
+
+    assert ([1], []) == (attempts, store.notes())
+
+
+@every_driver
+def test_a_step_is_compensated_if_a_write_may_remain(coordinator: Coordinator, store: Store) -> None:
+    bank, cancelled = coordinator.database("bank", store.url, mode="local"), []
+    autocommit = bank.engine.execution_options(isolation_level="AUTOCOMMIT")
+
+    @coordinator.action
+    def book(way: str) -> None:
+        with suppress(IntegrityError), Session(autocommit if way == "autocommit" else bank.engine) as session:
+            if way == "no row":
+                add(session, 1, account=99)
+            else:
+                session.add(Entry(account_id=0, note="committed" if way == "duplicate" else way))
+                session.flush()
+            if way not in ("rolled back", "autocommit"):
+                session.commit()
+        if way != "succeeded":
+            raise Refused("declined")
+
+    book.cancel(lambda way: cancelled.append(way))
+
+    with pytest.raises(Stop), coordinator.begin():
+        book("succeeded")
+        raise Stop
+    for way in "committed", "autocommit":
+        with pytest.raises(RolledBack, match="after it had written"), coordinator.begin(), suppress(Refused):
+            book(way)
+    with coordinator.begin() as tx:
+        for way in "no row", "rolled back", "duplicate":
+            with pytest.raises(Refused):
+                book(way)
+
+    assert Outcome.COMMITTED is tx.outcome
+    assert ["succeeded", "committed", "autocommit"] == cancelled == store.notes()
