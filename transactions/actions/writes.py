@@ -35,7 +35,7 @@ class StepWrites:
         self.has_cancel = has_cancel
         self.is_running = True
         self.writes: dict[object, Callable[[], bool]] = {}
-        """For each write or local transaction, a function that returns False if the database has rolled it back."""
+        """For each write, a function that returns False if the database has rolled it back."""
 
     @property
     def may_remain(self) -> bool:

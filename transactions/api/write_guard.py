@@ -5,7 +5,7 @@ listener reads a context variable and returns.
 """
 
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakSet, ref
 
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
@@ -18,28 +18,29 @@ from quorate.transactions.sql.open_transaction import is_quorate_connection
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write
 from quorate.transactions.sql.urls import DIALECTS, MARIADB
 
-_steps: WeakKeyDictionary[object, StepWrites] = WeakKeyDictionary()
-"""The saga step of each running write, by SQLAlchemy's execution context."""
+_rolled_back: WeakSet[object] = WeakSet()
+"""The local transactions that the database has rolled back, on connections that a saga step has written to."""
 
 
 def guard_engines() -> None:
     """Installs the listeners on all existing and future engines. This function is idempotent."""
-    if not event.contains(Engine, "before_cursor_execute", _before_statement):
-        event.listen(Engine, "before_cursor_execute", _before_statement, retval=True)
+    # A listener for a connection event, such as "before_cursor_execute", would slow down every statement by several microseconds.
+    for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+        if not event.contains(Engine, name, _before_statement):
+            event.listen(Engine, name, _before_statement)
 
 
-def _before_statement(connection: Connection, _: object, sql: str, parameters: object, context: object, many: bool) -> tuple[str, object]:
-    if (transaction := guarded_transaction()) is None or is_quorate_connection(connection):
-        return sql, parameters
-    if is_write(sql, is_mysql=DIALECTS.get(connection.dialect.name) is MARIADB):
-        resources = transaction.participants.resources.values()
-        if names := [each.name for each in resources if isinstance(each, SqlDatabase) and _reaches(connection, each.connections)]:
-            remedy = "Use the session that this database's `session()` or `action` provides"
-            if (step := admit_write(transaction, sql, *names, remedy=remedy)) is not None:
-                _steps[context] = step
-                event.listen(connection, "after_cursor_execute", _after_statement)  # `listen` ignores duplicates.
-                event.listen(connection, "rollback", _on_rollback)
-    return sql, parameters
+def _before_statement(cursor: object, sql: str, *arguments: Any) -> None:
+    if (transaction := guarded_transaction()) is None or (context := arguments[-1]) is None:  # Only sequences run without a context.
+        return
+    connection = context.root_connection
+    if is_quorate_connection(connection) or not is_write(sql, is_mysql=DIALECTS.get(connection.dialect.name) is MARIADB):
+        return
+    resources = transaction.participants.resources.values()
+    if names := [each.name for each in resources if isinstance(each, SqlDatabase) and _reaches(connection, each.connections)]:
+        step = admit_write(transaction, sql, *names, remedy="Use the session that this database's `session()` or `action` provides")
+        if step is not None:
+            _record(step, connection, sql, context)
 
 
 def _reaches(connection: Connection, declared: Connections) -> bool:
@@ -59,27 +60,32 @@ def _reaches(connection: Connection, declared: Connections) -> bool:
     return expected == (found._replace(server=expected.server) if is_same_address else found)
 
 
+def _record(step: StepWrites, connection: Connection, sql: str, context: object) -> None:
+    """Counts a write as lasting until it is known to have changed nothing or to have been rolled back."""
+    local = connection.get_transaction() if is_ordinary(sql) else None  # MariaDB and MySQL commit DDL implicitly.
+    step.writes[ref(context)] = lambda: local not in _rolled_back
+    event.listen(connection, "after_cursor_execute", _after_statement)  # `listen` ignores duplicates.
+    event.listen(connection, "rollback", _on_rollback)
+
+
 def _after_statement(connection: Connection, cursor: Any, sql: str, parameters: object, context: object, many: bool) -> None:
-    if context in _steps and not has_changed_nothing(sql, cursor):
-        can_be_rolled_back = is_ordinary(sql) and _is_in_transaction(connection)  # MariaDB and MySQL commit DDL implicitly.
-        _steps[context].writes[connection.get_transaction() if can_be_rolled_back else sql] = lambda: True
+    if (step := current_step()) is not None and not many and has_changed_nothing(sql, cursor):
+        step.writes.pop(ref(context), None)
 
 
 def _on_rollback(connection: Connection) -> None:
-    if (step := current_step()) is not None:
-        step.writes.pop(connection.get_transaction(), None)
+    if not connection.invalidated and (local := connection.get_transaction()) is not None and _can_roll_back(connection):
+        _rolled_back.add(local)
 
 
-def _is_in_transaction(connection: Connection) -> bool:
+def _can_roll_back(connection: Connection) -> bool:
     """Asks the driver, because SQLAlchemy reports a transaction even in autocommit mode. The answer for an unknown driver is False."""
-    driver: Any = connection.connection.driver_connection
+    pooled: Any = connection.connection
     match connection.dialect.driver:
         case "pysqlite" | "aiosqlite":
-            return bool(driver.in_transaction)
-        case "asyncpg":
-            return bool(driver.is_in_transaction())
-        case "psycopg" | "psycopg2":
-            return not driver.autocommit
+            return bool(pooled.driver_connection.in_transaction)
+        case "asyncpg" | "psycopg" | "psycopg2":
+            return not pooled.dbapi_connection.autocommit
         case "pymysql" | "mysqldb" | "asyncmy" | "aiomysql":
-            return not driver.get_autocommit()
+            return not pooled.driver_connection.get_autocommit()
     return False

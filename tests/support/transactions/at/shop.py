@@ -11,7 +11,7 @@ from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from quorate.errors import BadRequest
-from quorate.transactions import Coordinator, Outcome, Transaction
+from quorate.transactions import Coordinator, Outcome, Transaction, allow_writes
 from tests.support.databases import Server
 from tests.support.waiting import PATIENCE_S
 
@@ -35,8 +35,8 @@ class Shop:
                 event.listen(engine.sync_engine, "connect", lambda connection, _: connection.execute("PRAGMA foreign_keys = ON"))
 
     async def execute(self, *statements: str, **values: object) -> None:
-        """Past every transaction of ours."""
-        async with self._engine.begin() as connection:
+        """Runs statements as another writer would, outside any global transaction."""
+        async with allow_writes(), self._engine.begin() as connection:
             for statement in statements:
                 await connection.execute(text(statement), values)
 
