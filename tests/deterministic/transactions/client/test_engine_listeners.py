@@ -2,6 +2,7 @@
 
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from quorate.transactions.api.write_guard import guard_engines
 from quorate.transactions.at.resource_manager import ATDatabase
 
 
@@ -12,8 +13,10 @@ def test_a_second_database_on_an_engine_adds_no_listener() -> None:
     def listener_counts() -> list[int]:
         return [len(listeners) for listeners in (of_dialect.do_execute, of_engine.before_cursor_execute, of_engine.begin)]
 
+    guard_engines()  # Its listener is shared by all engines of the process.
     ATDatabase("first", engine)
     after_first = listener_counts()
+    guard_engines()
     ATDatabase("second", engine)
 
-    assert [1, 1, 2] == after_first == listener_counts()
+    assert [2, 1, 2] == after_first == listener_counts()

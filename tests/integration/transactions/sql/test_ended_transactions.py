@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from quorate.errors import BadRequest, QuorateError, Refused
-from quorate.transactions import Coordinator, Mixed, Outcome
+from quorate.transactions import Coordinator, Mixed, Outcome, allow_writes
 from tests.support.databases import MariaDB, running
 from tests.support.transactions.sql.ledger import SPEND, Application, Ledger, Work, new_ledger, on, spend
 from tests.support.transactions.sql.lock_waits import has_lock_wait
@@ -24,7 +24,7 @@ MYSQL = "mysql:xa,local,action mysql8-aiomysql:xa,local,action"
 async def lose_a_deadlock(ledger: Ledger, session: AsyncSession) -> None:
     """Spends, and then catches the error of a deadlock. InnoDB spares the other transaction, which has changed more rows."""
     await spend(session)
-    async with ledger.engine.connect() as other:
+    async with allow_writes(), ledger.engine.connect() as other:
         await other.execute(text("UPDATE account SET balance = 0 WHERE id >= 2"))
         waiting = asyncio.create_task(other.execute(SPEND))
         await until(lambda: has_lock_wait(ledger.engine), "the other transaction waits")
@@ -63,7 +63,7 @@ async def test_a_caught_lock_timeout_ends_the_transaction_only_if_the_server_say
 
     async def work(session: AsyncSession) -> None:
         await spend(session)
-        async with ledger.engine.connect() as other:
+        async with allow_writes(), ledger.engine.connect() as other:
             await other.execute(SECOND)
             with pytest.raises(OperationalError, match="Lock wait timeout"):
                 await session.execute(text("SELECT balance FROM account WHERE id = 2 FOR UPDATE NOWAIT"))
