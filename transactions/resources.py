@@ -166,6 +166,14 @@ class DatabaseResource(ResourceManager):
     async def read_identity(self) -> str:
         """Returns the identity of the database that the connections reach now."""
 
+    def check_identity(self, found: str) -> None:
+        """Raises BadRequest unless `found` is the identity that `open` read, under which running transactions register their branches."""
+        if found != self.identity:
+            raise BadRequest(
+                f"the URL of database {self.name} led to {self.identity} and now leads to {found}, which is another database; correct "
+                "the URL, or restart this process if the change is intended"
+            )
+
     @abstractmethod
     async def unfinished(self, coordinator: str) -> dict[BranchId, Mode]:
         """Returns the coordinator's branches that have completed only their first phase in this database."""

@@ -115,11 +115,9 @@ class Participants:
         return [resource for resource in self.resources.values() if isinstance(resource, DatabaseResource)]
 
     async def verify(self, database: DatabaseResource, coordinator: str) -> None:
-        """Opens a database, and opens it again if its URL has come to lead to another database."""
-        if self.is_open(database) and await database.read_identity() != database.identity:
-            application_logger().warning("the URL of a database now leads to another database", database=database.name)
-            self._open.discard(database.name)
+        """Opens a database. Raises BadRequest if its URL has come to lead to another one, which a proxy can do on an open connection."""
         await self.open(database, coordinator)
+        database.check_identity(await database.read_identity())
 
     async def open_all(self, coordinator: str) -> None:
         """Opens all resources. A resource that is unreachable now is opened on first use instead. Raises BadRequest if a resource is
@@ -220,8 +218,7 @@ class Participants:
             database = self.resources.get(participant.database) if isinstance(participant, BranchFinisher) else participant
             if isinstance(database, DatabaseResource):
                 await self.verify(database, coordinator)
-            if needed in self.offers():
-                return participant
+            return participant
         raise BadRequest(f"cannot finish the branch, because this process has not declared the {needed.replace(':', ' ', 1)}")
 
     async def _finish(

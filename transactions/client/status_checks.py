@@ -8,7 +8,7 @@ import asyncio
 from contextlib import suppress
 
 from quorate.cluster.client import Subscription
-from quorate.errors import BadRequest, QuorateError
+from quorate.errors import QuorateError
 from quorate.logs import application_logger
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
@@ -87,8 +87,6 @@ class StatusCheckResponder:
         database = self._databases[decider]
         try:
             await self._participants.verify(database, self._coordinator)
-            if decider not in database.deciders:
-                raise BadRequest(f"database {database.name} is no longer the database {decider}")
             has_committed = await database.settle(BranchId(self._coordinator, gid_of(id), database.name))
             await self._topics.write(Decide(id, has_committed))
         except Exception as error:

@@ -58,6 +58,8 @@ class Connections:
         """The application's own session factory, if it has one."""
         self.check_first: Callable[[AsyncConnection], Awaitable[None]] | None = None
         """A check that a connection must pass before any connection is used. It is removed once it has succeeded."""
+        self.check_each: Callable[[AsyncConnection], Awaitable[None]] | None = None
+        """A check that `begin` and `control` make before they use a connection."""
         self.on_close: Callable[[], Awaitable[None]] | None = None
         self.known_engines = [self.engine.sync_engine]
         """The engines that lead to this database by declaration."""
@@ -103,6 +105,7 @@ class Connections:
         for is_last in (False, True):
             connection = await self.connect(timeout=timeout)
             try:
+                await self._check(connection)
                 return await OpenTransaction.begin(
                     self.dialect, connection, branch, isolation=isolation, timeout=timeout, make_session=make_session
                 )
@@ -110,6 +113,14 @@ class Connections:
                 if is_last or self.dialect.failure(error) is not Failure.LOST:
                     raise self.explained(error) from None
         raise AssertionError("unreachable")
+
+    async def _check(self, connection: AsyncConnection) -> None:
+        if self.check_each is not None:
+            try:
+                await self.check_each(connection)
+            except BaseException:
+                await discard(connection)
+                raise
 
     async def isolation(self) -> str | None:
         """Returns the engine's default isolation level, or None if the dialect does not need to specify it when beginning a transaction."""
@@ -131,6 +142,8 @@ class Connections:
                 with suppress(DBAPIError):  # If the server has restarted, this makes SQLAlchemy notice and reconnect.
                     self.location = await connection.run_sync(locate)
                 await connection.rollback()
+                if self.check_each is not None:
+                    await self.check_each(connection)
                 yield connection
                 await connection.commit()
         except BaseException as error:

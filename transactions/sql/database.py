@@ -42,6 +42,8 @@ An entry is normally removed almost immediately, when the transaction is decided
 """
 TOMBSTONE_TIMEOUT_S = 0.5
 """How long a rollback waits for a concurrent PREPARE."""
+IDENTITY_KEY = "quorate_identity"
+"""The key under which a connection's `info` stores the identity of the database that the connection leads to."""
 
 
 class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
@@ -98,7 +100,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
                 known = await tables.open(connection, coordinator)
                 if known == coordinator:
                     self._unique_id = await tables.unique_id(connection, creates=creates_identity)
-                    self.identity = await tables.identity(connection, self._unique_id)
+                    self.identity = connection.info[IDENTITY_KEY] = await tables.identity(connection, self._unique_id)
             except BadRequest as error:
                 raise self.connections.bad(str(error)) from None
         if known != coordinator:
@@ -110,6 +112,15 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
             )
         self._isolation = await self.connections.isolation()
         self._tables = tables
+        self.connections.check_each = self._check_connection if creates_identity else None
+
+    async def _check_connection(self, connection: AsyncConnection) -> None:
+        """Refuses a new connection that leads to another database, where a branch would find nothing to undo."""
+        if connection.info.get(IDENTITY_KEY) != self.identity:
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
+                self.check_identity(await self.tables.identity(connection, await self.tables.unique_id(connection)))
+                await connection.rollback()
+            connection.info[IDENTITY_KEY] = self.identity
 
     @property
     def deciders(self) -> tuple[str, ...]:
@@ -126,6 +137,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
     async def close(self) -> None:
         await asyncio.gather(*(work.leave() for work in list(self.works.values())))
         await self._wait_for_spawned()
+        self.connections.check_each = None
         await self.connections.close()
 
     # Branches
