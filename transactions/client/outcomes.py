@@ -26,7 +26,7 @@ async def find_outcome(log: CoordinatorLog, participants: Participants, topics: 
     elif (own := log.own_outcomes.get(gid)) is not None:
         outcome = own if isinstance(own, Outcome) else await own()
     elif (state := await topics.outcome(gid)) is not None:
-        return OUTCOMES[state]
+        outcome = OUTCOMES[state]  # The transaction may have entered the log since the first query.
     else:
         outcome = await _in_databases(log, participants, gid, timeout=timeout)
     if outcome is Outcome.UNKNOWN and isinstance(logged, Forgotten):
