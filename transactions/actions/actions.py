@@ -292,7 +292,7 @@ class SagaStep(CompensableAction[P, T]):
         """Calls the function, and retries it while its outcome is unknown."""
         attempt = 1
         while True:
-            writes = StepWrites(self.name, has_cancel=self._cancel is not None)
+            writes = StepWrites(self.name)
             try:
                 with _with_branch_key(branch), running_step(writes):
                     return await self._function(*args, **kwargs)

@@ -2,7 +2,8 @@
 
 Invariants:
 
-- Such a write runs only if the application has allowed it, or if it belongs to a running saga step that has a compensation.
+- Such a write runs only if the application has allowed it, or if it belongs to a running saga step. The step's compensation
+  undoes the write. A step without a compensation cannot be rolled back at all, so a later failure is reported as a mixed outcome.
 - A refused write never reaches the database, and it fails the global transaction even if the application catches the error.
 - A step whose write may remain is compensated, even if the step raises `Refused`.
 """
@@ -30,9 +31,8 @@ class WriteOutsideAction(BadRequest):
 class StepWrites:
     """The writes that one attempt of a saga step has made on ordinary connections."""
 
-    def __init__(self, name: str, *, has_cancel: bool) -> None:
+    def __init__(self, name: str) -> None:
         self.name = name
-        self.has_cancel = has_cancel
         self.is_running = True
         self.writes: dict[object, Callable[[], bool]] = {}
         """For each write, a function that returns False if the database has rolled it back."""
@@ -164,9 +164,7 @@ def admit_write(transaction: TransactionContext, sql: str, name: str, *synonyms:
     if any(target in scope.allowed for target in (None, name, *synonyms)):
         return None
     if scope.step is not None and scope.step.is_running:
-        if scope.step.has_cancel:
-            return scope.step
-        remedy = f"Declare a compensation with `@{scope.step.name}.cancel`"
+        return scope.step
     refusal = WriteOutsideAction(
         f"this write to database {name!r} is not part of transaction {transaction.gid}, so a rollback would not undo it: "
         f"{' '.join(sql.split(maxsplit=3)[:3]):.80} ... {remedy}, move the write out of the transaction, or wrap it in "

@@ -30,11 +30,15 @@ RESOLVED_FLAG = 1 << 62
 class Outcomes:
     """The retained outcomes by gid, oldest first. The arguments after `forgotten_ms` are the items of `clock_row`."""
 
-    def __init__(self, forgotten_ms: int = 0, evicted_count: int = 0, *clock: int) -> None:
+    def __init__(
+        self, forgotten_ms: int = 0, evicted_count: int = 0, skipped_from_ms: int = 0, skipped_to_ms: int = 0, *clock: int
+    ) -> None:
         self.forgotten_ms = forgotten_ms
         """The latest plausible start time of any transaction whose outcome has been forgotten."""
         self.evicted_count = evicted_count
         """The number of outcomes that have been evicted since the clock started."""
+        self._skipped_ms = skipped_from_ms, skipped_to_ms
+        """A range with the start times of the forgotten transactions that `forgotten_ms` omits, because they were in the future."""
         self.clock = LogClock(*clock)
         self.labels: dict[str, str] = {}
         """The labels of transactions, by gid. A label is kept from the start of its transaction until the outcome is evicted."""
@@ -65,6 +69,16 @@ class Outcomes:
         """Returns True if an unknown transaction is old enough for its outcome to have been forgotten."""
         return began_ms(gid) <= self.forgotten_ms
 
+    def is_certainly_new(self, gid: str) -> bool:
+        """Returns True if an unknown transaction cannot have been forgotten, even if it began under a wrong clock.
+
+        After a wrong clock, this can stay False for new transactions, so it must not decide whether they may begin.
+        """
+        return not self.may_have_forgotten(gid) and not self._skipped_ms[0] <= began_ms(gid) <= self._skipped_ms[1]
+
+    def _skip(self, from_ms: int, to_ms: int) -> None:
+        self._skipped_ms = min(from_ms, self._skipped_ms[0]) if self._skipped_ms[1] else from_ms, max(to_ms, self._skipped_ms[1])
+
     def has_all_since(self, recorded_count: int) -> bool:
         """Returns True if every outcome that was recorded after `recorded_count` had this value is still retained."""
         return self.evicted_count <= recorded_count <= self.recorded_count
@@ -75,6 +89,7 @@ class Outcomes:
             self.clock.steady_ms = min(now_ms, next(reversed(self._ended.values()), now_ms << 1) >> 1)
         self.clock.advance(now_ms)
         if self.forgotten_ms >= now_ms:  # The horizon came from a mistyped gid or from a clock that has been corrected since.
+            self._skip(max(0, now_ms - RETENTION_MS), self.forgotten_ms)
             self.forgotten_ms = max(0, now_ms - RETENTION_MS)
 
     def add(self, gid: str, state: State, now_ms: int, *, is_resolved: bool = False) -> None:
@@ -93,11 +108,13 @@ class Outcomes:
             self.evicted_count += has_clock
             if (began := began_ms(old)) < now_ms or not has_clock:
                 self.forgotten_ms = max(self.forgotten_ms, began)
+            else:
+                self._skip(began, began)
 
     @property
     def clock_row(self) -> tuple[int, ...]:
         """The state that only a log with a clock has, or an empty tuple."""
-        return (self.evicted_count, *astuple(self.clock)) if self.clock.wall_ms else ()
+        return (self.evicted_count, *self._skipped_ms, *astuple(self.clock)) if self.clock.wall_ms else ()
 
     def copy(self) -> "Outcomes":
         other = Outcomes(self.forgotten_ms, *self.clock_row)

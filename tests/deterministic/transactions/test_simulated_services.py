@@ -448,6 +448,23 @@ def a_database_crashes_before_a_late_try_phase(world: World) -> None:
     a_late_try_phase_arrives_after(world, lambda standby: world.servers["orders", "shop"].crash())
 
 
+def the_broker_evicts_a_commit_that_is_in_doubt_and_has_an_id_from_the_future(world: World) -> None:
+    world.set_clocks(YEAR_MS)
+    caller = world.start()
+    topics = caller.tx._messages.opened()
+
+    async def lose_the_response(operation: Any) -> None:
+        del topics.write
+        await topics.write(operation)
+        raise Uncertain("the response was lost")
+
+    topics.write = lose_the_response
+    caller.run(caller.order(MESSAGE))
+    world.set_clocks(0)
+    world.retain_few_outcomes(1)
+    caller.run(caller.order(MESSAGE))
+
+
 # Ablations. Each removes one safeguard.
 
 
@@ -534,6 +551,10 @@ def any_id_advances_the_horizon(patch: Patch) -> None:
     patch.setattr(Outcomes, "add", lambda outcomes, gid, state, now_ms, **options: add(outcomes, gid, state, 1 << 48, **options))
 
 
+def ids_from_the_future_are_forgotten_without_a_trace(patch: Patch) -> None:
+    patch.setattr(Outcomes, "_skip", lambda *_: None)
+
+
 def unbounded_steps(patch: Patch) -> None:
     patch.setattr("quorate.transactions.coordinator.log_clock.STEP_MS_MAX", 2 * YEAR_MS)
 
@@ -608,6 +629,11 @@ VISIBLE, MISSING = Violation.VISIBLE_AFTER_ROLLBACK, Violation.MISSING_AFTER_COM
 MIXED, UNFINISHED, REPEATED = Violation.MIXED, Violation.UNFINISHED, Violation.REPEATED
 MATRIX = [
     Row(another_service_has_databases_with_the_same_names, no_database_identity, VISIBLE),
+    Row(
+        the_broker_evicts_a_commit_that_is_in_doubt_and_has_an_id_from_the_future,
+        ids_from_the_future_are_forgotten_without_a_trace,
+        VISIBLE,
+    ),
     Row(another_service_has_the_same_name_for_a_prepared_branch, no_database_identity, MIXED),
     Row(another_service_has_the_same_name_for_a_deciding_database, no_database_identity, VISIBLE),
     Row(another_service_has_a_tcc_action_with_the_same_name, no_service, VISIBLE),
@@ -703,23 +729,6 @@ def a_prepared_branch_comes_back_after_its_outcome_has_been_evicted(world: World
     world.fail_over(world.servers["orders", "ledger"])
 
 
-def the_broker_evicts_a_commit_that_is_in_doubt_and_has_an_id_from_the_future(world: World) -> None:
-    world.set_clocks(YEAR_MS)
-    caller = world.start()
-    topics = caller.tx._messages.opened()
-
-    async def lose_the_response(operation: Any) -> None:
-        del topics.write
-        await topics.write(operation)
-        raise Uncertain("the response was lost")
-
-    topics.write = lose_the_response
-    caller.run(caller.order(MESSAGE))
-    world.set_clocks(0)
-    world.retain_few_outcomes(1)
-    caller.run(caller.order(MESSAGE))
-
-
 def the_broker_evicts_a_commit_before_the_coordinator_has_recorded_it(world: World) -> None:
     other, caller = world.start(), world.start()
     caller.faults["ledger finish"] = caller.die
@@ -735,7 +744,6 @@ def the_broker_evicts_a_commit_before_the_coordinator_has_recorded_it(world: Wor
     [
         (a_replica_lacks_a_cancel_phase, VISIBLE),
         (a_prepared_branch_comes_back_after_its_outcome_has_been_evicted, UNFINISHED),
-        (the_broker_evicts_a_commit_that_is_in_doubt_and_has_an_id_from_the_future, VISIBLE),
         (the_broker_evicts_a_commit_before_the_coordinator_has_recorded_it, MIXED),
     ],
     ids=lambda each: getattr(each, "__name__", ""),

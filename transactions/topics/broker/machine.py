@@ -291,7 +291,9 @@ class TopicsMachine(StateMachine):
             if topic is None:
                 topic = self.topics[name] = Topic(name)
             self.bytes += topic.publish(now_ms, id, key, body)
-            self.bytes -= topic.trim(now_ms, TRIMMED_MAX)
+            # Nobody has consumed the messages of a topic without groups, so one reading of the clock must not delete them.
+            is_guarded = not topic.groups and self.outcomes.clock.wall_ms
+            self.bytes -= topic.trim(self.outcomes.clock.past_ms if is_guarded else now_ms, TRIMMED_MAX)
             self.published_count += 1
             if self.listener is not None:
                 self.listener.on_published(topic)
@@ -458,7 +460,7 @@ class TopicsMachine(StateMachine):
             case operations.GetOutcome():
                 if (state := ACTIVE if query.id in self.held else self.outcomes.get(query.id)) is not None:
                     return query.reply(Decision(state))
-                return query.reply(Forgotten() if is_gid(gid_of(query.id)) and self.outcomes.may_have_forgotten(query.id) else Unknown())
+                return query.reply(Forgotten() if is_gid(gid_of(query.id)) and not self.outcomes.is_certainly_new(query.id) else Unknown())
             case operations.GetOverview():
                 topics = [_summary(topic) for topic in islice(self.topics.values(), TOPICS_MAX)]
                 held = [_waiting(each) for each in islice(self.held.values(), min(query.limit, LISTED_MAX))]

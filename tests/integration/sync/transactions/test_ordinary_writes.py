@@ -197,18 +197,20 @@ def test_a_listener_that_runs_after_the_block_cannot_write(coordinator: Coordina
     assert (OPENING, []) == (store.balances(), store.notes())
 
 
-def test_a_step_without_a_compensation_cannot_write_and_is_not_retried(coordinator: Coordinator, store: Store) -> None:
-    bank, attempts = coordinator.database("bank", store.url, mode="local"), []
+def test_the_write_of_a_step_without_a_compensation_is_never_reported_as_rolled_back(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode="local")
 
     @coordinator.action
     def announce() -> None:
-        attempts.append(1)
-        note(bank.engine, "stray")
+        note(bank.engine, "final")
 
-    with pytest.raises(WriteOutsideAction, match=r"@announce\.cancel"), coordinator.begin():
+    with coordinator.begin() as committed:
         announce()
+    with pytest.raises(Stop), coordinator.begin() as failed:
+        announce()
+        raise Stop
 
-    assert ([1], []) == (attempts, store.notes())
+    assert (Outcome.COMMITTED, Outcome.MIXED, 2) == (committed.outcome, failed.outcome, len(store.notes()))
 
 
 @every_driver

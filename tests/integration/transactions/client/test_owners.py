@@ -87,15 +87,16 @@ async def test_a_copy_of_a_database_has_another_identity(cluster: Client, tmp_pa
     assert original == await identity_of(url.replace("orders.db", "link.db"))
 
 
-async def test_a_process_whose_url_now_leads_to_another_database_does_not_finish_the_branch(cluster: Client, tmp_path: Path) -> None:
+async def test_a_process_whose_url_now_leads_to_another_database_does_not_finish_the_branch(
+    cluster: Client, tmp_path: Path, caplog
+) -> None:
     url = await new_stock(None, tmp_path, "orders")
     owner, worker = Shop(cluster, url, "at", fails=True), Shop(cluster, url, "at")
     async with owner.coordinator, worker.coordinator:
-        identity = worker.database._resource.identity
         await sql(url, "UPDATE quorate_branches SET operation = 'another' WHERE gid = 'identity'")
         gid = await rolled_back(owner.coordinator, owner.take)
 
-        await until(lambda: worker.database._resource.identity != identity, "the worker has noticed the other database")
+        await until(lambda: any("which is another database" in record.message for record in caplog.records), "the order is refused")
         assert (Outcome.ROLLING_BACK, 7) == (await Administration(cluster).current_outcome(gid), await stock_of(url))
 
 

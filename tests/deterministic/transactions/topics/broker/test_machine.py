@@ -246,3 +246,13 @@ def test_a_transaction_whose_outcome_was_forgotten_is_not_taken_for_rolled_back(
 
     assert [ResultTag.FORGOTTEN] == log.ask(Query.OUTCOME, gid(1))
     assert [ResultTag.UNKNOWN] == log.ask(Query.OUTCOME, f"{log.now_ms:012x}{3:020x}")
+
+
+def test_a_jump_of_the_clock_does_not_delete_the_messages_of_a_topic_without_groups() -> None:
+    log = Log()
+    log.write(Operation.SEND, [row("m1")])
+    log.now_ms += 365 * 24 * RETENTION_MS
+    log.write(Operation.SEND, [row("m2")])
+
+    [topic] = log.machine.topics.values()
+    assert ["m1", "m2"] == [message.id for message in topic.messages.values()]

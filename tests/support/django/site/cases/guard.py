@@ -119,11 +119,11 @@ class Guard(ActionCase):
 
         assert [] == entries()
 
-    def test_a_step_without_a_compensation_cannot_write(self):
-        with self.assertRaisesMessage(WriteOutsideAction, "@announce.cancel"), coordinator.begin():
+    def test_a_last_step_without_a_compensation_can_write(self):
+        with coordinator.begin() as tx:
             announce("a")
 
-        assert [] == entries()
+        assert (Outcome.COMMITTED, ["announce a"]) == (tx.outcome, entries())
 
     def test_a_step_that_is_refused_after_a_write_is_compensated(self):
         def commit_and_decline():
