@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import text
 
 from quorate import Client
-from quorate.transactions import Coordinator
+from quorate.transactions import Coordinator, allow_writes
 from quorate.transactions.administration import Administration
 from quorate.transactions.client import recovery
 from quorate.transactions.log import CoordinatorLog
@@ -91,7 +91,8 @@ async def test_an_undo_record_of_an_ended_transaction_is_finished(cluster: Clien
             async with coordinator.begin() as tx:
                 async with shop.session() as session:
                     await session.execute(TAKE)
-                await sql(url, "CREATE TABLE replica AS SELECT * FROM quorate_undo")
+                with allow_writes():
+                    await sql(url, "CREATE TABLE replica AS SELECT * FROM quorate_undo")
                 if not commit:
                     raise Stop
         await until_ended(cluster, tx.gid)

@@ -159,10 +159,10 @@ async def test_rows_of_long_ago_are_removed(account: Account) -> None:
 
     async def gids() -> list[str]:
         async with database.engine.connect() as connection:
-            return list((await connection.execute(text("SELECT gid FROM quorate_branches"))).scalars())
+            return list((await connection.execute(text("SELECT gid FROM quorate_branches ORDER BY gid"))).scalars())
 
     for branch in (old, recent):
         await database.run(branch, Operation.TRY, nothing)
     await database.remove_old(unix_ms())
 
-    assert [recent.gid] == await gids()
+    assert [recent.gid, "identity"] == await gids()

@@ -6,6 +6,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from quorate.errors import Refused, Unavailable
+from quorate.transactions import allow_writes
 from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import root
@@ -19,7 +20,8 @@ async def test_a_caught_snapshot_conflict_rolls_the_transaction_back_and_can_be_
     async def work(session: AsyncSession) -> None:
         await spend(session)
         await session.execute(text("SELECT * FROM account"))
-        await ledger.execute("UPDATE account SET balance = 0 WHERE id = 2")
+        with allow_writes():  # This is another writer.
+            await ledger.execute("UPDATE account SET balance = 0 WHERE id = 2")
         with pytest.raises(OperationalError, match="1020") as raised:
             await session.execute(text("UPDATE account SET balance = balance + 10 WHERE id = 2"))
         errors.append(raised.value)
