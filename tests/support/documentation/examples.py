@@ -45,7 +45,7 @@ async def run(code: str, names: dict[str, object]) -> str:
 
 EMBEDDED = (
     "docs/start/first-transaction.md",
-    *(f"docs/guides/transactions/{name}.md" for name in ("at", "tcc", "saga", "messages", "outbox", "databases")),
+    *(f"docs/guides/transactions/{name}.md" for name in ("overview", "at", "tcc", "saga", "messages", "outbox", "databases")),
 )
 """Their programs need no server."""
 ON_A_CLUSTER = (
