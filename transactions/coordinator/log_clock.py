@@ -9,7 +9,7 @@ from dataclasses import dataclass
 TICK_INTERVAL_MS = 60_000
 """The interval at which a leader writes an empty entry to an idle log that has records to expire."""
 STEP_MS_MAX = 2 * TICK_INTERVAL_MS
-"""The most time that can pass between two entries. A longer gap cannot be told from a jump of the clock."""
+"""The most time that can pass between two entries. A longer gap is indistinguishable from a jump of the clock."""
 PERIOD_MS = 24 * 3_600_000
 """How long a wrong clock can go unnoticed without causing databases to delete records."""
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 async def cleanup_horizon_ms(node: HostingNode, log: "Replica", machine: CoordinatorMachine) -> int:
     """Returns a Unix time that has certainly passed, and before which no transaction began that is unfinished or has held messages."""
-    if node.unix_ms() - machine.outcomes.clock.wall_ms >= TICK_INTERVAL_MS:  # Otherwise the clock of an idle log would stand still.
+    if node.unix_ms() - machine.outcomes.clock.wall_ms >= TICK_INTERVAL_MS:  # Otherwise the clock of an idle log would not advance.
         await _tick(node, log)
     topics = node.replica(TOPICS)
     await topics.barrier(timeout=CALL_TIMEOUT_S)
