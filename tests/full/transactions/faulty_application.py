@@ -20,6 +20,10 @@ class FaultyDatabase(SqlDatabase):
             await super().finish(branch, commit=False, details=details)
         return BranchResult.COMMITTED
 
+    async def unfinished(self, coordinator: str) -> dict[BranchId, object]:
+        """Hides the forgotten branches from the recovery scan, which would otherwise commit them."""
+        return {}
+
 
 class FaultyApplication(Application):
     def database(self, name: str, url: str) -> Database:

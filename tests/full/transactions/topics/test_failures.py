@@ -53,7 +53,7 @@ async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_comm
     async with dead.tx:
         assert Outcome.COMMITTED == await dead.order(1)
         held = await dead.tx._messages.begin(BranchId(dead.tx._opened().id, dead.tx._opened().new_gid(), TOPICS), timeout=LASTS_S)
-        held.decider = dead.database._resource.identity
+        held.decider = dead.database._resource.deciders[0]
         held.add(topic, {"order": 2}, key="", id="")
         await held.prepare()  # and its database has never heard of it
 

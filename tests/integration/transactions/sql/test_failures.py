@@ -233,7 +233,7 @@ class TestRestart:
         assert [] == await waiting(manager, branch)
         if manager.dialect.label == "MariaDB":  # it may have written its log by chance; a row that was committed since proves it
             async with manager.engine.connect() as connection:
-                assert 1 == await connection.scalar(text("SELECT COUNT(*) FROM quorate_branches"))
+                assert 1 == await connection.scalar(text("SELECT COUNT(*) FROM quorate_branches WHERE gid <> 'identity'"))
 
     async def test_a_prepared_branch_survives_its_database(self, server: Server, account: Account) -> None:
         manager, branch, open_branch = await account.manager(), new_branch(), new_branch()
