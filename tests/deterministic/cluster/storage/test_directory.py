@@ -67,9 +67,9 @@ def test_a_directory_of_another_cluster_engine_or_node_is_refused_saying_whose_i
 def test_a_newer_format_is_refused_naming_both(tmp_path: Path) -> None:
     opened(tmp_path / "data").close()
     path = tmp_path / "data" / "identity.json"
-    path.write_text(json.dumps({**json.loads(path.read_text()), "format": 5}))
+    path.write_text(json.dumps({**json.loads(path.read_text()), "format": 6}))
 
-    with pytest.raises(NewerFormat, match=r"identity.json: format version 5 is not supported; the latest supported version is 4"):
+    with pytest.raises(NewerFormat, match=r"identity.json: format version 6 is not supported; the latest supported version is 5"):
         opened(tmp_path / "data")
 
 
