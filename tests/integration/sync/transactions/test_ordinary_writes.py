@@ -126,8 +126,7 @@ def test_a_permission_covers_one_block_of_one_transaction(coordinator: Coordinat
 
     @coordinator.action
     def announce() -> None:
-        with pytest.raises(WriteOutsideAction):
-            note(bank.engine, "stray")
+        note(bank.engine, "step")
         raise Refused("declined")
 
     with pytest.raises(Refused, match="declined"), coordinator.begin() as tx:
@@ -135,13 +134,14 @@ def test_a_permission_covers_one_block_of_one_transaction(coordinator: Coordinat
             note(bank.engine, "audit")
             tx.send("orders", 1)  # The transaction's task sees the permission, and must not keep it.
         announce()
+    assert Outcome.MIXED == tx.outcome  # With the permission, the write would not count as an effect of the step.
     assert_refused(coordinator, allow_writes("other")(lambda: note(bank.engine, "stray")))
     with allow_writes():
         assert_refused(coordinator, lambda: note(bank.engine, "stray"))
     with pytest.raises(BadRequest, match="using must be the name"):
         allow_writes(bank)
 
-    assert ["audit"] == store.notes()
+    assert ["audit", "step"] == sorted(store.notes())
 
 
 def test_a_try_phase_writes_only_through_its_session_but_its_handlers_are_free(
@@ -202,7 +202,7 @@ def test_the_write_of_a_step_without_a_compensation_is_never_reported_as_rolled_
 
     @coordinator.action
     def announce() -> None:
-        note(bank.engine, "final")
+        note(bank.engine, f"final {len(store.notes())}")
 
     with coordinator.begin() as committed:
         announce()
