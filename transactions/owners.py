@@ -45,7 +45,7 @@ def check_service(name: str | None) -> str:
 
 def as_owner(text: str) -> str:
     """Replaces the characters that an owner cannot contain, or that would need quotes in a shell."""
-    return re.sub(r"[^\w./:-]", "_", text)
+    return re.sub(r"[^\w./:,-]", "_", text)
 
 
 def is_collision(ours: Mapping[str, str], theirs: Mapping[str, str]) -> bool:

@@ -114,7 +114,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
         self, name: str, function: Callable[..., Awaitable[T]] | Callable[..., T], current: Callable[[], TransactionContext]
     ) -> None:
         super().__init__(name, function, current)
-        self.origin = origin_of(self._function.declared)
+        self.origins = {"": origin_of(self._function.declared)}
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
         self._result_takers: set[Function[object]] = set()
@@ -161,8 +161,8 @@ class CompensableAction(Action[P, T], BranchFinisher):
         """Makes this action's handlers also finish the calls that an earlier release made under another name.
 
         Args:
-            name: The previous name of the function. If the action has moved to another service or package, pass the name with its owner,
-                as `quorate transactions` shows it, for example "book@travel".
+            name: The previous name of the function. If the action has another owner now, pass the name with its previous owner, as
+                `quorate transactions` shows it, for example "book@travel".
 
         Raises:
             BadRequest: If the name is invalid.
@@ -179,6 +179,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
 
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
         function = super()._handler(kind, handler)
+        self.origins[kind] = origin_of(function.declared)
         own, parameters = _parameters(self._function), _parameters(function)
         if RESULT in parameters and RESULT not in own and _is_additional(parameters[RESULT], own, parameters):
             self._result_takers.add(function)

@@ -228,5 +228,5 @@ class Database(RenamedMembers, Generic[S]):
 def _kind_of(publisher: object) -> str:
     """Describes a publisher by its class if it is built in, and otherwise by the package that defines it."""
     declared = getattr(publisher, "declared", publisher)  # The synchronous API wraps the application's publisher.
-    package = origin_of(declared).package
-    return type(declared).__name__ if package == "quorate" else f"one of {package}"
+    is_built_in = type(declared).__module__.startswith("quorate.")
+    return type(declared).__name__ if is_built_in else f"one of {origin_of(declared, whole_package=True)}"

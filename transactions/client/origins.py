@@ -1,45 +1,37 @@
-"""Derives the service that a function belongs to, for programs that do not name their service.
+"""Derives where a function's code is deployed, which identifies its service in programs that do not name one.
 
-Invariant: the result is the same in all processes and releases of a service, however the program is started.
+Invariant: the result is the same in all processes and releases of a service, however the program is started. In doubt, two origins differ,
+because a branch without an owner only waits, whereas a wrong owner would report a compensation that has not happened.
 """
 
-import inspect
 import re
 import sys
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from quorate.transactions.owners import as_owner
 
-COMMON_PACKAGES = ("app", "src")
-"""The package names that say nothing about the service."""
-RELEASE_DIRECTORY = re.compile(r".*\d.*|releases?|current|blue|green|src")
-"""Matches the names of directories that belong to one release or checkout, such as "v2" or "20260102", rather than to the project."""
+RELEASE = re.compile(
+    r"""^\d+$ | (^|[-_.@]) (
+        v\d[\d.]* | \d+(\.\d+)+ | \d{4}[\dTZ_-]* | (?=[a-f]*\d)[\da-f]{7,} | (releases?|builds?)[-_]?\d* | current|blue|green|old|new
+    ) (?=$|[-_.])""",
+    re.VERBOSE,
+)
+"""Matches the parts of a file or directory name that change with each release: a version, a date, a commit hash, or a deployment slot."""
+INSTALLED = ("site-packages", "dist-packages")
+"""The directories in which a module's name alone identifies it."""
 
 
-class Origin(NamedTuple):
-    package: str
-    """The top-level package or module that defines the function. For a script, it is the file's name without its suffix."""
-    project: str
-    """The name of the directory that contains the package, or an empty string if the package's name is distinctive."""
-
-    def __str__(self) -> str:
-        return f"{self.project}/{self.package}" if self.project else self.package
-
-
-def origin_of(function: object) -> Origin:
-    """Returns the origin of a function, a `functools.partial` or another object."""
+def origin_of(function: object, *, whole_package: bool = False) -> str:
+    """Returns the path of the module that defines a function, such as "srv/orders/steps", or that of its top-level package."""
     while isinstance(function, partial):
         function = function.func
-    module = sys.modules.get(getattr(function, "__module__", None) or "")
-    file = getattr(module, "__file__", None)
-    if module is None or file is None:
-        return Origin(as_owner(getattr(module, "__name__", "__main__")), "")
-    path = Path(file).absolute()
-    parts = (module.__spec__.name if module.__spec__ is not None else inspect.getmodulename(path) or path.name).split(".")
-    depth = len(parts) - (path.stem != "__init__")
-    if depth and parts[0] not in COMMON_PACKAGES:
-        return Origin(as_owner(parts[0]), "")
-    directories = [directory.name for directory in path.parents[depth:]]
-    return Origin(as_owner(parts[0]), as_owner(next((name for name in directories if not RELEASE_DIRECTORY.fullmatch(name)), "")))
+    name = getattr(function, "__module__", None) or "__main__"
+    if (file := getattr(sys.modules.get(name), "__file__", None)) is None:
+        return as_owner(name)
+    path = Path(file).resolve()
+    path = path.parent if path.stem == "__init__" else path.with_suffix("")
+    while whole_package and path.with_name("__init__.py").exists() and path.parent.name:
+        path = path.parent
+    start = max((index for index, part in enumerate(path.parts) if part in INSTALLED), default=0) + 1
+    return as_owner("/".join(filter(None, (RELEASE.sub("", part) for part in path.parts[start:]))) or name)

@@ -12,7 +12,7 @@ Invariants:
 import asyncio
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack
 from itertools import combinations
 
@@ -20,7 +20,6 @@ from msgpack import unpackb
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
-from quorate.transactions.client.origins import Origin
 from quorate.transactions.owners import Claims, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
@@ -39,7 +38,8 @@ class BranchFinisher(ABC):
     """The name under which the action is recorded in the coordinator's log."""
     database = ""
     """The name of the database in which the action runs, or an empty string for a saga step."""
-    origin: Origin
+    origins: dict[str, str]
+    """Where the action's function (under the key "") and each of its handlers (under its kind) are defined. See origins.py."""
     previous_names: tuple[str, ...] = ()
     """The plain or qualified names under which earlier releases recorded the action."""
 
@@ -146,22 +146,25 @@ class Participants:
 
     # Ownership
 
-    def _databases_of(self, action: BranchFinisher) -> list[DatabaseResource]:
-        """Returns the databases that identify an action's owner. Those of its process identify a step whose service has no name."""
-        databases = self.databases
-        return [each for each in databases if each.name == action.database] if action.database or self.service else databases
+    def _owners(self, action: BranchFinisher, handlers: Iterable[str]) -> list[str]:
+        """Returns the owners for which this process finishes the calls that need these handlers. Its own calls have the first of them.
 
-    def _owners(self, action: BranchFinisher) -> list[str]:
-        """Returns the owners for which this process finishes an action's branches. Its own branches have the first of them."""
-        if not (databases := self._databases_of(action)):
-            return [self.service or str(action.origin)]
-        return [f"{self.service or action.origin.package}/{each.identity}" for each in databases if self.is_open(each)]
+        A service without a name is identified by its code and its databases. A saga step must not depend on a database's availability, so
+        addresses stand in for the identities until every database has been reached.
+        """
+        service = self.service or ",".join(dict.fromkeys(action.origins[kind] for kind in ("", *handlers)))
+        databases = [each for each in self.databases if each.name == action.database or not (action.database or self.service)]
+        if not databases:
+            return [service]
+        identities = [sorted({each.identity for each in databases})] if all(map(self.is_open, databases)) else []
+        addresses = [] if action.database else [sorted({each.address for each in databases})]
+        return [f"{service}/{','.join(each)}" for each in identities + addresses]
 
     async def qualified_name(self, action: BranchFinisher, coordinator: str) -> str:
-        """Returns the name under which a call is registered. Raises Unavailable if it depends on a database that was never reached."""
-        while not (owners := self._owners(action)):
-            await self.open(self._databases_of(action)[0], coordinator)
-        return qualified(action.name, owners[0], action.handlers)
+        """Returns the name under which a call is registered. Raises Unavailable if the action's own database has never been reached."""
+        if action.database in self.resources:
+            await self.open(self.resources[action.database], coordinator)
+        return qualified(action.name, self._owners(action, handlers := action.handlers)[0], handlers)
 
     def offers(self) -> dict[str, ResourceManager | BranchFinisher]:
         """Returns the participant for each kind of branch that this process can finish. See `records.capability`."""
@@ -169,12 +172,14 @@ class Participants:
         for name, resource in self.resources.items():
             found[f"database:{name}"] = found[f"database:{qualified(name, resource.identity * self.is_open(resource))}"] = resource
         for action in self.actions.values():
-            owners, handlers = self._owners(action), action.handlers
-            subsets = [subset for count in range(len(handlers) + 1) for subset in combinations(handlers, count)]
-            for name in (action.name, *action.previous_names):
-                for owner in [owner_of(name)] if owner_of(name) else ["", *owners]:
-                    offered = {f"action:{qualified(plain_name(name), owner, subset)}": action for subset in subsets}
-                    found |= offered if name == action.name else {key: action for key in offered if key not in found}
+            handlers = action.handlers
+            for subset in (subset for count in range(len(handlers) + 1) for subset in combinations(handlers, count)):
+                owners = ["", *self._owners(action, subset)]
+                for name in (action.name, *action.previous_names):
+                    for owner in [owner_of(name)] if owner_of(name) else owners:
+                        offered = f"action:{qualified(plain_name(name), owner, subset)}"
+                        if name == action.name or offered not in found:
+                            found[offered] = action
         return found
 
     def claims(self) -> Claims:
@@ -186,7 +191,7 @@ class Participants:
             if self.is_open(database := self.resources[name]):
                 found[f"the outbox of the database {database.identity}"] = named or {"publisher": publisher}
         for action in () if self.service else self.actions.values():
-            for owner in self._owners(action)[:1]:
+            for owner in self._owners(action, action.handlers)[:1]:
                 found[f"the action {qualified(action.name, owner)}"] = dict(action.description)
         return {subject: description for subject, description in found.items() if description}
 

@@ -8,6 +8,7 @@ permanently.
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from hashlib import blake2b
 from typing import Literal, TypeVar, get_args
 
 from sqlalchemy.engine import URL, Connection
@@ -55,6 +56,8 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         if mode not in get_args(Mode):
             raise self.connections.bad(f'mode must be "xa", "at" or "local", got {mode!r}. TCC actions use mode="local"')
         self.name = name
+        url = self.engine.url
+        self.address = blake2b(repr((url.host, url.port, url.database, url.query.get("host"))).encode(), digest_size=6).hexdigest()
         self.mode = mode
         self.dialect = self.connections.dialect
         self.has_details = self.dialect.is_prepared_bound and mode == "xa"

@@ -3,26 +3,49 @@
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
+
+from quorate.transactions.client.origins import origin_of
 
 PROGRAM = "from quorate.transactions.client.origins import origin_of\ndef book(): ...\nprint(origin_of(book))\n"
 
 
+def test_the_origin_does_not_depend_on_how_the_program_is_started(tmp_path: Path) -> None:
+    (package := tmp_path / "orders" / "shop").mkdir(parents=True)
+    (package / "main.py").write_text(PROGRAM)
+    (tmp_path / "link").symlink_to(package)
+    ways = ["shop/main.py"], ["-m", "shop.main"], ["../link/main.py"]
+
+    [found] = {subprocess.check_output([sys.executable, *way], cwd=package.parent, text=True).strip() for way in ways}
+
+    assert found.endswith("/orders/shop/main")
+
+
 @pytest.mark.parametrize(
-    ("root", "file", "arguments", "expected"),
+    ("file", "expected"),
     [
-        ("orders", "main.py", ["main.py"], "orders/main"),
-        ("orders", "main.py", ["-c", "import main"], "orders/main"),
-        ("billing/releases/20260102", "main.py", ["-m", "main"], "billing/main"),
-        ("billing/src", "app/steps.py", ["-m", "app.steps"], "billing/app"),
-        ("anywhere", "orders/__init__.py", ["-c", "import orders"], "orders"),
-        ("anywhere", "orders/sagas/steps.py", ["-m", "orders.sagas.steps"], "orders"),
+        ("/srv/flights/backend/main.py", "srv/flights/backend/main"),
+        ("/srv/flights/api/steps/__init__.py", "srv/flights/api/steps"),
+        ("/srv/billing/releases/20260102T101500Z/main.py", "srv/billing/main"),
+        ("/srv/billing/releases/17/main.py", "srv/billing/main"),
+        ("/srv/billing/release-2/main.py", "srv/billing/main"),
+        ("/srv/billing-v2/main.py", "srv/billing/main"),
+        ("/srv/billing-1.4.0/main.py", "srv/billing/main"),
+        ("/srv/billing_2026-01-02/main.py", "srv/billing/main"),
+        ("/srv/billing-3fa9c81/main.py", "srv/billing/main"),
+        ("/srv/billing.green/main.py", "srv/billing/main"),
+        ("/srv/service-2/s3/newsletter.py", "srv/service-2/s3/newsletter"),
+        ("/srv/my shop+/main.py", "srv/my_shop_/main"),
+        ("/opt/any/lib/python3.12/site-packages/orders/steps.py", "orders/steps"),
     ],
 )
-def test_the_origin_of_a_function(tmp_path: Path, root: str, file: str, arguments: list[str], expected: str) -> None:
-    path = tmp_path / root / file
-    path.parent.mkdir(parents=True)
-    path.write_text(PROGRAM)
+def test_the_origin_is_the_path_without_the_parts_that_name_a_release(monkeypatch: pytest.MonkeyPatch, file: str, expected: str) -> None:
+    def book() -> None: ...
 
-    assert expected == subprocess.check_output([sys.executable, *arguments], cwd=tmp_path / root, text=True).strip()
+    book.__module__ = "deployed"
+    monkeypatch.setitem(sys.modules, "deployed", module := ModuleType("deployed"))
+    module.__file__ = file
+
+    assert expected == origin_of(book)

@@ -179,16 +179,63 @@ async def test_another_service_leaves_a_step_alone_and_a_retired_one_is_still_co
     assert ["cancel"] == calls
 
 
-async def test_the_steps_of_unnamed_services_are_told_apart_by_their_databases(cluster: Client, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("own", "others"), [("orders", "billing"), ("shared orders", "shared billing"), ("shared", "shared billing"), ("", "billing")]
+)
+async def test_the_steps_of_unnamed_services_are_told_apart_by_their_databases(cluster: Client, tmp_path: Path, own, others) -> None:
     calls: list[str] = []
-    (owner, book), (other, _) = release(cluster, calls, "cancel", fails=True), release(cluster, calls, "cancel")
-    for coordinator, name in (owner, "orders"), (other, "billing"):
-        coordinator.database("main", await new_stock(None, tmp_path, name), mode="local")
+
+    def with_databases(names: list[str], *, fails: bool = False):
+        coordinator, step = release(cluster, calls, "cancel", fails=fails)
+        for index, name in enumerate(names):
+            coordinator.database(f"db{index}", f"sqlite+aiosqlite:///{tmp_path}/{name}.db", mode="local")
+        return coordinator, step
+
+    owner, book = with_databases(own.split(), fails=True)
     async with owner:
         gid = await rolled_back(owner, book)
 
-    async with only_connected(cluster, other):
+    async with only_connected(cluster, with_databases(others.split())[0]):
         assert (await reason_of(cluster, gid)).startswith(NO_PROCESS)
+        async with with_databases(own.split()[::-1])[0]:
+            assert Outcome.ROLLED_BACK == await until_ended(cluster, gid)
+
+
+async def test_a_shared_step_belongs_to_the_service_that_defines_its_handler(cluster: Client, tmp_path: Path, monkeypatch) -> None:
+    def service(name: str, cancel: Callable[[], object]):
+        monkeypatch.setitem(sys.modules, name, module := ModuleType(name))
+        module.__file__, cancel.__module__ = str(tmp_path / name / "main.py"), name
+        coordinator, step = release(cluster, [])
+        step.cancel(cancel)
+        return coordinator, step
+
+    owner, book = service("flights", lambda: 1 / 0)
+    async with owner:
+        gid = await rolled_back(owner, book)
+
+    async with only_connected(cluster, service("hotels", lambda: None)[0]):
+        assert "/flights/main with a cancel handler" in await reason_of(cluster, gid)
+        async with service("flights", lambda: None)[0]:
+            assert Outcome.ROLLED_BACK == await until_ended(cluster, gid)
+
+
+async def test_a_step_runs_and_is_compensated_although_the_database_of_its_process_was_unreachable(cluster: Client, tmp_path: Path) -> None:
+    calls: list[str] = []
+
+    def with_database(name: str, *, fails: bool = False):
+        coordinator, step = release(cluster, calls, "cancel", fails=fails)
+        coordinator.database("main", f"sqlite+aiosqlite:///{tmp_path}/{name}/main.db", mode="local")
+        return coordinator, step
+
+    owner, book = with_database("orders", fails=True)
+    async with owner:
+        gid = await rolled_back(owner, book)
+
+    async with only_connected(cluster, with_database("billing")[0]):
+        assert (await reason_of(cluster, gid)).startswith(NO_PROCESS)
+        (tmp_path / "orders").mkdir()
+        async with with_database("orders")[0]:
+            assert (Outcome.ROLLED_BACK, ["cancel"]) == (await until_ended(cluster, gid), calls)
 
 
 # Collisions
@@ -210,7 +257,7 @@ def discharge(*arguments: object) -> None: ...
 async def test_a_different_action_with_the_same_derived_name_is_refused_while_the_other_is_running(cluster: Client) -> None:
     battery = with_step(cluster, lambda battery, percent: None, discharge)
     async with with_step(cluster, lambda card: None, refund):
-        with pytest.raises(BadRequest, match=r"the action charge@tests is in use .*discharge here, refund there.*rename it"):
+        with pytest.raises(BadRequest, match=r"the action charge@\S+/test_owners is in use .*discharge here, refund there.*rename it"):
             await battery.__aenter__()
         next_release = with_step(cluster, lambda card, cents: None, refund)
         async with next_release, with_step(cluster, lambda battery: None, discharge, service="batteries"):
@@ -223,17 +270,19 @@ async def test_a_different_action_with_the_same_derived_name_is_refused_while_th
 async def test_two_services_cannot_relay_one_outbox(cluster: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     url = await new_stock(None, tmp_path, "shared")
 
-    def relay(package: str, **options: str) -> Coordinator:
+    def relay(package: str, file: str = "main", **options: str) -> Coordinator:
         async def publish(topic: str, message: object) -> None: ...
 
-        monkeypatch.setitem(sys.modules, package, ModuleType(package))
-        publish.__module__ = package
+        monkeypatch.setitem(sys.modules, package, module := ModuleType(package))
+        (tmp_path / package / "app").mkdir(parents=True, exist_ok=True)
+        (tmp_path / package / "app" / "__init__.py").touch()
+        module.__file__, publish.__module__ = str(tmp_path / package / "app" / f"{file}.py"), package
         coordinator = Coordinator(cluster, **options)
         coordinator.database(package, url, mode="local").outbox(publish)
         return coordinator
 
-    async with relay("orders"), relay("orders"), relay("orders", service="orders"):
-        with pytest.raises(BadRequest, match=r"outbox of the database .*one of billing here, one of orders there.*only one service"):
+    async with relay("orders"), relay("orders", "worker"), relay("orders", service="orders"):
+        with pytest.raises(BadRequest, match=r"outbox of the database .*/billing/app here, one of \S+/orders/app there.*only one"):
             await relay("billing").__aenter__()
         with pytest.raises(BadRequest, match="service: billing here, orders there"):
             await relay("orders", service="billing").__aenter__()
