@@ -6,7 +6,8 @@ because a branch without an owner only waits, whereas a wrong owner would report
 
 import re
 import sys
-from functools import partial
+import tomllib
+from functools import cache, partial
 from pathlib import Path
 
 from quorate.transactions.owners import as_owner
@@ -23,7 +24,10 @@ INSTALLED = ("site-packages", "dist-packages")
 
 
 def origin_of(function: object, *, whole_package: bool = False) -> str:
-    """Returns the path of the module that defines a function, such as "srv/orders/steps", or that of its top-level package."""
+    """Returns the path of the module that defines a function, such as "srv/orders/steps", or that of its top-level package.
+
+    Containers tend to share one path, so the name of the enclosing project precedes it if there is one, as in "orders:app/steps".
+    """
     while isinstance(function, partial):
         function = function.func
     name = getattr(function, "__module__", None) or "__main__"
@@ -34,4 +38,16 @@ def origin_of(function: object, *, whole_package: bool = False) -> str:
     while whole_package and path.with_name("__init__.py").exists() and path.parent.name:
         path = path.parent
     start = max((index for index, part in enumerate(path.parts) if part in INSTALLED), default=0) + 1
-    return as_owner("/".join(filter(None, (RELEASE.sub("", part) for part in path.parts[start:]))) or name)
+    place = "/".join(filter(None, (RELEASE.sub("", part) for part in path.parts[start:]))) or name
+    project = _project_name(path.parent) if start == 1 else ""
+    return as_owner(f"{project}:{place}" if project else place)
+
+
+@cache
+def _project_name(directory: Path) -> str:
+    """Returns the name in the nearest pyproject.toml at or above a directory, or an empty string."""
+    try:
+        settings = tomllib.loads((directory / "pyproject.toml").read_text("utf-8-sig"))
+    except (OSError, ValueError):
+        return _project_name(directory.parent) if directory.name else ""
+    return str((settings.get("project") or settings.get("tool", {}).get("poetry", {})).get("name", ""))

@@ -42,10 +42,21 @@ def test_the_origin_does_not_depend_on_how_the_program_is_started(tmp_path: Path
     ],
 )
 def test_the_origin_is_the_path_without_the_parts_that_name_a_release(monkeypatch: pytest.MonkeyPatch, file: str, expected: str) -> None:
+    assert expected == origin_of_file(monkeypatch, file)
+
+
+@pytest.mark.parametrize("table", ["project", "tool.poetry"])
+def test_the_name_of_the_project_is_part_of_the_origin_unless_the_module_is_installed(monkeypatch, tmp_path: Path, table: str) -> None:
+    (tmp_path / "pyproject.toml").write_text(f'[{table}]\nname = "orders"\n')
+
+    assert origin_of_file(monkeypatch, f"{tmp_path}/app/main.py").startswith("orders:")
+    assert "library/steps" == origin_of_file(monkeypatch, f"{tmp_path}/.venv/site-packages/library/steps.py")
+
+
+def origin_of_file(monkeypatch: pytest.MonkeyPatch, file: str) -> str:
     def book() -> None: ...
 
     book.__module__ = "deployed"
     monkeypatch.setitem(sys.modules, "deployed", module := ModuleType("deployed"))
     module.__file__ = file
-
-    assert expected == origin_of(book)
+    return origin_of(book)
