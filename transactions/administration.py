@@ -9,7 +9,6 @@ from quorate.transactions.commands import (
     Decision,
     FindLabel,
     GetLabels,
-    GetOutcome,
     Labels,
     ListLocks,
     ListLocksResult,
@@ -110,7 +109,7 @@ class Administration(CoordinatorLog):
         return {(each.gid, each.branch): _describe_rows(each.row_count, each.keys) for each in held}
 
     async def known(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> OutcomeLookup:
-        result = await self._ask(GetOutcome(gid), timeout)
+        result = await self.outcome(gid, timeout=timeout)
         if isinstance(result, Decision):
             return OutcomeLookup(ResultTag(result.tag), OUTCOMES[result.state], result.reason)
         return OutcomeLookup(ResultTag(result.tag), Outcome.UNKNOWN, "the coordinator has no record of the transaction")
@@ -121,6 +120,9 @@ class Administration(CoordinatorLog):
         return reply if isinstance(reply, int) else 0
 
     async def resolve(self, gid: str, branch: str, note: str, *, timeout: float = CALL_TIMEOUT_S) -> None:
-        """Records the outcome of a branch. The coordinator then stops retrying the branch."""
+        """Records the outcome of a branch. The coordinator then stops retrying the branch.
+
+        The transaction's outcome is mixed unless the note begins with the entry of `RESOLUTIONS` for its decision.
+        """
         if not isinstance(await self._write(Resolve(gid, branch, note), timeout), Done):
             raise Refused(f"transaction {gid} has ended or does not exist, so there is nothing to resolve")

@@ -130,6 +130,8 @@ class AlreadyDecided(Decision, tag=ResultTag.CLOSED):
 
 RESOLVED = "an operator has resolved one of its branches"
 """The `AlreadyDecided.reason` of a transaction that has ended with an operator's help."""
+RESOLVED_AS_MIXED = f"{RESOLVED} against the decision"
+"""The `AlreadyDecided.reason` of a transaction whose final outcome is mixed. Older clients cannot read a result with a further field."""
 
 
 class LockConflict(Record, tag=ResultTag.TAKEN):
@@ -154,7 +156,8 @@ class KeyTaken(Record, tag=ResultTag.DUPLICATE):
 
     gid: str
     state: int
-    """The `State` of that transaction. If it is ROLLED_BACK, the rollback is still in progress."""
+    """The `State` of that transaction. If it is ROLLED_BACK, the rollback is still in progress or the outcome is mixed."""
+    is_mixed: bool
 
 
 class Labels(Record, tag=ResultTag.OK):
@@ -276,7 +279,7 @@ class Expire(Request[Done], tag=Command.EXPIRE):
 
 
 class Resolve(Request[Done | Ended | Unknown], tag=Command.RESOLVE):
-    """Records an operator's resolution of a branch. The branch is not retried afterwards."""
+    """Records an operator's resolution of a branch. The branch is not retried afterwards. The note begins with one of `RESOLUTIONS`."""
 
     gid: str
     branch: str

@@ -21,7 +21,7 @@ class Outcome(Enum):
     """
     MIXED = "mixed"
     """A participant did not follow the decision, or that participant's outcome cannot be determined. `quorate transactions show` identifies
-    the participant.
+    the participant. If an operator resolves the participant's branch against the decision, this outcome is final.
     """
     UNKNOWN = "unknown"
     """No record of the transaction was found. It may still be running, it may have committed or rolled back without an entry in the
@@ -58,7 +58,7 @@ class DuplicateTransaction(Refused):
 
     @property
     def outcome(self) -> Outcome:
-        """`COMMITTED`, or else `UNDECIDED` or `ROLLING_BACK` if the other transaction did not end within this one's timeout."""
+        """`COMMITTED` or `MIXED`, or else `UNDECIDED` or `ROLLING_BACK` if the other transaction did not end within this one's timeout."""
         return Outcome(self.details.get("outcome", Outcome.UNKNOWN.value))
 
 

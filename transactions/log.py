@@ -52,6 +52,7 @@ from quorate.transactions.records import (
     BranchState,
     State,
     TransactionRecord,
+    began_ms,
     is_gid,
     pack,
     registration,
@@ -272,7 +273,9 @@ class CoordinatorLog(TaskOwner):
         """Returns the state of a transaction according to the log."""
         if not is_gid(gid):
             raise BadRequest(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
-        return await self._ask(GetOutcome(gid), timeout)
+        result = await self._ask(GetOutcome(gid), timeout)
+        # A placeholder such as the all-zero id precedes every horizon, although no transaction has ever had it.
+        return Unknown() if isinstance(result, Forgotten) and began_ms(gid) == 0 else result
 
     async def look_up(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> ShowResult | Ended | Unknown:
         return await self._ask(Show(gid), timeout)
@@ -405,6 +408,7 @@ def unfinished_upgrade(feature: str) -> BadRequest:
 
 def _duplicate(key: str, taken: KeyTaken) -> DuplicateTransaction:
     outcome = Outcome.ROLLING_BACK if taken.state == State.ROLLED_BACK else OUTCOMES[State(taken.state)]
+    outcome = Outcome.MIXED if taken.is_mixed else outcome
     message = f"the idempotency key {key.splitlines()[-1]!r} belongs to transaction {taken.gid}, which is {outcome.value}"
     return DuplicateTransaction(message, gid=taken.gid, outcome=outcome.value)
 

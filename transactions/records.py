@@ -58,12 +58,14 @@ class BranchState(IntEnum):
     resolves it.
     """
     RESOLVED = 4
-    """An operator has recorded the outcome of the branch."""
+    """An operator has recorded the outcome of the branch. The branch's note begins with that outcome; see `RESOLUTIONS`."""
     REFUSED = 5
     """The branch voted no and had no effect, so it needs no phase two."""
 
 
 AS_DECIDED = {State.COMMITTED: BranchState.COMMITTED, State.ROLLED_BACK: BranchState.ROLLED_BACK}
+RESOLUTIONS = {State.COMMITTED: "committed: ", State.ROLLED_BACK: "rolled back: "}
+"""The prefix of a resolved branch's note for each outcome. The `resolve` command of every release writes these prefixes."""
 
 
 _OPEN, _RESOLVED = BranchState.OPEN, BranchState.RESOLVED
@@ -126,6 +128,12 @@ class Branch(NamedTuple):
             return self.resource
         return "" if self.mode == Mode.ACTION and not self.resource else None
 
+    def contradicts(self, decision: State) -> bool:
+        """Returns True if the branch has finished, but is not known to have followed the decision."""
+        if self.state == _RESOLVED:
+            return not self.note.startswith(RESOLUTIONS[decision])
+        return self.state not in (_OPEN, BranchState.REFUSED, AS_DECIDED[decision])
+
 
 registration: Callable[[Branch], Registration] = itemgetter(slice(8))
 """Returns the fields of a branch that are sent in a command."""
@@ -170,6 +178,11 @@ class TransactionRecord(NamedTuple):
     def is_resolved(self) -> bool:
         """True if an operator has resolved one of the branches."""
         return _RESOLVED in map(_state_of, self.branches)
+
+    @property
+    def is_mixed(self) -> bool:
+        """True if one of the branches contradicts the decision."""
+        return self.state != ACTIVE and any(branch.contradicts(self.state) for branch in self.branches)
 
     @property
     def awaits_others(self) -> bool:

@@ -9,9 +9,10 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from quorate.backoff import Backoff
+from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, ShowResult
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import Branch, BranchState, Mode
+from quorate.transactions.records import Branch, BranchState, Mode, State
 
 POLL_BACKOFF_S = Backoff(0.01, 0.25)
 """The backoff between queries for the state of branches that other processes are undoing."""
@@ -27,10 +28,9 @@ class Verdict(NamedTuple):
 def verdict_of(decision: Outcome, branches: Iterable[Branch]) -> Verdict:
     """Returns the `Verdict` that results from the decision and from the `state` and `note` of each branch."""
     is_commit = decision is Outcome.COMMITTED
-    contrary = (BranchState.HEURISTIC, BranchState.ROLLED_BACK if is_commit else BranchState.COMMITTED)
     differences, pending = [], []
     for branch in branches:
-        if branch.state in contrary:
+        if branch.contradicts(State.COMMITTED if is_commit else State.ROLLED_BACK):
             cause = "it has no cancel handler" if branch.mode == Mode.ACTION else "its database did not follow the decision"
             differences.append(f"{branch.id}: {branch.note or cause}")
         elif branch.state == BranchState.OPEN and not is_commit and branch.mode != Mode.XA:  # A prepared change is not visible.
@@ -47,8 +47,10 @@ async def wait_for_verdict(log: CoordinatorLog, gid: str, decision: Outcome, *, 
     loop = asyncio.get_running_loop()
     deadline, pause_s = loop.time() + wait_s, POLL_BACKOFF_S.first
     while True:
-        shown = await log.show(gid)
-        logged = {branch.id: branch for branch in shown.branches} if shown is not None else {}
+        found = await log.look_up(gid)
+        if isinstance(found, AlreadyDecided) and found.reason == RESOLVED_AS_MIXED:
+            return Verdict(Outcome.MIXED, (found.reason,))
+        logged = {branch.id: branch for branch in found.transaction.branches} if isinstance(found, ShowResult) else {}
         verdict = verdict_of(decision, {**logged, **finished}.values())
         if verdict.outcome is not Outcome.ROLLING_BACK or loop.time() + pause_s > deadline:
             return verdict

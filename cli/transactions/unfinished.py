@@ -13,7 +13,7 @@ from quorate.cli.transactions.databases import doctor, explain, outbox, work
 from quorate.cli.transactions.messages import messages_app
 
 if TYPE_CHECKING:
-    from quorate.transactions.administration import Administration, OutcomeLookup
+    from quorate.transactions.administration import Administration
     from quorate.transactions.status_report import StatusReport
 
 T = TypeVar("T")
@@ -71,25 +71,26 @@ def show(invocation: Invocation, gid: GidArgument) -> None:
     - `quorate transactions show 019b4c2a7f003fa9c81d5e6b7a0912cd`
     """
     from quorate.cli.transactions.listing import printable, show_one
-    from quorate.transactions.encoding import ResultTag
+    from quorate.transactions.errors import Outcome
 
     _check(gid)
 
-    async def ask(log: "Administration") -> "tuple[OutcomeLookup, StatusReport]":
-        return await log.known(gid, timeout=invocation.timeout), await log.status(gid=gid, limit=1, timeout=invocation.timeout)
+    async def ask(log: "Administration") -> "tuple[StatusReport, Outcome]":
+        return await log.status(gid=gid, limit=1, timeout=invocation.timeout), await log.current_outcome(gid, timeout=invocation.timeout)
 
-    known, found = _with_log(invocation, ask)
-    is_known = bool(found.shown) or known.tag in (ResultTag.OK, ResultTag.CLOSED)
+    found, outcome = _with_log(invocation, ask)
+    is_known = outcome is not Outcome.UNKNOWN
     label = found.labels.get(gid)
     if label and not invocation.json:
         output.line(f"label: {printable(label)}")
     if invocation.json:
-        document = found.shown[0].as_json() if found.shown else {"gid": gid, "state": known.outcome.value if is_known else None}
-        output.document(document | {"finished": not found.shown, "known": is_known, "label": label})
+        document = found.shown[0].as_json() if found.shown else {"gid": gid, "state": outcome.value if is_known else None}
+        output.document(document | {"outcome": outcome.value, "finished": not found.shown, "known": is_known, "label": label})
     elif found.shown:
+        output.line(f"outcome: {outcome.value}")
         show_one(found.shown[0], found.now_ms)
     elif is_known:
-        output.line(f"{known.outcome.value}; all branches have finished")
+        output.line(f"{outcome.value}; all branches have finished")
     else:
         output.line("no record of this transaction; it never existed, did not need the coordinator, or ended too long ago")
     if not is_known:
@@ -221,11 +222,13 @@ def rollback(
             return False, known.outcome, known.reason
         decision, recorded_reason = await log.decide(gid, commit=False, reason=reason, timeout=invocation.timeout)
         wait_s = min(UNDO_WAIT_S, invocation.timeout)
-        return True, decision if decision is Outcome.COMMITTED else await log.outcome_after(gid, decision, wait_s=wait_s), recorded_reason
+        outcome = await log.outcome_after(gid, decision, wait_s=wait_s)
+        if decision is Outcome.COMMITTED:
+            mixed = " with a mixed outcome" if outcome is Outcome.MIXED else ""
+            raise Refused(f"transaction {gid} has been committed{mixed} and cannot be rolled back")
+        return True, outcome, recorded_reason
 
     is_known, outcome, recorded_reason = _with_log(invocation, roll_back)
-    if outcome is Outcome.COMMITTED:
-        raise Refused(f"transaction {gid} has been committed and cannot be rolled back")
     invocation.report(
         {"gid": gid, "known": is_known, "outcome": outcome.value if is_known else None, "reason": recorded_reason},
         f"{outcome.value}{f': {printable(recorded_reason)}' if recorded_reason else ''}"
@@ -252,19 +255,31 @@ def resolve(
 ) -> None:
     """Record the outcome of a branch that cannot be finished or that has a heuristic outcome.
 
-    The branch is not retried afterwards. This command does not change the database or service, so inspect and repair it first.
+    The branch is not retried afterwards. This command does not change the database or service, so inspect and repair it first. If the
+    outcome differs from the transaction's decision, the transaction ends as `mixed` and keeps its idempotency key.
 
     Example:
 
     - `quorate transactions resolve 019b4c2a7f003fa9c81d5e6b7a0912cd bank rolled-back --reason "restored from yesterday's backup"`
     """
     from quorate.cli.transactions.listing import printable
+    from quorate.transactions.records import RESOLUTIONS, State
 
-    if outcome not in ("committed", "rolled-back"):
+    if (state := {"committed": State.COMMITTED, "rolled-back": State.ROLLED_BACK}.get(outcome)) is None:
         raise UsageError(f"the outcome must be `committed` or `rolled-back`, got {outcome!r}")
     _check(gid)
-    note = f"{outcome.replace('-', ' ')}: {reason}"
-    _with_log(invocation, lambda log: log.resolve(gid, branch, note, timeout=invocation.timeout))
+    note = RESOLUTIONS[state] + reason
+
+    async def record(log: "Administration") -> None:
+        await log.alive()
+        decision = (await log.known(gid, timeout=invocation.timeout)).outcome.value
+        await log.resolve(gid, branch, note, timeout=invocation.timeout)
+        if not log.is_upgraded and not note.startswith(decision):
+            output.error_line(
+                f"the outcome is mixed, but it will be reported as `{decision}`, because `quorate upgrade finish` has not been run"
+            )
+
+    _with_log(invocation, record)
     invocation.report({"gid": gid, "branch": branch, "note": note}, f"branch {printable(branch)} is resolved")
 
 

@@ -23,6 +23,7 @@ from typing import cast, get_args
 from quorate.transactions.commands import (
     OVERDUE,
     RESOLVED,
+    RESOLVED_AS_MIXED,
     AlreadyDecided,
     Begin,
     Commit,
@@ -46,7 +47,7 @@ from quorate.transactions.commands import (
     StoreResult,
 )
 from quorate.transactions.coordinator.idempotency import IdempotencyKeys
-from quorate.transactions.coordinator.outcomes import Outcomes
+from quorate.transactions.coordinator.outcomes import MIXED_FLAG, RESOLVED_FLAG, Outcomes
 from quorate.transactions.coordinator.row_locks import HELD_MAX, RowLocks
 from quorate.transactions.encoding import Done, Forgotten, Item, Refusal, Unknown, row_reader
 from quorate.transactions.records import (
@@ -209,7 +210,9 @@ class Decisions:
         if self._may_have_ended(start):
             return Forgotten()
         if start.idempotency_key and (holder := self._key_holder(start.idempotency_key)) is not None:
-            return KeyTaken(holder, self.unfinished[holder].state if holder in self.unfinished else COMMITTED)
+            if (transaction := self.unfinished.get(holder)) is not None:
+                return KeyTaken(holder, transaction.state, transaction.is_mixed)
+            return KeyTaken(holder, COMMITTED, self.idempotency_keys.has_ended_mixed(start.idempotency_key))
         return None
 
     def _may_have_ended(self, start: Start) -> bool:
@@ -358,7 +361,6 @@ class Decisions:
         if self.locks.branches:
             self._free_rows(transaction.gid, transaction.branches)
         self._unfinished_bytes -= memory_bytes(self.unfinished.pop(transaction.gid, None))
-        self.idempotency_keys.on_ended(transaction.gid, self.outcomes.clock.steady_ms, is_committed=transaction.state == COMMITTED)
         self._remember(now_ms, transaction)
 
     def _free_rows(self, gid: str, branches: Iterable[Branch]) -> None:
@@ -366,7 +368,10 @@ class Decisions:
             self.locks.release(gid, branch.id)
 
     def _remember(self, now_ms: int, transaction: TransactionRecord) -> None:
-        self.outcomes.add(transaction.gid, transaction.state, now_ms, is_resolved=transaction.is_resolved)
+        gid, state, is_resolved = transaction.gid, transaction.state, transaction.is_resolved
+        is_mixed = is_resolved and transaction.is_mixed  # Only an operator can end a mixed transaction.
+        self.idempotency_keys.on_ended(gid, self.outcomes.clock.steady_ms, is_committed=state == COMMITTED, is_mixed=is_mixed)
+        self.outcomes.add(gid, state, now_ms, flags=RESOLVED_FLAG * is_resolved | MIXED_FLAG * is_mixed)
 
     # Reading
 
@@ -388,7 +393,8 @@ class Decisions:
     def _ended(self, gid: str, *, is_new: bool = False) -> Ended | None:
         """Returns the result for a transaction that has or might have ended, or None. `is_new` is True if `admit` has admitted it."""
         if (state := self.outcomes.get(gid)) is not None:
-            return AlreadyDecided(state, RESOLVED if self.outcomes.is_resolved(gid) else "")
+            flags = self.outcomes.flags(gid)
+            return AlreadyDecided(state, RESOLVED_AS_MIXED if flags & MIXED_FLAG else RESOLVED if flags else "")
         return Forgotten() if not is_new and is_gid(gid) and self.outcomes.may_have_forgotten(gid) else None
 
     def taken(self, gid: str, keys: Sequence[bytes]) -> LockConflict | None:

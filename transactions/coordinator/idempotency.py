@@ -1,7 +1,7 @@
 """The idempotency keys of transactions.
 
 Invariant: a key belongs to at most one transaction. It is released when that transaction has been rolled back completely, and is retained
-for at least `RETENTION_MS_MIN` after the transaction has committed.
+for at least `RETENTION_MS_MIN` after the transaction has committed, wholly or in part.
 """
 
 from collections import OrderedDict
@@ -14,8 +14,10 @@ RETAINED_COUNT = 50_000
 KEY_BYTES = 400
 """The estimated memory that one key takes."""
 
-Row = tuple[str, str, int]
-"""A key, the gid of its transaction, and the steady time at which the transaction ended, or 0 if it is unfinished."""
+Row = tuple[str, str, int, bool]
+"""A key, the gid of its transaction, the steady time at which the transaction ended or 0 if it is unfinished, and whether it ended with a
+mixed outcome. A key outlives the record of that outcome.
+"""
 
 
 class IdempotencyKeys:
@@ -24,8 +26,8 @@ class IdempotencyKeys:
         """The gids of unfinished transactions, by key."""
         self._keys: dict[str, str] = {}
         """The inverse of `_unfinished`."""
-        self.committed: OrderedDict[str, tuple[str, int]] = OrderedDict()
-        """The gid and the end time of committed transactions by key, oldest first."""
+        self.committed: OrderedDict[str, tuple[str, int, bool]] = OrderedDict()
+        """The last three items of the `Row` of each committed or mixed transaction by key, oldest first."""
 
     def __len__(self) -> int:
         return len(self._unfinished) + len(self.committed)
@@ -34,19 +36,23 @@ class IdempotencyKeys:
         """Returns the gid of the transaction that has the key, or None."""
         return self.committed[key][0] if key in self.committed else self._unfinished.get(key)
 
+    def has_ended_mixed(self, key: str) -> bool:
+        _, _, is_mixed = self.committed[key]
+        return is_mixed
+
     def take(self, key: str, gid: str) -> None:
         self._unfinished[key], self._keys[gid] = gid, key
 
-    def on_ended(self, gid: str, steady_ms: int, *, is_committed: bool) -> None:
+    def on_ended(self, gid: str, steady_ms: int, *, is_committed: bool, is_mixed: bool) -> None:
         if (key := self._keys.pop(gid, None)) is not None:
             del self._unfinished[key]
-            if is_committed:
-                self.committed[key] = gid, steady_ms
+            if is_committed or is_mixed:
+                self.committed[key] = gid, steady_ms, is_mixed
                 self.evict(steady_ms, 2)
 
     def evict(self, steady_ms: int, count_max: int) -> None:
         for _ in range(min(count_max, len(self.committed))):
-            _, ended_ms = next(iter(self.committed.values()))
+            _, ended_ms, _ = next(iter(self.committed.values()))
             if steady_ms - ended_ms < (RETENTION_MS_MIN if len(self.committed) > RETAINED_COUNT else RETENTION_MS_MAX):
                 return
             self.committed.popitem(last=False)
@@ -58,12 +64,12 @@ class IdempotencyKeys:
         return other
 
     def rows(self) -> Iterator[Row]:
-        yield from ((key, gid, 0) for key, gid in self._unfinished.items())
+        yield from ((key, gid, 0, False) for key, gid in self._unfinished.items())
         yield from ((key, *ended) for key, ended in self.committed.items())
 
     def extend(self, rows: Iterable[Row]) -> None:
-        for key, gid, ended_ms in rows:
+        for key, gid, ended_ms, is_mixed in rows:
             if ended_ms:
-                self.committed[key] = gid, ended_ms
+                self.committed[key] = gid, ended_ms, is_mixed
             else:
                 self.take(key, gid)

@@ -23,8 +23,9 @@ RETAINED_MAX = 200_000
 """The maximum number of retained outcomes. At this limit, the outcomes take about 40 MB."""
 OLDEST_COUNT = 1_000
 """The number of eviction candidates that are looked up at once."""
-RESOLVED_FLAG = 1 << 62
-"""The bit of an outcome that is set if an operator has resolved a branch. No time reaches it."""
+RESOLVED_FLAG, MIXED_FLAG = 1 << 62, 1 << 61
+"""The bits of an outcome that are set if an operator has resolved a branch, and if that was against the decision. No time reaches them."""
+FLAGS = RESOLVED_FLAG | MIXED_FLAG
 
 
 class Outcomes:
@@ -43,7 +44,7 @@ class Outcomes:
         self.labels: dict[str, str] = {}
         """The labels of transactions, by gid. A label is kept from the start of its transaction until the outcome is evicted."""
         self._ended: dict[str, int] = {}
-        """For each gid, an integer that packs the transaction's end time (upper bits), a committed flag (lowest bit) and RESOLVED_FLAG."""
+        """For each gid, an integer that packs the transaction's end time (upper bits), a committed flag (lowest bit) and `FLAGS`."""
         self._oldest: deque[str] = deque()
         """The oldest keys of `_ended`, which are the next to be evicted.
 
@@ -62,8 +63,8 @@ class Outcomes:
         ended = self._ended.get(gid)
         return None if ended is None else COMMITTED if ended & 1 else ROLLED_BACK
 
-    def is_resolved(self, gid: str) -> bool:
-        return bool(self._ended[gid] & RESOLVED_FLAG)
+    def flags(self, gid: str) -> int:
+        return self._ended[gid] & FLAGS
 
     def may_have_forgotten(self, gid: str) -> bool:
         """Returns True if an unknown transaction is old enough for its outcome to have been forgotten."""
@@ -92,15 +93,15 @@ class Outcomes:
             self._skip(max(0, now_ms - RETENTION_MS), self.forgotten_ms)
             self.forgotten_ms = max(0, now_ms - RETENTION_MS)
 
-    def add(self, gid: str, state: State, now_ms: int, *, is_resolved: bool = False) -> None:
+    def add(self, gid: str, state: State, now_ms: int, *, flags: int = 0) -> None:
         has_clock = self.clock.wall_ms > 0
         at_ms = self.clock.steady_ms if has_clock else now_ms
-        self._ended[gid] = at_ms << 1 | (state == COMMITTED) | RESOLVED_FLAG * (is_resolved and has_clock)
+        self._ended[gid] = at_ms << 1 | (state == COMMITTED) | (flags if has_clock else 0)
         # Evicting up to two outcomes for each new one gradually shrinks the table after a busy period, without a long pause.
         for _ in 0, 1:
             if not self._oldest:
                 self._oldest.extend(islice(self._ended, OLDEST_COUNT))
-            if len(self._ended) <= RETAINED_MAX and (self._ended[self._oldest[0]] & ~RESOLVED_FLAG) >> 1 > at_ms - RETENTION_MS:
+            if len(self._ended) <= RETAINED_MAX and (self._ended[self._oldest[0]] & ~FLAGS) >> 1 > at_ms - RETENTION_MS:
                 return
             old = self._oldest.popleft()
             del self._ended[old]
