@@ -82,7 +82,7 @@ class Recovery(BackgroundService):
                     if any(each.id == branch.branch and each.state == AS_DECIDED.get(record.state) for each in record.branches):
                         await self._finish(database, branch, mode, record.state)
                 case AlreadyDecided(state=state, reason=reason):
-                    if reason != RESOLVED:  # Otherwise, an operator may have settled the branch in another way.
+                    if not reason.startswith(RESOLVED):  # Otherwise, an operator may have settled the branch in another way.
                         await self._finish(database, branch, mode, state)
                 case _:
                     unknown.append(branch)

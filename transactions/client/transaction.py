@@ -143,7 +143,7 @@ class Transaction(TransactionContext):
                     self._is_in_log = True
                     return
                 except DuplicateTransaction as duplicate:
-                    if duplicate.outcome is Outcome.COMMITTED or self.left < pause_s + POLL_BACKOFF_S.after(pause_s):
+                    if duplicate.outcome in (Outcome.COMMITTED, Outcome.MIXED) or self.left < pause_s + POLL_BACKOFF_S.after(pause_s):
                         raise
                 await asyncio.sleep(pause_s)
                 pause_s = POLL_BACKOFF_S.after(pause_s)

@@ -297,7 +297,7 @@ class World:
         """The first example of each violation."""
         self.report_counts: Counter[Outcome] = Counter()
         self.resolved: dict[str, dict[str, str]] = {}
-        """The changes that were visible when an operator resolved a transaction. The operator answers for its outcome."""
+        """The changes that were visible when an operator resolved a transaction."""
         self._brought_back: set[Key] = set()
         """The rows that a failover has brought back. They may be visible until the run ends."""
         self.operator = Operator(self)
@@ -456,7 +456,9 @@ class World:
                 Violation.NOT_ATOMIC: effect not in ({}, order.expected),
                 Violation.MIXED: Outcome.MIXED in order.reports,
             }
-            for violation, is_found in ({Violation.OVERRULED: effect != self.resolved[gid]} if gid in self.resolved else checks).items():
+            if gid in self.resolved:
+                checks |= {Violation.OVERRULED: effect != self.resolved[gid], Violation.NOT_ATOMIC: False, Violation.MIXED: False}
+            for violation, is_found in checks.items():
                 if is_found:
                     self.found(violation, (effect, order))
         counts = Counter((each.service, each.idempotency_key) for gid, each in self.orders.items() if each.idempotency_key and effects[gid])

@@ -23,7 +23,7 @@ from quorate.transactions.coordinator.http_api import HttpApi
 from quorate.transactions.coordinator.log_clock import LogClock
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.log import CoordinatorLog
-from quorate.transactions.records import GROUP, began_ms
+from quorate.transactions.records import GROUP, TransactionRecord, began_ms
 from quorate.transactions.resources import TOPICS, DecidingResource
 from quorate.transactions.topics.broker.delivery import Delivery
 from quorate.transactions.topics.broker.machine import TopicsMachine
@@ -419,7 +419,7 @@ def a_replica_lacks_a_commit_while_another_branch_is_unfinished(world: World) ->
 def an_operator_keeps_a_change_and_resolves_its_branch(world: World) -> None:
     gid = abandon(world, world.start(), AT)
     world.resolved[gid] = world.effects()[gid]
-    world.operator.run(world.operator.log.resolve(gid, "stock.1", "the change is correct"))
+    world.operator.run(world.operator.log.resolve(gid, "stock.1", "committed: the change is correct"))
     world.start()
     world.run_for(SETTLE_S)
 
@@ -607,8 +607,12 @@ def no_recovery_scan(patch: Patch) -> None:
     patch.setattr(Recovery, "_finish_all", nothing)
 
 
+def a_resolution_follows_the_decision(patch: Patch) -> None:
+    patch.setattr(TransactionRecord, "is_mixed", False)
+
+
 def the_scan_ignores_resolutions(patch: Patch) -> None:
-    patch.setattr("quorate.transactions.client.recovery.RESOLVED", None)
+    patch.setattr("quorate.transactions.client.recovery.RESOLVED", "another reason")
 
 
 def not_durable(*purposes: Write) -> Callable[[Patch], None]:
@@ -667,6 +671,7 @@ MATRIX = [
     Row(a_replica_lacks_the_undo_of_an_at_branch, no_recovery_scan, VISIBLE),
     Row(a_replica_lacks_a_commit_while_another_branch_is_unfinished, no_recovery_scan, UNFINISHED),
     Row(an_operator_keeps_a_change_and_resolves_its_branch, the_scan_ignores_resolutions, Violation.OVERRULED),
+    Row(an_operator_keeps_a_change_and_resolves_its_branch, a_resolution_follows_the_decision, Violation.VISIBLE_AFTER_ROLLBACK),
     Row(a_database_crashes_after_an_undo, not_durable(Write.FINISH), VISIBLE),
     Row(a_database_crashes_after_a_cancel_phase, not_durable(Write.HANDLER), VISIBLE),
     Row(a_database_crashes_after_a_local_commit, not_durable(Write.FIRST_PHASE), MISSING),

@@ -67,6 +67,16 @@ def test_a_transaction_is_shown_with_its_branches_until_it_is_resolved(typed: Co
     assert (0, "committed; all branches have finished\n") == (after.code, after.out)
 
 
+def test_a_branch_that_is_resolved_against_the_decision_leaves_the_transaction_mixed(typed: Command, stuck: str) -> None:
+    resolved = typed("resolve", stuck, "bank", "rolled-back", "--reason", "restored from a backup")
+    shown, refused = json.loads(typed("show", stuck, "--json").out), typed("rollback", stuck)
+
+    assert (0, "") == (resolved.code, resolved.err)
+    assert "mixed; all branches have finished\n" == typed("show", stuck).out
+    assert ("mixed", "mixed", True) == (shown["state"], shown["outcome"], shown["finished"])
+    assert 5 == refused.code and "mixed outcome" in refused.err
+
+
 def test_locks_and_retries_go_by_the_database(typed: Command, stuck: str) -> None:
     locks = json.loads(typed("locks", "--json").out)
 

@@ -1,16 +1,21 @@
 """`Coordinator.outcome` reports only what a record proves, and an idempotency key lets a transaction commit only once."""
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
+from secrets import token_hex
 
 import pytest
 from sqlalchemy import text
 
 from quorate import BadRequest, Client, Unavailable, Uncertain
-from quorate.transactions import Coordinator, DuplicateTransaction, InDoubt, Outcome
+from quorate.transactions import Coordinator, DuplicateTransaction, InDoubt, Mixed, Outcome
 from quorate.transactions.administration import Administration
+from quorate.transactions.encoding import ResultTag
 from quorate.transactions.log import CoordinatorLog
+from quorate.transactions.records import Branch, Mode
 from quorate.transactions.sql.branch import LocalWork
+from quorate.transactions.topics.client.administration import TopicsAdministration
 from quorate.transactions.topics.client.branch import MessagesWork
 from tests.support.transactions.services import Stop, cluster, new_stock, rolled_back, stock_of, until_ended
 
@@ -119,6 +124,83 @@ async def test_a_key_stays_taken_until_the_compensation_has_run(cluster: Client)
             await coordinator.begin(idempotency_key="trip", timeout=0.5).__aenter__()
 
     assert Outcome.ROLLING_BACK == duplicate.value.outcome
+
+
+@pytest.mark.parametrize(
+    ("decision", "note", "expected"),
+    [
+        (Outcome.ROLLED_BACK, "committed: the seat stays booked", Outcome.MIXED),
+        (Outcome.ROLLED_BACK, "rolled back: cancelled by phone", Outcome.ROLLED_BACK),
+        (Outcome.ROLLED_BACK, "nobody knows", Outcome.MIXED),
+        (Outcome.COMMITTED, "rolled back: the airline is gone", Outcome.MIXED),
+        (Outcome.COMMITTED, "committed: confirmed by phone", Outcome.COMMITTED),
+    ],
+)
+async def test_the_outcome_and_the_key_follow_a_resolution(cluster: Client, decision: Outcome, note: str, expected: Outcome) -> None:
+    log, gone = Administration(cluster), [Branch(id, Mode.ACTION, "", "book") for id in ("book.1", "book.2")]
+    gid = await log.begin_without_caller(lasts=60, idempotency_key="trip")
+    await log.register(gid, gone, timeout=5)
+    await log.decide(gid, commit=decision is Outcome.COMMITTED, ready=["book.1", "book.2"], timeout=5)
+
+    async def repeated() -> Outcome:
+        try:
+            async with coordinator.begin(idempotency_key="trip", timeout=3600):
+                return Outcome.ROLLED_BACK
+        except DuplicateTransaction as duplicate:
+            return duplicate.outcome
+
+    async with Coordinator(cluster) as coordinator:
+        await log.resolve(gid, "book.1", note)
+        if expected is Outcome.MIXED:
+            assert [expected] * 2 == [await coordinator.outcome(gid), await repeated()]
+        await log.resolve(gid, "book.2", f"{decision.value}: as decided")
+
+        assert await log.show(gid) is None
+        assert [expected] * 3 == [await coordinator.outcome(gid), await log.current_outcome(gid), await repeated()]
+
+
+async def test_a_repeated_request_does_not_wait_for_a_heuristic_outcome(cluster: Client) -> None:
+    coordinator = Coordinator(cluster)
+
+    @coordinator.action
+    async def transfer() -> None: ...
+
+    async with coordinator:
+        with pytest.raises(Stop):
+            async with coordinator.begin(idempotency_key="rent"):
+                await transfer()
+                raise Stop
+        with pytest.raises(DuplicateTransaction, match="which is mixed"):
+            await coordinator.begin(idempotency_key="rent", timeout=3600).__aenter__()
+
+
+async def test_messages_that_an_operator_drops_after_a_local_commit_make_the_outcome_mixed(
+    cluster: Client, tmp_path: Path, monkeypatch
+) -> None:
+    url = await new_stock(None, tmp_path, "shop")
+    caller, other = Coordinator(cluster), Coordinator(cluster)
+    shop = caller.database("shop", url, mode="local")
+    other.database("shop", url, mode="local")
+    commit = LocalWork.commit
+
+    async def drop_and_commit(work: LocalWork) -> None:
+        await TopicsAdministration(cluster, "operator", token_hex).resolve(tx.gid, publish=False)
+        await commit(work)
+
+    monkeypatch.setattr(LocalWork, "commit", drop_and_commit)
+    async with caller, other:
+        with suppress(Mixed):
+            async with caller.begin() as tx, shop.session() as session:
+                await session.execute(TAKE)
+                await tx.send("orders", 1)
+
+        assert (7, [Outcome.MIXED] * 2) == (await stock_of(url), [await each.outcome(tx.gid) for each in (caller, other)])
+
+
+async def test_the_all_zero_id_is_unknown(cluster: Client) -> None:
+    async with Coordinator(cluster) as coordinator:
+        assert Outcome.UNKNOWN == await coordinator.outcome("0" * 32)
+    assert ResultTag.UNKNOWN == (await Administration(cluster).known("0" * 32)).tag
 
 
 async def test_named_services_have_keys_of_their_own(cluster: Client) -> None:
