@@ -21,9 +21,10 @@ from typing import Generic, ParamSpec, TypeVar
 from quorate.cluster.wire.request_limits import check_size
 from quorate.errors import BadRequest, Refused, Unavailable
 from quorate.interruptions import is_interruption
+from quorate.logs import application_logger
 from quorate.transactions.actions.functions import Function, as_function, outside_transaction
 from quorate.transactions.actions.retries import RetryPolicy
-from quorate.transactions.actions.values import pack_value, unpack_value
+from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.client.origins import origin_of
@@ -42,6 +43,8 @@ OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
 RESULT = "result"
 """The name of the parameter in which a handler receives the result of the action's function."""
+DECORATOR_DEPTH_MAX = 5
+"""The number of nested decorators that are searched for a hidden `result` parameter. The limit ends the search in a recursive function."""
 HANDLER_TIMEOUT_S = 30.0
 """The timeout of a confirm or cancel handler. A handler that times out is retried later.
 
@@ -137,7 +140,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
         """
         if self._cancel is None:
             return {}
-        required = [name for name, parameter in _parameters(self._function).items() if parameter.default is parameter.empty]
+        required = [name for name, parameter in _parameters(self._function.declared).items() if parameter.default is parameter.empty]
         return {"parameters": f"({', '.join(required)})", "cancel handler": self._cancel.name}
 
     def confirm(self, handler: H) -> H:
@@ -180,8 +183,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
         function = super()._handler(kind, handler)
         self.origins[kind] = origin_of(function.declared)
-        own, parameters = _parameters(self._function), _parameters(function)
-        if RESULT in parameters and RESULT not in own and _is_additional(parameters[RESULT], own, parameters):
+        if _takes_result(function.declared, self._function.declared, role=f"the {kind} handler of {self.name}"):
             self._result_takers.add(function)
         return function
 
@@ -226,29 +228,28 @@ class CompensableAction(Action[P, T], BranchFinisher):
         try:
             if self._is_retired:
                 raise BadRequest(f"action {self.name} has been retired, so it cannot be called")
-            if self._result_takers and not transaction.log.is_upgraded:
+            if self._result_takers and RESULT not in kwargs and not transaction.log.is_upgraded:
                 raise unfinished_upgrade(f"the `{RESULT}` parameter of a handler of {self.name}")
             return await transaction.register_action(self, self._packed(args, kwargs), resource=resource)
         except BaseException as error:
             transaction.fail(error)
             raise
 
-    async def _store_result(self, transaction: TransactionContext, branch: BranchId, result: object) -> None:
+    async def _store_result(self, transaction: TransactionContext, branch: BranchId, kwargs: Mapping[str, object], result: object) -> None:
         """Stores the function's result if a handler needs it. If that fails, the transaction fails too."""
         try:
-            if self._result_takers and result is not None:
-                await transaction.store_result(branch.branch, pack_value(result))
+            if self._result_takers and RESULT not in kwargs and result is not None:
+                try:
+                    await transaction.store_result(branch.branch, pack_value(result))
+                except BadRequest as error:
+                    raise BadRequest(f"the result of {self.name} could not be stored for its handlers: {error.message}") from None
         except BaseException as error:
-            error.add_note(f"the result of {self.name} could not be stored for its handlers")
             transaction.fail(error)
             raise
 
     def _packed(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         check_size((args, kwargs), f"the argument list of {self.name}")
-        try:
-            packed = pack_value([list(args), dict(kwargs)])
-        except BadRequest as error:
-            raise BadRequest(f"the arguments of {self.name} are stored in the log, but {error.message}") from None
+        packed = pack_arguments(self.name, args, kwargs)
         check_size(packed, f"the argument list of {self.name}")
         return packed
 
@@ -282,7 +283,7 @@ class SagaStep(CompensableAction[P, T]):
         try:
             async with transaction.interruptible():
                 result = await self._call(transaction, branch, args, kwargs)
-                await self._store_result(transaction, branch, result)
+                await self._store_result(transaction, branch, kwargs, result)
         finally:
             del transaction.participants.running_steps[branch]
         if self._cancel is None:
@@ -354,7 +355,7 @@ class TccAction(CompensableAction[P, T]):
             transaction.fail(error)
             raise
         assert done is not None, f"{branch} is new, so its try phase cannot have run before"
-        await self._store_result(transaction, branch, done[0])
+        await self._store_result(transaction, branch, kwargs, done[0])
         return done[0]
 
     async def _finish(
@@ -420,14 +421,46 @@ class XaAction(Action[P, T]):
                 raise RolledBack(f"the check of {self.described(args, kwargs)} failed: {self._check.name} returned false")
 
 
-def _parameters(function: Function[object] | Function[T]) -> Mapping[str, inspect.Parameter]:
+def _parameters(function: Handler) -> Mapping[str, inspect.Parameter]:
     with suppress(TypeError, ValueError):  # Some built-in functions have no signature.
-        return inspect.signature(function.declared).parameters
+        return inspect.signature(function).parameters
     return {}
 
 
-def _is_additional(parameter: inspect.Parameter, own: Mapping[str, inspect.Parameter], handler: Mapping[str, inspect.Parameter]) -> bool:
-    """Returns True if no positional argument of the action's function can fill a handler's parameter."""
+def _takes_result(handler: Handler, action: Handler, *, role: str) -> bool:
+    """Returns True if a handler has a `result` parameter that no argument of the action's function fills.
+
+    Raises BadRequest if that parameter would take an argument that is meant for another one.
+    """
+    own, parameters = _parameters(action), _parameters(handler)
+    if RESULT in own:
+        return False
+    if (parameter := parameters.get(RESULT)) is None:
+        if _hides_result(handler):
+            application_logger().warning(f"a decorator hides the `{RESULT}` parameter; make it use functools.wraps", handler=role)
+        return False
     if parameter.kind is not parameter.POSITIONAL_OR_KEYWORD:
         return parameter.kind is parameter.KEYWORD_ONLY
-    return list(handler).index(parameter.name) >= len(own) and all(each.kind is not each.VAR_POSITIONAL for each in own.values())
+    position = list(parameters).index(RESULT)
+    if position < len(positional := [each.name for each in own.values() if each.kind <= each.POSITIONAL_OR_KEYWORD]):
+        if positional[position] in parameters:
+            raise BadRequest(f"{role} would receive the argument `{positional[position]}` as `{RESULT}`; declare `*, {RESULT}` last")
+        return False  # The handler has its own name for that argument.
+    if any(each.kind is each.VAR_POSITIONAL for each in own.values()):
+        application_logger().warning(f"`{RESULT}` receives one of the action's *args; for the result, declare `*, {RESULT}`", handler=role)
+        return False
+    return True
+
+
+def _hides_result(wrapper: Handler, depth_max: int = DECORATOR_DEPTH_MAX) -> bool:
+    """Returns True if a function appears to forward its keyword arguments to a function that has a `result` parameter.
+
+    This justifies only a warning, because the wrapper might supply that argument itself.
+    """
+    if not depth_max or all(each.kind is not each.VAR_KEYWORD for each in _parameters(wrapper).values()):
+        return False
+    held = [] if inspect.isfunction(wrapper) else list(getattr(wrapper, "__dict__", {}).values())
+    for cell in getattr(wrapper, "__closure__", None) or ():
+        with suppress(ValueError):  # The variable has not been assigned yet.
+            held.append(cell.cell_contents)
+    return any(RESULT in _parameters(each) or _hides_result(each, depth_max - 1) for each in held if inspect.isroutine(each))

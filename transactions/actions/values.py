@@ -4,18 +4,18 @@ A value that consists only of msgpack's own types is stored as plain msgpack. An
 tree, in which every array starts with the name of its kind.
 
 Invariant: decoding imports no module and calls no function that the data names. A class is looked up among the imported modules, must be of
-the recorded kind, and is instantiated without its `__init__`.
+the recorded kind, and is instantiated without its `__init__` unless it is a pydantic URL.
 """
 
 import dataclasses
 import sys
-from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections import OrderedDict, defaultdict, namedtuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cached_property, reduce
+from functools import cached_property, lru_cache, reduce
 from inspect import getattr_static
 from operator import or_
 from pathlib import PurePath
@@ -43,6 +43,10 @@ BUILT_IN: Mapping[type, Callable[[Any], object]] = {
     **{base: base for base in COLLECTIONS.values()},
 }
 """The built-in types whose subclasses are accepted, each with the function that converts an instance of a subclass to that type."""
+FACTORIES: Mapping[str, Any] = {"None": None, **{each.__name__: each for each in (*BUILT_IN, bool, Decimal)}}
+"""The default factories with which a `defaultdict` can be restored."""
+CACHED_COUNT_MAX = 256
+"""The number of rebuilt named tuple classes, and of logged warnings, that are remembered. An application has only a few of each."""
 
 
 def pack_value(value: object) -> bytes:
@@ -59,6 +63,30 @@ def pack_value(value: object) -> bytes:
     except (*UNENCODABLE, AttributeError, LookupError) as error:
         raise BadRequest(str(error)) from None
     return TYPED + tree
+
+
+def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
+    """Encodes the arguments of a call. Raises BadRequest if they cannot be restored, unless earlier releases accepted them.
+
+    Those releases stored any subclass of a built-in type as that type. Their handlers expect this, so such a call only logs a warning.
+    """
+    arguments = [list(args), dict(kwargs)]
+    try:
+        return pack_value(arguments)
+    except BadRequest as error:
+        with suppress(*UNENCODABLE, BadRequest):
+            packed: bytes = packb(arguments)
+            unpack_value(packed)
+            _warn_once(action, error.message)
+            return packed
+        raise BadRequest(f"the arguments of {action} are stored in the log, but {error.message}") from None
+
+
+@lru_cache(CACHED_COUNT_MAX)
+def _warn_once(action: str, reason: str) -> None:
+    application_logger().warning(
+        "the handlers of an action will receive its arguments as plain dicts, lists, strings and numbers", action=action, reason=reason
+    )
 
 
 def unpack_value(data: bytes) -> Any:
@@ -92,11 +120,34 @@ def _encode(value: Any) -> object:
             for name, each in getattr(value, "__dict__", {}).items()
             if name not in fields and not name.startswith("__") and not isinstance(getattr(cls, name, None), cached_property)
         }
-        return ["dataclass", _reference(cls), _encode(fields), _encode(others)]
+        return ["dataclass", _reference(cls), _encode_fields(cls, fields), _encode_fields(cls, others)]
     if isinstance(value, _imported("pydantic.main", "BaseModel") or ()):
         fields = {name: getattr(value, name) for name in cls.model_fields}
-        return ["pydantic", _reference(cls), *map(_encode, (fields, value.model_extra, value.model_fields_set, value.__pydantic_private__))]
-    return _encode_standard(value)
+        extra, private = _encode_fields(cls, value.model_extra), _encode_fields(cls, value.__pydantic_private__)
+        return ["pydantic", _reference(cls), _encode_fields(cls, fields), extra, _encode(value.model_fields_set), private]
+    if _is_url(cls):
+        return ["url", _reference(cls), str(value)]
+    encoded = _encode_standard(value)
+    if type(restored := _decode(encoded)) is not cls and restored != value:
+        raise _not_restorable(cls, type(restored))
+    return encoded
+
+
+def _encode_fields(cls: type, fields: Mapping[str, object] | None) -> object:
+    """Encodes the attributes of an instance as a dict, and names the attribute in an error."""
+    if fields is None:
+        return None
+    encoded: list[object] = ["dict"]
+    for name, value in fields.items():
+        try:
+            encoded += name, _encode(value)
+        except TypeError as error:
+            raise TypeError(f"in the field {cls.__qualname__}.{name}, {error}") from None
+    return encoded
+
+
+def _not_restorable(cls: type, base: type) -> TypeError:
+    return TypeError(f"this {cls.__qualname__} holds more than a {base.__name__} can store; pass the data that you need as built-in types")
 
 
 def _encode_standard(value: object) -> object:
@@ -121,26 +172,40 @@ def _encode_standard(value: object) -> object:
 
 
 def _encode_time(value: datetime | time) -> object:
-    """Encodes a time of day. A time zone that is not a named `ZoneInfo` is stored as its current offset."""
+    """Encodes a time of day. A time zone that has only one offset is stored as a `timezone`, whatever its class."""
     zone: object = None
     if isinstance(value.tzinfo, ZoneInfo) and value.tzinfo.key:
         zone = ["zoneinfo", value.tzinfo.key]
-    elif (offset := value.utcoffset()) is not None:
+    elif value.tzinfo is not None:
+        if (offset := value.tzinfo.utcoffset(None)) is None:  # With a fixed offset, arithmetic would miss the next change of the clocks.
+            raise TypeError(f"the rules of the time zone {value.tzinfo!r:.80} cannot be stored; use `zoneinfo.ZoneInfo(name)` or UTC")
         zone = ["timezone", _encode_standard(offset), value.tzname()]
     return ["time", value.hour, value.minute, value.second, value.microsecond, zone, value.fold]
 
 
 def _encode_subclass(value: Any, plain: object) -> object:
-    """Encodes an instance of a subclass of a built-in type. If its class cannot be restored, the equal value `plain` is stored instead."""
+    """Encodes an instance of a subclass of a built-in type. `plain` is the value as that type."""
     cls, encoded = type(value), _encode(plain)
-    with suppress(TypeError):
-        if isinstance(value, Enum):
-            return _encode_member(value, encoded)
-        if _is_named_tuple(cls):
+    if isinstance(value, Enum):
+        return _encode_member(value, encoded)
+    if isinstance(value, defaultdict):
+        factory = next((name for name, each in FACTORIES.items() if each is value.default_factory), None)
+        if cls is not defaultdict or factory is None:
+            raise TypeError(f"the default factory of a {cls.__qualname__} cannot be stored; pass `dict(value)` instead")
+        return ["defaultdict", factory, encoded]
+    if object.__getstate__(value):
+        raise _not_restorable(cls, type(plain))
+    if _is_named_tuple(cls):
+        with suppress(TypeError):
             return ["namedtuple", _reference(cls), encoded, _encode(cls._fields)]
-        if not object.__getstate__(value) and _as_subclass(cls, plain) == value:
-            return ["subclass", _reference(cls), encoded]
-    return encoded
+        # Database drivers create such a class for each query. It can be rebuilt from its fields, unless it has methods of its own.
+        if all(name.startswith("_") or name in cls._fields or hasattr(tuple, name) for name in dir(cls)):
+            return ["row", cls.__name__, _encode(cls._fields), encoded]
+    reference = _reference(cls)
+    with suppress(TypeError):
+        if _as_subclass(cls, plain) == value:  # A multi-value dict differs, because its `items` has one value for each key.
+            return ["subclass", reference, encoded]
+    raise _not_restorable(cls, type(plain))
 
 
 def _encode_member(member: Enum, plain: object) -> object:
@@ -231,9 +296,20 @@ def _is_named_tuple(cls: type) -> bool:
     return issubclass(cls, tuple) and hasattr(cls, "_fields") and hasattr(cls, "_field_defaults")
 
 
+def _is_url(cls: type) -> bool:
+    return issubclass(cls, _imported("pydantic.networks", "AnyUrl") or ())
+
+
+@lru_cache(CACHED_COUNT_MAX)
+def _row_class(name: str, fields: tuple[str, ...]) -> Any:
+    return namedtuple(name, fields, rename=True)
+
+
 CONSTRUCTORS: Mapping[str, Callable[..., object]] = {
     "int": lambda data: int.from_bytes(data, signed=True),
     "dict": lambda *items: dict(zip(items[::2], items[1::2], strict=True)),
+    "defaultdict": lambda factory, items: defaultdict(FACTORIES[factory], items),
+    "row": lambda name, fields, values: _row_class(name, fields)(*values),
     "uuid": lambda data: UUID(bytes=data),
     "decimal": Decimal,
     "datetime": datetime.combine,
@@ -250,6 +326,7 @@ CLASS_KINDS: Mapping[str, tuple[Callable[[type], bool], Callable[..., object]]] 
     "subclass": (lambda cls: issubclass(cls, tuple(BUILT_IN)) and not issubclass(cls, Enum), _as_subclass),
     "dataclass": (dataclasses.is_dataclass, _as_dataclass),
     "pydantic": (lambda cls: issubclass(cls, _imported("pydantic.main", "BaseModel") or ()), _as_pydantic),
+    "url": (_is_url, lambda cls, text: cls(text)),
 }
 """For each kind of application class, the function that recognizes such a class and the function that restores an instance."""
 

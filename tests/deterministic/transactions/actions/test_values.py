@@ -1,9 +1,9 @@
 """The encoding of the values that the log stores for confirm and cancel handlers."""
 
 import sys
-from collections import Counter, OrderedDict, namedtuple
+from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import InitVar, dataclass, field
-from datetime import UTC, date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag, IntEnum, IntFlag, StrEnum, auto
 from functools import cached_property
@@ -14,14 +14,16 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from django.db.models import Model, TextChoices
+from django.db.models.utils import create_namedtuple_class
 from django.utils.datastructures import MultiValueDict
 from django.utils.safestring import SafeString
 from msgpack import ExtType, Timestamp, packb
-from pydantic import BaseModel, Field, PrivateAttr, RootModel, field_validator
+from pydantic import BaseModel, Field, HttpUrl, PrivateAttr, RootModel, SecretStr, field_validator
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
+from werkzeug.datastructures import ImmutableMultiDict
 
 from quorate.errors import BadRequest
-from quorate.transactions.actions.values import TYPED, pack_value, unpack_value
+from quorate.transactions.actions.values import TYPED, pack_arguments, pack_value, unpack_value
 
 Colour = Enum("Colour", {"RED": object()})
 Level = IntEnum("Level", ["LOW", "HIGH"])
@@ -89,6 +91,25 @@ class Customer(BaseModel, extra="allow"):
         return visits + 1
 
 
+class Webhook(BaseModel):
+    url: HttpUrl
+    token: SecretStr | None = None
+
+
+class Seasonal(tzinfo):
+    """A time zone with daylight saving time, as dateutil and pytz have them."""
+
+    def utcoffset(self, at: datetime | None) -> timedelta | None:
+        return at and timedelta(hours=1 + (3 < at.month < 11))
+
+
+class Precise(datetime):
+    """A datetime with more digits, as in pandas."""
+
+    def __ne__(self, other: object) -> bool:
+        return True
+
+
 BERLIN = ZoneInfo("Europe/Berlin")
 VALUES = [
     *(UUID(int=7), Decimal("9.90"), Decimal("-0E+3"), 2**64, -(2**63) - 1, -(2**200), date(2030, 1, 2), timedelta(-1, 2, 3)),
@@ -98,7 +119,8 @@ VALUES = [
     *(Colour.RED, Level.HIGH, Size.SMALL, Access.READ | Access.WRITE, Access(0), Bits(9), Status.PAID, Line.Unit.PIECE),
     *(Seat(12, "A"), Sku("a"), Cents(5), Basket([(1,)]), SafeString("<b>"), OrderedDict(b=1, a=2), Counter("aab")),
     *(Line(Price(Decimal("1.5")), 2, 3), {Price(Decimal(1)): 1, (1, 2): 2, UUID(int=1): 3, Level.LOW: 4}),
-    *(Customer(customerId=UUID(int=7), visits=1, extra=(1,)), Tags(["a"])),
+    *(Customer(customerId=UUID(int=7), visits=1, extra=(1,)), Tags(["a"]), Webhook(url="https://example.com/a?b")),
+    *(defaultdict(list, a=[1]), defaultdict(None, a=1)),
 ]
 
 
@@ -126,12 +148,33 @@ def test_plain_values_keep_the_encoding_of_earlier_releases() -> None:
     assert (arguments, stored) == (unpack_value(stored), pack_value(arguments))
 
 
-def test_a_subclass_that_cannot_be_restored_arrives_as_its_built_in_type() -> None:
+def test_a_named_tuple_without_an_importable_class_keeps_its_fields() -> None:
+    for row in namedtuple("Row", ["id", "count(*)"], rename=True)(1, 2), create_namedtuple_class("id", "total")(1, Decimal(2)):
+        restored = unpack_value(pack_value(row))
+
+        assert (row, row._asdict()) == (restored, restored._asdict())
+
+
+def test_a_subclass_that_cannot_be_restored_is_accepted_with_a_warning_only_as_in_earlier_releases(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    class Point(NamedTuple):
+        x: int
+
+        def norm(self) -> None: ...
+
     with_state = Basket([1])
     with_state.owner = object()
-    values = [namedtuple("Row", "id")(1), IntEnum("Local", ["ONE"]).ONE, with_state, MultiValueDict({"a": [1, 2]})]
+    forms = MultiValueDict({"a": [1, 2]}), ImmutableMultiDict([("a", 1), ("a", 2)])
+    for value in Point(1), IntEnum("Local", ["ONE"]).ONE, with_state, defaultdict(lambda: 1), *forms:
+        caplog.clear()
 
-    assert "[(1,), 1, [1], {'a': 2}]" == repr(unpack_value(pack_value(values)))
+        assert [packb([[value], {}])] * 2 == [pack_arguments("book", [value], {}) for _ in range(2)]
+        assert [True] == ["book" in message and type(value).__name__ in message for message in caplog.messages]
+        with pytest.raises(BadRequest, match=f"the arguments of book .*{type(value).__name__}"):
+            pack_arguments("book", [value, UUID(int=7)], {})
+        with pytest.raises(BadRequest):
+            pack_value(value)
 
 
 def test_a_value_that_cannot_be_restored_is_refused_with_advice() -> None:
@@ -151,7 +194,11 @@ def test_a_value_that_cannot_be_restored_is_refused_with_advice() -> None:
         (Order(1), "pass its primary key"),
         (object.__new__(Model), "pass its primary key"),
         (cycle, "contains itself"),
-        (Price(print), "builtin_function_or_method is not supported"),
+        (Price(print), "Price.amount, the type builtin_function_or_method is not supported"),
+        (Webhook(url="https://example.com", token="a"), "Webhook.token, the type SecretStr"),
+        (datetime(2030, 1, 2, tzinfo=Seasonal()), "use `zoneinfo.ZoneInfo"),
+        (time(1, tzinfo=Seasonal()), "use `zoneinfo.ZoneInfo"),
+        (Precise(2030, 1, 2), "holds more than a datetime"),
     ]:
         with pytest.raises(BadRequest, match=advice):
             pack_value([value])
@@ -207,7 +254,7 @@ def test_a_missing_class_is_reported_unless_its_built_in_type_can_stand_in(monke
         unpack_value(plain)
 
 
-@pytest.mark.parametrize("kind", ["enum", "namedtuple", "subclass", "dataclass", "pydantic"])
+@pytest.mark.parametrize("kind", ["enum", "namedtuple", "subclass", "dataclass", "pydantic", "url"])
 @pytest.mark.parametrize("target", [("shop", "function"), ("shop", "Other"), ("shop", "lazy"), ("this", "s")])
 def test_decoding_runs_no_code_that_the_data_names(monkeypatch: pytest.MonkeyPatch, kind: str, target: tuple[str, str]) -> None:
     source = "calls = []\ndef function(*args): calls.append(args)\nclass Other: __new__ = function\n__getattr__ = function"

@@ -79,6 +79,45 @@ async def test_a_parameter_named_result_that_an_argument_fills_keeps_its_meaning
     assert [3] == received
 
 
+async def test_the_result_may_precede_parameters_that_are_passed_by_keyword(cluster: Client) -> None:
+    received: list[object] = []
+    coordinator = Coordinator(cluster)
+
+    @coordinator.action
+    async def book(seat: str, *, meal: str, **extras: object) -> object:
+        return object() if "result" in extras else BOOKING
+
+    book.cancel(lambda seat, result=None, *, meal: received.append(result))
+    async with coordinator:
+        await rolled_back(coordinator, lambda: book("12A", meal="fish"))
+        await rolled_back(coordinator, lambda: book("12A", meal="fish", result="an argument"))
+
+    assert [BOOKING, "an argument"] == received
+
+
+def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_it_is_declared(caplog: pytest.LogCaptureFixture) -> None:
+    def without_wraps(function):
+        return lambda *args, **kwargs: function(*args, **kwargs)
+
+    coordinator = Coordinator()
+
+    @coordinator.action
+    async def book(seat: str, count: int = 2) -> None: ...
+
+    @coordinator.action
+    async def book_all(*seats: str) -> None: ...
+
+    with pytest.raises(BadRequest, match="the cancel handler of book would receive the argument `count` as `result`"):
+        book.cancel(lambda seat, result=None, count=2: None)
+    book.confirm(without_wraps(lambda seat, count=2: None))
+    book.cancel(without_wraps(without_wraps(lambda seat, count=2, result=None: None)))
+    book_all.cancel(lambda seat, result=None: None)
+
+    hidden, filled = caplog.messages
+    assert "functools.wraps" in hidden and "the cancel handler of book" in hidden
+    assert "*args" in filled
+
+
 async def test_a_result_that_cannot_be_stored_fails_the_transaction_and_the_step_is_compensated(cluster: Client) -> None:
     received: list[object] = []
     coordinator = Coordinator(cluster)
@@ -89,7 +128,7 @@ async def test_a_result_that_cannot_be_stored_fails_the_transaction_and_the_step
 
     book.cancel(lambda *, result: received.append(result))
     async with coordinator:
-        with pytest.raises(BadRequest, match="the result of book could not be stored"):
+        with pytest.raises(BadRequest, match=r"^the result of book could not be stored"):
             async with coordinator.begin() as tx:
                 await book()
 
