@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session, sessionmaker
 
 from quorate import BadRequest
+from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions import Coordinator, Database, NoTransaction, Outcome, Refused, RolledBack
 from tests.support.sync.bank import MODES, OPENING, Account, Entry, Stop, Store, add, new_store, only_with_all
 from tests.support.waiting import doubling, wait_until
@@ -244,10 +245,20 @@ def test_an_ended_transaction_is_not_kept_in_memory(coordinator: Coordinator, ba
             add(session, 1)
             return [weakref.ref(each) for each in (tx._inner, session, session.connection())]
 
+    def purge_cancelled_timers() -> None:
+        """A cancelled timer keeps its context variables until it is the loop's next timer, or until asyncio purges over 100 of them."""
+        for _ in range(1_000):
+            current_runtime().loop.call_later(3_600, print).cancel()
+
+    def is_collected() -> bool:
+        current_runtime().loop.call_soon_threadsafe(purge_cancelled_timers)
+        gc.collect()
+        return not any(reference() for reference in references)
+
     deposit()  # A pooled connection can keep the context variables with which it was opened.
     references = deposit()
     deposit()
-    wait_until(lambda: gc.collect() >= 0 and not any(reference() for reference in references), "the transaction is collected")
+    wait_until(is_collected, "the transaction is collected")
 
 
 @on_servers
