@@ -43,8 +43,6 @@ OpenSession = Callable[[], AbstractAsyncContextManager[object]]
 
 RESULT = "result"
 """The name of the parameter in which a handler receives the result of the action's function."""
-DECORATOR_DEPTH_MAX = 5
-"""The number of nested decorators that are searched for a hidden `result` parameter. The limit ends the search in a recursive function."""
 HANDLER_TIMEOUT_S = 30.0
 """The timeout of a confirm or cancel handler. A handler that times out is retried later.
 
@@ -433,11 +431,7 @@ def _takes_result(handler: Handler, action: Handler, *, role: str) -> bool:
     Raises BadRequest if that parameter would take an argument that is meant for another one.
     """
     own, parameters = _parameters(action), _parameters(handler)
-    if RESULT in own:
-        return False
-    if (parameter := parameters.get(RESULT)) is None:
-        if _hides_result(handler):
-            application_logger().warning(f"a decorator hides the `{RESULT}` parameter; make it use functools.wraps", handler=role)
+    if RESULT in own or (parameter := parameters.get(RESULT)) is None:
         return False
     if parameter.kind is not parameter.POSITIONAL_OR_KEYWORD:
         return parameter.kind is parameter.KEYWORD_ONLY
@@ -450,17 +444,3 @@ def _takes_result(handler: Handler, action: Handler, *, role: str) -> bool:
         application_logger().warning(f"`{RESULT}` receives one of the action's *args; for the result, declare `*, {RESULT}`", handler=role)
         return False
     return True
-
-
-def _hides_result(wrapper: Handler, depth_max: int = DECORATOR_DEPTH_MAX) -> bool:
-    """Returns True if a function appears to forward its keyword arguments to a function that has a `result` parameter.
-
-    This justifies only a warning, because the wrapper might supply that argument itself.
-    """
-    if not depth_max or all(each.kind is not each.VAR_KEYWORD for each in _parameters(wrapper).values()):
-        return False
-    held = [] if inspect.isfunction(wrapper) else list(getattr(wrapper, "__dict__", {}).values())
-    for cell in getattr(wrapper, "__closure__", None) or ():
-        with suppress(ValueError):  # The variable has not been assigned yet.
-            held.append(cell.cell_contents)
-    return any(RESULT in _parameters(each) or _hides_result(each, depth_max - 1) for each in held if inspect.isroutine(each))

@@ -96,9 +96,6 @@ async def test_the_result_may_precede_parameters_that_are_passed_by_keyword(clus
 
 
 def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_it_is_declared(caplog: pytest.LogCaptureFixture) -> None:
-    def without_wraps(function):
-        return lambda *args, **kwargs: function(*args, **kwargs)
-
     coordinator = Coordinator()
 
     @coordinator.action
@@ -109,12 +106,9 @@ def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_
 
     with pytest.raises(BadRequest, match="the cancel handler of book would receive the argument `count` as `result`"):
         book.cancel(lambda seat, result=None, count=2: None)
-    book.confirm(without_wraps(lambda seat, count=2: None))
-    book.cancel(without_wraps(without_wraps(lambda seat, count=2, result=None: None)))
     book_all.cancel(lambda seat, result=None: None)
 
-    hidden, filled = caplog.messages
-    assert "functools.wraps" in hidden and "the cancel handler of book" in hidden
+    [filled] = caplog.messages
     assert "*args" in filled
 
 
