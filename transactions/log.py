@@ -296,7 +296,7 @@ class CoordinatorLog(TaskOwner):
         return (gid, branch) in self._reports or (gid, branch) in self._reports_in_flight
 
     async def undone(self, gid: str, branch: str, state: BranchState, note: str) -> None:
-        """Reports the outcome of an AT rollback immediately, because the report releases the branch's row locks."""
+        """Reports the outcome of a rollback immediately, because the report releases row locks or makes the outcome mixed."""
         with suppress(QuorateError):
             await self._write(Finish([Report(gid, branch, state, note)]), CALL_TIMEOUT_S)
 

@@ -550,7 +550,7 @@ class TransactionContext(RenamedMembers, ABC):
         unprepared = [open_branch for open_branch in self.open_branches.values() if open_branch.status is not OpenBranchStatus.PREPARING]
         await asyncio.gather(*(open_branch.work.abandon() for open_branch in unprepared))
         for open_branch in unprepared:
-            if open_branch.id in self.branches:
+            if open_branch.id in self.branches and not open_branch.work.leftover:
                 self.mark_no_effect(open_branch.id)
 
 

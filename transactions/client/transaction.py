@@ -429,6 +429,9 @@ class Transaction(TransactionContext):
             await self._end_inner_sessions(self._inner_response, RolledBack(reason))
         await self.abandon()
         if self._is_in_log:
+            if incomplete := [self._branch_in(each.resource) for each in self.open_branches.values() if each.work.leftover]:
+                with suppress(QuorateError):  # Without these branches, the log would record an ordinary rollback.
+                    await self._register(incomplete)
             try:
                 await self.log.decide(self.gid, commit=False, refused=self.refused, reason=reason, timeout=DECIDE_TIMEOUT_S)
             except QuorateError as error:
@@ -459,7 +462,7 @@ class Transaction(TransactionContext):
         if self._results or not commit:
             self.outcome, self.differences = await self._verdict(Outcome.COMMITTED if commit else Outcome.ROLLED_BACK)
         if leftovers:
-            self.outcome, self.differences = Outcome.MIXED, (*leftovers, *self.differences)
+            self.outcome, self.differences = Outcome.MIXED, tuple(dict.fromkeys((*leftovers, *self.differences)))
         self._become(Status.ENDED)
         if self._is_in_log:
             self.log.own_outcomes.pop(self.gid, None)
@@ -500,9 +503,11 @@ class Transaction(TransactionContext):
             if self._is_in_log:
                 await self.log.failed(self.gid, branch.id, f"{type(error).__name__}: {error}")
             return False
+        if not commit and (own := self.open_branches.get(branch.id)) is not None and own.work.leftover:
+            state, note = BranchState.HEURISTIC, own.work.leftover
         if not commit or state is not BranchState.COMMITTED:
             self._results[branch.id] = branch._replace(state=state, note=note)
-        if branch.mode == Mode.AT and not commit:
+        if not commit and (branch.mode == Mode.AT or (state is BranchState.HEURISTIC and self._is_in_log)):
             await self.log.undone(self.gid, branch.id, state, note)
         elif self._is_in_log:
             self.log.finished(self.gid, branch.id, state, note)

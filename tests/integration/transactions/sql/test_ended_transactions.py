@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from quorate.errors import BadRequest, QuorateError, Refused
-from quorate.transactions import Coordinator, Mixed, Outcome, allow_writes
+from quorate.transactions import Coordinator, DuplicateTransaction, Mixed, Outcome, allow_writes
 from tests.support.databases import MariaDB, running
 from tests.support.transactions.sql.ledger import SPEND, Application, Ledger, Work, new_ledger, on, spend
 from tests.support.transactions.sql.lock_waits import has_lock_wait
@@ -201,10 +201,26 @@ async def test_a_prepared_branch_that_has_written_to_a_myisam_table_is_mixed(led
     other = application.tx.database("other", ledger.url, mode="xa")
     async with application.tx:
         with pytest.raises(Mixed, match="non-transactional"):
-            async with application.tx.begin(), other.session() as failing:
+            async with application.tx.begin() as tx, other.session() as failing:
                 await application.work(lambda session: session.execute(text("INSERT INTO audit VALUES (1)")))
                 await failing.execute(SECOND)
                 await failing.invalidate()  # This branch votes no while the first one is prepared.
+        assert Outcome.MIXED == await application.tx.outcome(tx.gid)
+
+
+@on("mariadb:xa", "mysql8:xa")
+async def test_a_write_to_a_myisam_table_that_remains_keeps_the_idempotency_key(ledger: Ledger, way: str) -> None:
+    await ledger.execute("CREATE TABLE audit (n INT) ENGINE = MyISAM")
+    async with ledger.application(way) as application:
+        with pytest.raises(LookupError):
+            async with application.tx.begin(idempotency_key="7") as tx:
+                await application.work(lambda session: session.execute(text("INSERT INTO audit VALUES (1)")))
+                raise LookupError
+        with pytest.raises(DuplicateTransaction, match="mixed"):
+            async with application.tx.begin(idempotency_key="7"):
+                pass
+
+        assert (Outcome.MIXED, 1) == (await application.tx.outcome(tx.gid), len(tx.differences))
 
 
 @on("mariadb:local", "postgresql:xa,local postgresql-psycopg:local mysql:local sqlite:local")
