@@ -1,11 +1,12 @@
 """The resource manager for AT mode. Each local transaction commits immediately, together with its undo record."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
 from typing import Protocol, TypeVar
 
+from sqlalchemy import text
 from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.util import await_only
@@ -69,6 +70,8 @@ class ATDatabase(SqlDatabase, UndoingResource):
         self.images = IMAGE_DIALECTS[self.engine.dialect.name]()
         self._undo: UndoTable | None = None
         self._undo_isolation: str | None = None
+        self.lock_names = [name]
+        """The names under which this process locks each row. See `_exchange_names`."""
         self._open_blocks: dict[tuple[str, asyncio.Task[object] | None], ATLocalTransaction] = {}
         """The open `async with database.session()` blocks, keyed by global transaction id and task."""
         self._obsolete: dict[BranchId, asyncio.Future[None]] = {}
@@ -80,13 +83,30 @@ class ATDatabase(SqlDatabase, UndoingResource):
     async def open(self, coordinator: str, *, creates_identity: bool = True) -> None:
         async with self.connections.control() as connection:
             tables = await self.connections.tables(connection)
-            self._undo_isolation = await connection.run_sync(lambda connection: self.images.undo_isolation(SqlExecutor(connection)))
+            self._undo_isolation = await connection.run_sync(lambda plain: self.images.undo_isolation(SqlExecutor(plain)))
             await connection.commit()
             undo_table = UndoTable(self.dialect, self.images, tables)
             if not self._only_finishes:
                 await undo_table.open(connection)
         self._undo = undo_table
         await super().open(coordinator, creates_identity=creates_identity)
+        if creates_identity and not self._only_finishes:
+            async with self.connections.control() as connection:
+                self.lock_names = await self._exchange_names(connection)
+
+    async def _exchange_names(self, connection: AsyncConnection) -> list[str]:
+        """Records this declaration's name in the database, and returns all names that have been recorded there.
+
+        Of any two processes, the later one sees the name of the other, so they share a lock key even if their names differ. The identity
+        cannot replace the name in the keys, because older releases lock by name.
+        """
+        gid = f"names:{self.identity.rpartition(':')[2]}"  # It sorts after every real gid. A copy of the database inherits no names.
+        select = text(f"SELECT branch FROM {self.tables.branches} WHERE gid = :gid")
+        if self.name not in list(await connection.scalars(select, {"gid": gid})):
+            insert = f"INSERT INTO {self.tables.branches} (gid, branch, phase, operation) VALUES (:gid, :name, 0, '')"
+            await self.dialect.insert(connection, insert, {"gid": gid, "name": self.name})
+            await connection.commit()
+        return sorted({self.name, *await connection.scalars(select, {"gid": gid})})
 
     @property
     def undo_table(self) -> UndoTable:
@@ -94,9 +114,10 @@ class ATDatabase(SqlDatabase, UndoingResource):
             raise self.connections.bad("the database is not open yet; use it inside `async with coordinator:`")
         return self._undo
 
-    def lock_keys(self, rows: Iterable[tuple[Table, Identity]]) -> list[bytes]:
-        """Returns the keys of the global row locks for these rows."""
-        return list(dict.fromkeys(row_key(self.name, table.name, [image for _, image in identity]) for table, identity in rows))
+    def lock_keys(self, rows: Sequence[tuple[Table, Identity]]) -> Iterator[list[bytes]]:
+        """Yields the keys of the global row locks for these rows, in one list for each name, because the size of a request is limited."""
+        for name in self.lock_names:
+            yield list(dict.fromkeys(row_key(name, table.name, [image for _, image in identity]) for table, identity in rows))
 
     # Phase one
 
@@ -142,8 +163,8 @@ class ATDatabase(SqlDatabase, UndoingResource):
         assert transaction.connection.sync_connection is not None, "the transaction must be connected"
 
         def check(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
-            if rows:
-                await_only(check_free(self.lock_keys(rows), wait_s=wait_s))
+            for keys in filter(None, self.lock_keys(rows)):
+                await_only(check_free(keys, wait_s=wait_s))
 
         recorder = Recorder(self.images, transaction.connection.sync_connection, check)
         attach(transaction, recorder)
@@ -258,7 +279,8 @@ class ATLocalTransaction:
             if (guard := self._recorder.guard()) is None:
                 await transaction.connection.run_sync(self._finish, steps)
             if self.has_written:
-                position = await lock(database.lock_keys(self._recorder.locked_rows()))
+                for keys in database.lock_keys(self._recorder.locked_rows()):
+                    position = await lock(keys)
                 last = database.in_own_role(database.undo_table.insert_statement(self.branch, position, pack(steps)))
             transaction.check()
         except BaseException:

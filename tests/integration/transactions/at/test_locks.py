@@ -8,8 +8,10 @@ from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from quorate.errors import Refused
+from quorate.transactions import Database
+from quorate.transactions.records import row_key
 from quorate.transactions.resources import BranchId
-from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, SERVERS, START, WAITING, Shop, Stop, change, run
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, KINDS, SERVERS, START, WAITING, Shop, Stop, change, run
 from tests.support.waiting import PATIENCE_S, until
 
 NEXT = "SELECT id FROM item ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
@@ -140,3 +142,26 @@ async def test_two_processes_that_undo_the_same_branch_do_not_deadlock(shop: Sho
                 raise Stop
 
     assert START == await shop.rows(ALL)
+
+
+@pytest.mark.parametrize("shop", ["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in KINDS[1:3])], indirect=True)
+async def test_two_names_for_one_database_share_their_global_locks(shop: Shop) -> None:
+    await shop.execute(ITEM, ITEMS)
+    renamed, write = shop.tx.database("store", shop.url, mode="at"), "UPDATE item SET n = n + 1 WHERE id = 1"
+
+    async def change_in(database: Database) -> None:
+        async with shop.tx.begin(timeout=PATIENCE_S) as deal, database.session() as session:
+            deal.lock_s = 0
+            await run(session, write)
+
+    async with shop.tx:
+        for holder, other in (shop.database, renamed), (renamed, shop.database):
+            async with shop.tx.begin(timeout=PATIENCE_S) as deal:
+                async with holder.session() as session:
+                    await run(session, write)
+                with pytest.raises(Refused, match="item 1 is locked"):
+                    await asyncio.create_task(change_in(other), context=Context())
+                older_key = row_key(holder.name, "item", ["1" if shop.kind == "postgresql" else 1])
+                assert await deal.log.taken("0" * 32, [older_key], timeout=PATIENCE_S), "older releases lock by the name alone"
+
+    assert [(12,)] == await shop.rows("SELECT n FROM item WHERE id = 1")
