@@ -1,52 +1,105 @@
 """Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from django.conf import settings
 from django.core.cache import caches
 from django.core.cache.backends.db import BaseDatabaseCache
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import CursorWrapper
 
 from quorate.transactions.actions.writes import StepWrites, admit_write, guarded_transaction
-from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write
+from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
+
+DRIVER_METHODS = {
+    "postgresql": {"stream": "{}", "copy": "{}", "copy_expert": "{}", "copy_from": "COPY FROM STDIN"},
+    "mysql": {"callproc": "CALL {}"},
+    "sqlite": {"executescript": "{}"},
+}
+"""The cursor methods that bypass Django's execute wrappers, with a template that turns the first argument into the statement."""
+FIRST_PARAMETERS = ("query", "statement", "sql", "procname")
+"""The names that the drivers give to the first parameter of these methods."""
 
 
 def install_guard(connection: BaseDatabaseWrapper, **_: object) -> None:
     """Adds the guard to a connection. This function is a receiver of `connection_created`."""
     if _guard not in connection.execute_wrappers:
         connection.execute_wrappers.insert(0, _guard)  # The end of an enclosing `execute_wrapper` block removes the last wrapper.
+        factory: Any = connection
+        factory.make_cursor = partial(_guarded_cursor, connection.make_cursor)
+        factory.make_debug_cursor = partial(_guarded_cursor, connection.make_debug_cursor)
 
 
 def _guard(execute: Callable[..., object], sql: Any, parameters: object, many: bool, context: Mapping[str, Any]) -> object:
     if (transaction := guarded_transaction()) is None:
         return execute(sql, parameters, many, context)
-    connection, step = context["connection"], None
-    text = sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql  # psycopg composes SQL from objects.
-    text = text.decode(errors="replace") if isinstance(text, bytes) else text
-    if is_write(text, is_mysql=connection.vendor == "mysql") and not _is_cache_eviction(connection, text):
-        step = admit_write(transaction, text, connection.alias, connection, remedy="Use an `@action` of that database")
+    connection = context["connection"]
+    text = _text(sql, connection)
+    step = _admit(transaction, connection, text)
     result = execute(sql, parameters, many, context)
     if step is not None and not has_changed_nothing(text, context["cursor"]):
         _record(step, connection, text)
     return result
 
 
-def _is_cache_eviction(connection: BaseDatabaseWrapper, sql: str) -> bool:
-    """Returns True if `sql` deletes entries of a database cache, as reading an expired entry does. A cache may lose entries at any time."""
+def _guarded_cursor(wrap: Callable[[Any], CursorWrapper], cursor: object) -> CursorWrapper:
+    """Wraps a driver's cursor as Django does, and adds the guard to its `DRIVER_METHODS`."""
+
+    def call(name: str, template: str, /, *args: object, **kwargs: object) -> object:
+        plain = wrap(cursor)  # A reference to the guarded wrapper would create a cycle.
+        if (transaction := guarded_transaction()) is not None:
+            text = template.format(_text(args[0] if args else next(filter(None, map(kwargs.get, FIRST_PARAMETERS)), ""), plain.db))
+            if (step := _admit(transaction, plain.db, text)) is not None:
+                step.record(object(), text)
+        return getattr(plain, name)(*args, **kwargs)
+
+    guarded = wrap(cursor)
+    for name, template in DRIVER_METHODS.get(guarded.db.vendor, {}).items():
+        if hasattr(cursor, name):
+            setattr(guarded, name, partial(call, name, template))
+    return guarded
+
+
+def _text(sql: Any, connection: BaseDatabaseWrapper) -> str:
+    text = sql.as_string(connection.connection) if hasattr(sql, "as_string") else sql  # psycopg composes SQL from objects.
+    return text.decode(errors="replace") if isinstance(text, bytes) else str(text)
+
+
+def _admit(transaction: TransactionContext, connection: BaseDatabaseWrapper, sql: str) -> StepWrites | None:
+    """Applies `admit_write` to a statement, unless it only reads or it writes a database cache."""
+
+    def first_row(query: str) -> object:
+        with connection.cursor() as cursor:
+            cursor.execute(query)
+            return cursor.fetchone()
+
+    if not is_write(sql, is_mysql=connection.vendor == "mysql", first_row=first_row) or _writes_cache(connection, sql):
+        return None
+    is_temporary = partial(writes_temporary_table, sql, connection.vendor, first_row)
+    return admit_write(
+        transaction, sql, connection.alias, connection, remedy="Use an `@action` of that database", is_temporary=is_temporary
+    )
+
+
+def _writes_cache(connection: BaseDatabaseWrapper, sql: str) -> bool:
+    """Returns True if `sql` writes the table of a database cache, which is outside the transaction like every other cache."""
     return is_ordinary(sql) and any(
-        f"{sql} ".startswith(f"DELETE FROM {connection.ops.quote_name(str(cache.get('LOCATION')))} ")
+        f"{sql} ".startswith(f"{verb} {connection.ops.quote_name(str(cache.get('LOCATION')))} ")
         and isinstance(caches[alias], BaseDatabaseCache)
         for alias, cache in settings.CACHES.items()
+        for verb in ("INSERT INTO", "UPDATE", "DELETE FROM")
     )
 
 
 def _record(step: StepWrites, connection: BaseDatabaseWrapper, sql: str) -> None:
     def keep() -> None:
-        step.writes[keep] = lambda: True
+        step.record(keep, sql)
 
     if connection.in_atomic_block and is_ordinary(sql):  # MariaDB and MySQL commit DDL implicitly.
         connection.on_commit(keep)  # Django discards the hook if it rolls back the transaction or the savepoint.
-        step.writes[keep] = lambda: any(entry[1] is keep for entry in connection.run_on_commit)
+        step.record(keep, sql, lambda: any(entry[1] is keep for entry in connection.run_on_commit))
     else:
         keep()

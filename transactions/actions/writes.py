@@ -16,6 +16,7 @@ from functools import wraps
 from typing import Any, NamedTuple, TypeVar, cast, overload
 
 from quorate.errors import BadRequest, Refused
+from quorate.logs import application_logger
 from quorate.transactions.client.context import TransactionContext, current
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -34,13 +35,24 @@ class StepWrites:
     def __init__(self, name: str) -> None:
         self.name = name
         self.is_running = True
-        self.writes: dict[object, Callable[[], bool]] = {}
-        """For each write, a function that returns False if the database has rolled it back."""
+        self.writes: dict[object, tuple[str, Callable[[], bool]]] = {}
+
+    def record(self, key: object, sql: str, remains: Callable[[], bool] = lambda: True) -> None:
+        """Records a write. `remains` returns False once the database has rolled the write back."""
+        self.writes[key] = _excerpt(sql), remains
 
     @property
     def may_remain(self) -> bool:
-        """True if a write has been committed or can still be committed."""
-        return any(remains() for remains in list(self.writes.values()))
+        return bool(self.lasting_write())
+
+    def lasting_write(self) -> str:
+        """Returns the start of the first write that has been committed or can still be committed, or an empty string if there is none."""
+        return next((excerpt for excerpt, remains in list(self.writes.values()) if remains()), "")
+
+
+def _excerpt(sql: str) -> str:
+    """Returns the first words of a statement, which usually name its table but none of its values."""
+    return f"{' '.join(sql.split(maxsplit=3)[:3]):.80} ..."
 
 
 class _Scope(NamedTuple):
@@ -106,9 +118,8 @@ def allow_writes(using: str | None = None) -> WritePermission: ...
 def allow_writes(using: str | Callable[..., object] | None = None) -> object:
     """Allows writes inside the current global transaction that are not part of it. Use it as a context manager or as a decorator.
 
-    The writes commit as they would without Quorate, and **they remain if the global transaction is rolled back**. That suits an audit log
-    or a database cache. Tasks that are created in the block keep the permission. It does not extend to a transaction that begins inside
-    the block.
+    The writes commit as they would without Quorate, and **they remain if the global transaction is rolled back**. That suits an audit log.
+    Tasks that are created in the block keep the permission. It does not extend to a transaction that begins inside the block.
 
     Args:
         using: The name of a declared database, or the alias of a Django database. By default, all databases may be written.
@@ -131,12 +142,13 @@ def running_step(step: StepWrites) -> Iterator[None]:
     try:
         yield
     except Refused as error:
-        if step.may_remain and scope.transaction is not None:
+        if (write := step.lasting_write()) and scope.transaction is not None:
             reason = (
-                f"step {step.name} raised Refused ({error}) after it had written to a database, so it must be compensated. Roll the "
-                "write back first, or wrap it in `with allow_writes():` if it should remain"
+                f"step {step.name} raised Refused ({error}) after it had written to a database ({write}), so it must be compensated. "
+                "Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
             )
-            error.add_note(reason)
+            error.add_note(reason)  # The message stays unchanged, because applications show it to their users.
+            application_logger().warning("a refused step has left a write behind", gid=scope.transaction.gid, reason=reason)
             scope.transaction.fail(Refused(reason))
         raise
     finally:
@@ -155,20 +167,25 @@ def current_step() -> StepWrites | None:
     return _current_scope().step
 
 
-def admit_write(transaction: TransactionContext, sql: str, name: str, *synonyms: object, remedy: str) -> StepWrites | None:
-    """Returns the saga step that must record the write, or None if the application has allowed it. Raises WriteOutsideAction otherwise.
+def admit_write(
+    transaction: TransactionContext, sql: str, name: str, *synonyms: object, remedy: str, is_temporary: Callable[[], bool]
+) -> StepWrites | None:
+    """Returns the saga step that must record the write, or None if the write is allowed. Raises WriteOutsideAction otherwise.
 
     `name` and `synonyms` are the values by which a permission can refer to the connection. `remedy` names the proper place for the write.
+    `is_temporary` returns True for a write to a temporary table. It costs a query, so it is called only to avoid a refusal.
     """
     scope = _current_scope()
     if any(target in scope.allowed for target in (None, name, *synonyms)):
         return None
     if scope.step is not None and scope.step.is_running:
         return scope.step
+    if is_temporary():
+        return None
     refusal = WriteOutsideAction(
         f"this write to database {name!r} is not part of transaction {transaction.gid}, so a rollback would not undo it: "
-        f"{' '.join(sql.split(maxsplit=3)[:3]):.80} ... {remedy}, move the write out of the transaction, or wrap it in "
-        "`with allow_writes():` if it should survive a rollback"
+        f"{_excerpt(sql)} {remedy}, move the write out of the transaction, or wrap it in `with allow_writes():` if it should survive a "
+        "rollback or is a call that only reads"
     )
     transaction.fail(refusal)
     raise refusal

@@ -13,9 +13,9 @@ from sqlalchemy.engine import Connection, Engine
 from quorate.transactions.actions.writes import StepWrites, admit_write, current_step, guarded_transaction
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
-from quorate.transactions.sql.location import locate
+from quorate.transactions.sql.location import Location, may_write_to
 from quorate.transactions.sql.open_transaction import is_quorate_connection
-from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write
+from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 from quorate.transactions.sql.urls import DIALECTS, MARIADB
 
 _rolled_back: WeakSet[object] = WeakSet()
@@ -34,17 +34,24 @@ def _before_statement(cursor: object, sql: str, *arguments: Any) -> None:
     if (transaction := guarded_transaction()) is None or (context := arguments[-1]) is None:  # Only sequences run without a context.
         return
     connection = context.root_connection
-    if is_quorate_connection(connection) or not is_write(sql, is_mysql=DIALECTS.get(connection.dialect.name) is MARIADB):
+    if is_quorate_connection(connection):
         return
-    resources = transaction.participants.resources.values()
-    if names := [each.name for each in resources if isinstance(each, SqlDatabase) and _reaches(connection, each.connections)]:
-        step = admit_write(transaction, sql, *names, remedy="Use the session that this database's `session()` or `action` provides")
+    resources, backend = transaction.participants.resources.values(), connection.dialect.name
+
+    def first_row(query: str) -> object:
+        return connection.exec_driver_sql(query).first()
+
+    if not is_write(sql, is_mysql=DIALECTS.get(backend) is MARIADB, first_row=first_row):
+        return
+    if names := [each.name for each in resources if isinstance(each, SqlDatabase) and _reaches(connection, sql, each.connections)]:
+        remedy = "Use the session that this database's `session()` or `action` provides"
+        step = admit_write(transaction, sql, *names, remedy=remedy, is_temporary=lambda: writes_temporary_table(sql, backend, first_row))
         if step is not None:
             _record(step, connection, sql, context)
 
 
-def _reaches(connection: Connection, declared: Connections) -> bool:
-    """Returns True if an application's connection leads to a declared database."""
+def _reaches(connection: Connection, sql: str, declared: Connections) -> bool:
+    """Returns True if a write on an application's connection can reach a declared database."""
     # An engine shares its dialect object with the copies that `execution_options` makes, and with no other engine.
     if any(connection.dialect is engine.dialect for engine in declared.known_engines):
         return True
@@ -52,18 +59,19 @@ def _reaches(connection: Connection, declared: Connections) -> bool:
         return False
     url, own, expected = connection.engine.url, declared.engine.url, declared.location
     is_same_address = bool(url.host) and (url.host, url.port) == (own.host, own.port)
-    if expected is None:  # Quorate has not reached the database yet.
-        return is_same_address and url.database == own.database
-    if connection.dialect.name != "sqlite" and url.database and url.database not in (own.database, expected.database):
+    if expected is None:  # Quorate has not reached the database yet, so only the URLs can be compared.
+        if not is_same_address or declared.dialect is not MARIADB:
+            return is_same_address and url.database == own.database
+        expected = Location("", own.database, "")
+    if connection.dialect.name == "postgresql" and url.database and url.database not in (own.database, expected.database):
         return False
-    found = locate(connection)
-    return expected == (found._replace(server=expected.server) if is_same_address else found)
+    return may_write_to(expected, connection, sql, is_same_server=is_same_address)
 
 
 def _record(step: StepWrites, connection: Connection, sql: str, context: object) -> None:
     """Counts a write as lasting until it is known to have changed nothing or to have been rolled back."""
     local = connection.get_transaction() if is_ordinary(sql) else None  # MariaDB and MySQL commit DDL implicitly.
-    step.writes[ref(context)] = lambda: local not in _rolled_back
+    step.record(ref(context), sql, lambda: local not in _rolled_back)
     event.listen(connection, "after_cursor_execute", _after_statement)  # `listen` ignores duplicates.
     event.listen(connection, "rollback", _on_rollback)
 

@@ -6,10 +6,13 @@ statement has run. Source: "Statements That Cause an Implicit Commit" in the MyS
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 Routine = tuple[str | None, str]
 """The schema and the name of a stored procedure. A schema of None means the current database."""
+FirstRow = Callable[[str], Any]
+"""A function that runs a query on the connection of the statement that is being checked, and returns the first row or None."""
 
 _FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
 _ORDINARY = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|WITH)\b", _FLAGS)
@@ -43,24 +46,88 @@ _MYSQL_CALL = re.compile(r"\bCALL\s+(?:(`[^`]+`|[\w$]+)\s*\.\s*)?(`[^`]+`|[\w$]+
 _HARMLESS = re.compile(
     r"""[\s(]*(?:$ | (?:
         SHOW | DESC | DESCRIBE | SET(?!\s+STATEMENT\b(?!.*?\bFOR\s+SELECT\b)) | RESET | USE | PRAGMA | LISTEN | UNLISTEN | NOTIFY
-        | FETCH | MOVE | CLOSE
+        | FETCH | MOVE | CLOSE | DISCARD | DEALLOCATE | ATTACH | DETACH | CHECK | CHECKSUM | VACUUM | DROP\s+TEMPORARY
+        | ANALY[SZ]E(?!.*\b(?:INSERT|UPDATE|DELETE|REPLACE)\b)
         | BEGIN(?!\s+NOT\b) | START | SAVEPOINT | RELEASE | COMMIT | END | ROLLBACK | LOCK | UNLOCK | EXPLAIN(?!.*\bANALY[SZ]E\b)
     )\b)""",
     _FLAGS,
 )
-_QUERY = re.compile(r"[\s(]*(?:SELECT|WITH|VALUES|TABLE|DECLARE|EXPLAIN)\b", _FLAGS)
+_QUERY = re.compile(
+    r"""[\s(]*(?:
+        SELECT | WITH | VALUES | TABLE | DECLARE | EXPLAIN | COPY(?=\b.*\bTO\s+STDOUT\b)
+        | CREATE\s+(?:OR\s+REPLACE\s+|GLOBAL\s+|LOCAL\s+)?TEMP(?:ORARY)?\s+(?:TABLE|VIEW)
+    )\b""",
+    _FLAGS,
+)
+"""Matches the start of a statement that changes no persistent row, unless the rest of it contains a write."""
+_MYSQL_EVALUATION = re.compile(r"\s*(?:SET|(?P<do>DO))\b(?!\s*\$)", _FLAGS)
 _COUNTED = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b(?!.*;)", _FLAGS)
-_ROW_LOCK = re.compile(r"\bFOR\s+(?:NO\s+KEY\s+)?UPDATE\b", _FLAGS)
+_INERT_CLAUSE = re.compile(
+    r"\b(?:FOR\s+(?:NO\s+KEY\s+)?UPDATE | ON\s+(?:UPDATE|(?:COMMIT\s+)?DELETE) | (?<!INSERT\s)INTO\s+TEMP(?:ORARY)?\s+TABLE)\b", _FLAGS
+)
 _WRITE_IN_QUERY = re.compile(r"(?<![\w$.])(?:INTO\b(?!\s*@) | UPDATE\b.*\bSET\b | DELETE\s | CREATE\s)", _FLAGS)
 
+_NAME = r"""(?:[\w$]+ | "[\w$ -]+" | `[\w$ -]+`)"""
+_TABLE = rf"(?:ONLY\s+)?((?:{_NAME}\.)*{_NAME})(?:\s+AS\s+{_NAME})?"
+_SINGLE_TABLE_WRITE = re.compile(
+    rf"""\s*(?:
+        (?:(?:INSERT(?:\s+IGNORE|\s+OR\s+\w+)?|REPLACE)\s+INTO|COPY)\s+{_TABLE}(?=\s*\(|\s+\w) | UPDATE\s+{_TABLE}\s+SET\b
+        | (?:DELETE\s+FROM|TRUNCATE(?:\s+TABLE)?|DROP\s+TABLE(?:\s+IF\s+EXISTS)?)\s+{_TABLE}(?:\s+WHERE\b|[\s;]*$)
+    )""",
+    _FLAGS,
+)
+_TEMPORARY_TABLE = {
+    "postgresql": "SELECT 1 FROM pg_class WHERE oid = to_regclass('{}') AND relpersistence = 't' AND relkind = 'r'",
+    "sqlite": """SELECT 1 FROM sqlite_temp_master WHERE type = 'table' AND name = trim('{}', '"`') COLLATE NOCASE""",
+}
+"""The queries that find a temporary table. They exclude temporary views, because a write to a view reaches its table."""
 
-def is_write(sql: str, *, is_mysql: bool) -> bool:
-    """Returns True unless `sql` only reads data or controls the session. Writes by a function that a query calls are not recognized."""
-    code = re.sub("`[^`]*`", " ", _mysql_code(sql)) if is_mysql else _STANDARD_QUOTED.sub(" ", sql)
-    return any(
-        not _HARMLESS.match(statement) and (not _QUERY.match(statement) or _WRITE_IN_QUERY.search(_ROW_LOCK.sub(" ", statement)))
-        for statement in code.split(";")
-    )
+
+def is_write(sql: str, *, is_mysql: bool, first_row: FirstRow | None = None) -> bool:
+    """Returns True unless `sql` leaves all persistent rows unchanged. Writes by a function that a query calls are not recognized.
+
+    With `first_row`, a SET or DO statement of MariaDB or MySQL counts as a write if it calls a stored function.
+    """
+    for statement in _statements(sql, is_mysql):
+        evaluation = _MYSQL_EVALUATION.match(statement) if is_mysql else None
+        if evaluation and first_row is not None and _calls_stored_function(statement, first_row):
+            return True
+        code = re.sub("`[^`]*`", " ", statement) if is_mysql else statement
+        if _HARMLESS.match(code) or (evaluation and evaluation["do"]):
+            continue
+        if not (query := _QUERY.match(code)) or _WRITE_IN_QUERY.search(_INERT_CLAUSE.sub(" ", code[query.end() :])):
+            return True
+    return False
+
+
+def _statements(sql: str, is_mysql: bool) -> list[str]:
+    return (_mysql_code(sql) if is_mysql else _STANDARD_QUOTED.sub(" ", sql)).rstrip("; \t\r\n").split(";")
+
+
+def _calls_stored_function(statement: str, first_row: FirstRow) -> bool:
+    names = ", ".join(f"'{name}'" for name in re.findall(r"([\w$]+)`?\s*\(", statement))
+    functions = "SELECT 1 FROM information_schema.routines WHERE routine_type = 'FUNCTION' AND routine_schema <> 'sys'"
+    return bool(names and first_row(f"{functions} AND routine_name IN ({names})"))
+
+
+def written_table(sql: str, *, is_mysql: bool) -> str | None:
+    """Returns the only table that `sql` writes, spelled as in the statement, or None if the statement is not that simple.
+
+    The result contains no character that is special in a string literal.
+    """
+    found = _SINGLE_TABLE_WRITE.match(sql)
+    return "".join(found.groups("")) if found and len(_statements(sql, is_mysql)) == 1 else None
+
+
+def writes_temporary_table(sql: str, backend: str, first_row: FirstRow) -> bool:
+    """Returns True if the database confirms that `sql` writes only a temporary table. `backend` is the name of the database product."""
+    is_mysql = backend in ("mariadb", "mysql")
+    if (table := written_table(sql, is_mysql=is_mysql)) is not None:
+        with suppress(Exception):  # For example, the table does not exist. The caller then refuses the statement.
+            if is_mysql:
+                return bool(first_row(f"SHOW CREATE TABLE {table}")[1].startswith("CREATE TEMPORARY"))
+            return bool(first_row(_TEMPORARY_TABLE[backend].format(table)))
+    return False
 
 
 def has_changed_nothing(sql: str, cursor: Any) -> bool:

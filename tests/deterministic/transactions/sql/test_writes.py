@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.transactions.sql.statements import is_write
+from quorate.transactions.sql.statements import is_write, written_table
 
 READS = [
     "SELECT 1",
@@ -19,6 +19,12 @@ READS = [
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
     "SHOW FULL TABLES",
     "NOTIFY orders",
+    "ANALYZE a",
+    "CHECKSUM TABLE a",
+    "CREATE TEMPORARY TABLE t (id INT REFERENCES u ON UPDATE SET NULL ON DELETE CASCADE) ON COMMIT DELETE ROWS",
+    "CREATE TEMP TABLE t AS SELECT * FROM a",
+    "SELECT * INTO TEMP TABLE t FROM a",
+    "COPY (SELECT * FROM a) TO STDOUT",
     "",
 ]
 WRITES = [
@@ -36,6 +42,10 @@ WRITES = [
     "TRUNCATE a",
     "CREATE TABLE a (b INT)",
     "CALL restock()",
+    "CREATE TEMP TABLE t AS WITH gone AS (DELETE FROM a RETURNING *) SELECT * FROM gone",
+    "ANALYZE UPDATE a SET b = 1",
+    "COPY a FROM STDIN",
+    "COPY (DELETE FROM a RETURNING *) TO STDOUT",
     "DO $$ BEGIN DELETE FROM a; END $$",
 ]
 
@@ -50,6 +60,7 @@ def test_reads_are_told_from_writes(is_mysql: bool) -> None:
     [
         (False, "SELECT `into` FROM a WHERE b = 'it\\'s; DELETE FROM a' # ; DELETE FROM a"),
         (False, "SELECT b INTO @b FROM a"),
+        (False, "DO SLEEP(0)"),
         (True, "/*!50000 DELETE FROM a */"),
         (True, "SET STATEMENT max_statement_time = 1 FOR UPDATE a SET b = 1"),
         (True, "BEGIN NOT ATOMIC DELETE FROM a; END"),
@@ -58,3 +69,20 @@ def test_reads_are_told_from_writes(is_mysql: bool) -> None:
 )
 def test_the_syntax_of_mariadb_and_mysql_is_understood(expected: bool, sql: str) -> None:
     assert expected == is_write(sql, is_mysql=True)
+
+
+@pytest.mark.parametrize(
+    ("expected", "sql"),
+    [
+        ('"my shop".a', 'INSERT INTO "my shop".a(b) SELECT b FROM c'),
+        ("a", "UPDATE ONLY a AS x SET b = ';';"),
+        ("shop.a", "DELETE FROM shop.a WHERE b = 1"),
+        (None, "INSERT INTO shop . a VALUES (1)"),
+        (None, "UPDATE a JOIN b SET b.c = 1"),
+        (None, "DELETE FROM a, b USING a JOIN b"),
+        (None, "TRUNCATE a CASCADE"),
+        (None, "INSERT INTO a VALUES (1); DELETE FROM b"),
+    ],
+)
+def test_the_written_table_is_reported_only_if_it_is_evident(expected: str | None, sql: str) -> None:
+    assert expected == written_table(sql, is_mysql=False)

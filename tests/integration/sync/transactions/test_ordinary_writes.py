@@ -4,6 +4,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,12 @@ every_driver = pytest.mark.parametrize("store", [*KINDS, *only_with_all("postgre
 def note(engine: Engine, *notes: str) -> None:
     with engine.begin() as connection:
         connection.execute(insert(Entry), [{"account_id": 1, "note": each} for each in notes])
+
+
+def run(engine: Engine, *statements: str) -> None:
+    with engine.begin() as connection:
+        for statement in statements:
+            connection.exec_driver_sql(statement)
 
 
 def assert_refused(coordinator: Coordinator, write: Callable[[], object]) -> None:
@@ -108,6 +115,70 @@ def test_another_schema_of_postgresql_is_another_database(coordinator: Coordinat
         note(audit.engine, "free")
 
     assert ["free"] == audit.notes()
+
+
+@pytest.mark.parametrize("store", SERVERS[:1], indirect=True)
+def test_a_connection_with_another_search_path_is_refused_only_for_the_declared_schema(coordinator: Coordinator, store: Store) -> None:
+    coordinator.database("bank", store.url, mode="xa")
+    procedure = "CREATE PROCEDURE wipe() LANGUAGE sql AS 'DELETE FROM account'"
+    run(store.engine, "CREATE SCHEMA audit", "CREATE TABLE audit.entry (id INT)", procedure)
+    path = "SET LOCAL search_path = audit, public"
+
+    for write in "DELETE FROM Account", 'DELETE FROM "public".entry', "WITH a AS (SELECT 1) DELETE FROM account", "CALL wipe()":
+        assert_refused(coordinator, partial(run, store.engine, path, write))
+    with coordinator.begin():
+        run(store.engine, path, "INSERT INTO entry SELECT id FROM public.account", "WITH a AS (SELECT 1) DELETE FROM entry")
+
+    assert OPENING == store.balances()
+
+
+@pytest.mark.parametrize("store", ["sqlite", *SERVERS[1:]], indirect=True)
+def test_a_connection_to_another_database_is_refused_only_for_the_tables_of_the_declared_one(
+    coordinator: Coordinator, store: Store, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    coordinator.database("bank", store.url, mode="local")
+    other, name = new_store(request, tmp_path, f"{store.kind}-at"), store.engine.url.database
+    if store.kind == "sqlite":
+        run(store.engine, "CREATE TABLE extra (id INT)")
+        attach, name = [f"ATTACH '{name}' AS bank"], "bank"
+        assert_refused(coordinator, partial(run, other.engine, *attach, "DELETE FROM extra"))
+    else:
+        attach, nowhere = [], create_engine(store.engine.url._replace(database=None), poolclass=NullPool)
+        assert_refused(coordinator, partial(run, nowhere, f"DELETE FROM {name}.account"))
+        assert_refused(coordinator, partial(run, other.engine, f"USE {name}", "DELETE FROM account"))
+        assert_refused(coordinator, partial(run, other.engine, f"UPDATE account a JOIN {name}.account b SET b.balance = 0"))
+
+    assert_refused(coordinator, partial(run, other.engine, *attach, f"DELETE FROM `{name}`.account"))
+    with coordinator.begin():
+        run(other.engine, *attach, f"INSERT INTO entry (account_id, note) SELECT id, 'free' FROM {name}.account WHERE id = 0")
+
+    assert (OPENING, ["free"]) == (store.balances(), other.notes())
+
+
+@pytest.mark.parametrize("store", SERVERS[1:], indirect=True)
+def test_set_and_do_are_refused_only_if_they_call_a_stored_function(coordinator: Coordinator, store: Store) -> None:
+    coordinator.database("bank", store.url, mode="local")
+    run(store.engine, "CREATE FUNCTION wipe() RETURNS INT BEGIN DELETE FROM account; RETURN 1; END")
+
+    for write in "SET @a = wipe()", "DO 1 + `WIPE` ()":
+        assert_refused(coordinator, partial(run, store.engine, write))
+    with coordinator.begin():
+        run(store.engine, "SET @a = concat('wipe()', now())", "DO SLEEP(0)")
+
+    assert OPENING == store.balances()
+
+
+@every_driver
+def test_a_temporary_table_can_be_written(coordinator: Coordinator, store: Store) -> None:
+    coordinator.database("bank", store.url, mode="local")
+    create = "CREATE TEMPORARY TABLE picked (id INT)"
+
+    with coordinator.begin():
+        run(store.engine, create, "INSERT INTO picked SELECT id FROM account", "UPDATE picked SET id = 1", "DROP TABLE picked")
+    assert_refused(coordinator, partial(run, store.engine, create, "DELETE FROM account WHERE id IN (SELECT id FROM picked)"))
+    assert_refused(coordinator, partial(run, store.engine, "DROP TABLE IF EXISTS picked"))
+    if store.kind == "postgresql":
+        assert_refused(coordinator, partial(run, store.engine, "CREATE TEMP VIEW v AS SELECT * FROM account", "DELETE FROM v"))
 
 
 def test_a_write_that_was_sent_before_the_block_can_be_committed_in_it(coordinator: Coordinator, store: Store) -> None:
@@ -237,7 +308,11 @@ def test_a_step_is_compensated_if_a_write_may_remain(coordinator: Coordinator, s
         book("succeeded")
         raise Stop
     for way in "committed", "autocommit":
-        with pytest.raises(RolledBack, match="after it had written"), coordinator.begin(), suppress(Refused):
+        with (
+            pytest.raises(RolledBack, match=r"after it had written .*INSERT INTO entry.*allow_writes"),
+            coordinator.begin(),
+            suppress(Refused),
+        ):
             book(way)
     with coordinator.begin() as tx:
         for way in "no row", "rolled back", "duplicate":

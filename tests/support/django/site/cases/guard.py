@@ -3,6 +3,8 @@
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
+from io import StringIO
+from itertools import product
 from tempfile import TemporaryDirectory
 from unittest import skipUnless
 
@@ -158,7 +160,7 @@ class Guard(ActionCase):
         assert (Outcome.COMMITTED, ["book b"]) == (tx.outcome, entries())
 
     @override_settings(CACHES={"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "shop_cache"}})
-    def test_a_database_cache_can_lose_entries_but_cannot_gain_any(self):
+    def test_a_database_cache_is_outside_the_transaction(self):
         call_command("createcachetable")
         self.addCleanup(lambda: connection.cursor().execute("DROP TABLE shop_cache"))
         cache.set("expired", 1, timeout=-60)
@@ -167,8 +169,41 @@ class Guard(ActionCase):
             assert {"stale": 2} == cache.get_many(["expired", "stale"])
             assert cache.delete("stale")
             cache.clear()
-        with self.assertRaises(WriteOutsideAction), coordinator.begin():
-            cache.set("undecided", 3)
+        hooks["hold"] = lambda: (cache.incr("count"), decline())
+        with coordinator.begin() as tx:
+            cache.set("count", 3)
+            with self.assertRaises(Refused):
+                hold()
+
+        assert (Outcome.COMMITTED, 4) == (tx.outcome, cache.get("count"))
+
+    def test_the_methods_that_bypass_execute_are_checked(self):
+        Entry.objects.create(text="kept")
+        writes = {
+            "executescript": lambda method: method("DELETE FROM shop_entry"),
+            "stream": lambda method: list(method(query="DELETE FROM shop_entry RETURNING id")),
+            "copy": lambda method: method("COPY shop_entry (text) FROM STDIN"),
+            "copy_expert": lambda method: method("COPY shop_entry (text) FROM STDIN", StringIO("stray")),
+            "copy_from": lambda method: method(StringIO("stray"), "shop_entry", columns=["text"]),
+            **({"callproc": lambda method: method("restock")} if connection.vendor == "mysql" else {}),
+        }
+        for is_debugging, (name, write) in product((False, True), writes.items()):
+            with self.settings(DEBUG=is_debugging), connection.cursor() as cursor:
+                if hasattr(cursor.cursor, name):
+                    with self.subTest(name), self.assertRaises(WriteOutsideAction), coordinator.begin():
+                        write(getattr(cursor, name))
+        with coordinator.begin(), connection.cursor() as cursor:
+            if hasattr(cursor, "stream"):
+                assert [("kept",)] == list(cursor.stream("SELECT text FROM shop_entry"))
+                with cursor.copy("COPY shop_entry (text) TO STDOUT") as copy:
+                    assert [("kept",)] == list(copy.rows())
+
+        assert ["kept"] == entries()
+
+    def test_a_temporary_table_can_be_written(self):
+        with coordinator.begin(), connection.cursor() as cursor:
+            for statement in "CREATE TEMPORARY TABLE picked (id INT)", "INSERT INTO picked VALUES (1)", "DROP TABLE picked":
+                cursor.execute(statement)
 
     def test_the_guard_outlives_a_wrapper_inside_which_the_connection_was_opened(self):
         fresh = connections.create_connection("default")
