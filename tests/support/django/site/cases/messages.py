@@ -158,5 +158,5 @@ class WithWorker(TransactionTestCase):
         with transaction.atomic(), connection.cursor() as cursor:
             is_first_delivery("billing", "new")
             cursor.execute("INSERT INTO quorate_inbox VALUES ('billing', 'old', 1)")
-        with run_worker():
+        with mock.patch("quorate.django.worker.CLEANUP_INTERVAL_S", 0.02), run_worker():
             wait_until(lambda: ["new"] == remaining(), "the old row is deleted")
