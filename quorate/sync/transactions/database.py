@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, cast
 
 from sqlalchemy import orm
@@ -10,7 +9,8 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from quorate.errors import BadRequest
-from quorate.sync.bridge.calls import run
+from quorate.sync.bridge.calls import Block, run
+from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, documented_like
 from quorate.sync.transactions.actions import DatabaseAction
 from quorate.sync.transactions.connection import INHERITED
@@ -173,7 +173,7 @@ def _with_session(function: Callable[..., T], session: AsyncSession, /, *args: o
     return function(session.sync_session, *args, **kwargs)
 
 
-class _SessionBlock:
+class _SessionBlock(GuardedBlock):
     def __init__(self, database: Database[Any]) -> None:
         self._database = database
 
@@ -182,7 +182,7 @@ class _SessionBlock:
         self._block = transaction_block()
         return self._block.enter(inner.session()).sync_session
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._block.exit(error)
-        if self._block.is_inherited and error is None:
+    def _leave(self, block: Block, error: BaseException | None) -> None:
+        block.exit(error)
+        if block.is_inherited and error is None:
             raise BadRequest(INHERITED)

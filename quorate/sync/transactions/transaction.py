@@ -18,6 +18,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import register_at_fork
 from quorate.sync.bridge.calls import Block, shared_channel
+from quorate.sync.bridge.statements import GuardedBlock
 from quorate.sync.bridge.wrappers import Attribute, Handle, documented_like
 from quorate.transactions.client import joining, transaction
 from quorate.transactions.client.context import TransactionContext, current
@@ -87,7 +88,7 @@ class _WithDeadline(AbstractAsyncContextManager[TransactionContext]):
                 context.log.spawn(unlock())
 
 
-class _TransactionBlock(Handle[C], Generic[C]):
+class _TransactionBlock(Handle[C], GuardedBlock, Generic[C]):
     """The base class of the transactions that this process has begun or joined."""
 
     gid = Attribute[str]("The id of the global transaction.")
@@ -96,19 +97,25 @@ class _TransactionBlock(Handle[C], Generic[C]):
 
     def __enter__(self) -> Self:
         block = transaction_block()
-        context = block.enter(_WithDeadline(self._inner))
-        self._block = block
-        return cast(Self, _entered.setdefault(id(context), cast("Transaction", self)))
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self._block = self._block or block  # A second entry is refused, and must not disturb the first.
         try:
-            self._block.exit(error, on_interrupt=self._object.fail)  # An interrupted commit rolls back unless it has been decided.
-        finally:
-            # The thread's context variables do not change if its generator was closed, or if it stopped waiting for the end of the block.
-            if current.get() is self._object:
-                current.set(self._object._outer)
-        if self._block.is_inherited and error is None:
+            context = block.enter(_WithDeadline(self._inner))
+            return cast(Self, _entered.setdefault(id(context), cast("Transaction", self)))
+        except BaseException:
+            if self._block is block:  # An ExitStack calls this method without a `with` statement.
+                self._clean_up()
+            raise
+
+    def _leave(self, block: Block, error: BaseException | None) -> None:
+        block.exit(error, on_interrupt=self._object.fail)  # An interrupted commit rolls back unless it has been decided.
+        if block.is_inherited and error is None:
             raise self._inherited_error()
+
+    def _clean_up(self) -> None:
+        super()._clean_up()
+        # The thread's context variables do not change if its generator was closed, or if it stopped waiting for the end of the block.
+        if current.get() is self._object:
+            current.set(self._object._outer)
 
     def _inherited_error(self) -> Exception:
         return BadRequest(f"transaction {self.gid} began before fork() and belongs to the parent process; begin another one")

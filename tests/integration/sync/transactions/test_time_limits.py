@@ -2,18 +2,21 @@
 
 import asyncio
 import signal
+import sys
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
 from quorate import transactions
-from quorate.sync.bridge.calls import Channel
+from quorate.sync.bridge.calls import Channel, shared_channel
 from quorate.sync.transactions import Coordinator, Outcome
-from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.client.context import TransactionContext, current
 from tests.support.waiting import until, wait_until
 
 
@@ -127,6 +130,42 @@ def test_a_limit_that_expires_just_as_the_block_ends_does_not_lose_the_compensat
         monkeypatch.setattr(Channel, "run_even_if_cancelled", lambda *_, **__: (monkeypatch.undo(), expire()))
 
     wait_until(lambda: calls == ["refund"], "the step is compensated")
+
+
+@pytest.mark.parametrize("has_session", [False, pytest.param(True, marks=pytest.mark.full)])
+def test_no_block_outlives_a_with_statement_that_is_interrupted_at_any_point(
+    coordinator: Coordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_session: bool
+) -> None:
+    bank = coordinator.database("bank", f"sqlite:///{tmp_path}/bank.db", mode="local")
+    monkeypatch.setattr("quorate.sync.bridge.calls.UNWIND_S", 0.01)  # A thread also waits for a call that it has not started.
+
+    def run(profile=None):
+        try:
+            sys.setprofile(profile)
+            with coordinator.begin() as tx:
+                if has_session:
+                    with bank.session():
+                        pass
+        finally:
+            sys.setprofile(None)
+        return tx
+
+    def interrupt(frame, event: str, _: object) -> None:
+        # CPython runs signal handlers at these points, which include the start of `__exit__`.
+        if event in ("call", "c_return"):
+            points.append(f"{event} in {frame.f_code.co_qualname}, line {frame.f_lineno}")
+            if len(points) > index:
+                raise SoftTimeLimitExceeded
+
+    run()
+    for index in count():
+        points = []
+        with suppress(SoftTimeLimitExceeded):
+            run(interrupt)
+
+        assert (None, Outcome.COMMITTED, []) == (current.get(), run().outcome, shared_channel().blocks), points[-1]
+        if len(points) <= index:
+            break
 
 
 @pytest.mark.full
