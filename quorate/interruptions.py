@@ -38,20 +38,25 @@ def is_interruption(error: BaseException) -> bool:
 
 @contextmanager
 def watching_for_interruptions(signals: Sequence[int]) -> Iterator[None]:
-    """Makes `is_interruption` recognize an exception of the `with` block that a handler of one of these signals has caused.
+    """Makes `is_interruption` recognize any exception of the `with` block once a handler of one of these signals has raised an exception.
 
-    A library may have wrapped the handler's exception in one of its own, as HTTP clients do with TimeoutError.
+    The block may have replaced the handler's exception with an unrelated one, so the chain of causes is not enough.
     """
     handled_by_caller = sys.exception()
-    watched: list[_WatchedHandler] = []
+    watched: dict[_WatchedHandler, int] = {}
+    if "billiard.pool" in sys.modules:  # In a Celery worker, this signal is the soft time limit.
+        signals = (*signals, *_signals("SIGUSR1"))
     try:
         if threading.current_thread() is threading.main_thread():  # Python runs signal handlers in no other thread.
-            for number in signals:
+            for number in set(signals):
                 if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
-                    watched.append(handler if isinstance(handler, _WatchedHandler) else _WatchedHandler(number, handler))
-                    watched[-1].acquire()
+                    each = handler if isinstance(handler, _WatchedHandler) else _WatchedHandler(number, handler)
+                    watched[each] = each.raise_count
+                    each.acquire()
         yield
     except Exception as error:
+        if any(each.raise_count > count for each, count in watched.items()):
+            vars(error)[_MARK] = True
         cause: BaseException | None = error
         for _ in range(CAUSE_COUNT_MAX):
             if cause is None or cause is handled_by_caller:  # The caller may be cleaning up after an earlier interruption.
@@ -66,18 +71,19 @@ def watching_for_interruptions(signals: Sequence[int]) -> Iterator[None]:
 
 
 class _WatchedHandler:
-    """Stands in for a signal handler, and marks the exceptions that the handler raises. Overlapping blocks share one instance."""
+    """Stands in for a signal handler, and counts the exceptions that the handler raises. Overlapping blocks share one instance."""
 
     def __init__(self, number: int, handler: Callable[[int, FrameType | None], object]) -> None:
         self._number = number
         self._handler = handler
         self._block_count = 0
+        self.raise_count = 0
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         try:
             self._handler(number, frame)
-        except Exception as error:
-            vars(error)[_MARK] = True
+        except Exception:
+            self.raise_count += 1
             raise
 
     def acquire(self) -> None:

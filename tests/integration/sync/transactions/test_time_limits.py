@@ -41,12 +41,18 @@ def expire_in_a_library() -> None:
         raise ConnectionError(error) from None
 
 
+def expire_and_fail_later() -> None:
+    with suppress(TimeoutError):
+        expire()
+    raise ConnectionError("no response within the limit")
+
+
 def expire_without_a_signal() -> None:
     raise SoftTimeLimitExceeded("the limit")
 
 
 def test_an_interrupted_step_is_not_retried_but_a_failure_during_the_cleanup_is(coordinator: Coordinator) -> None:
-    calls, ways = [], [expire, expire_in_a_library, expire_without_a_signal]
+    calls, ways = [], [expire, expire_in_a_library, expire_and_fail_later, expire_without_a_signal]
 
     @coordinator.action
     def charge(index: int) -> None:
@@ -70,7 +76,7 @@ def test_an_interrupted_step_is_not_retried_but_a_failure_during_the_cleanup_is(
         with coordinator.begin():
             report()
 
-    assert ["charge", "refund"] * 3 + ["report"] * 2 == calls
+    assert ["charge", "refund"] * 4 + ["report"] * 2 == calls
 
 
 @pytest.mark.full
@@ -191,3 +197,28 @@ async def test_a_limit_that_expires_in_a_coroutine_reaches_the_caller(tmp_path: 
                 await charge()
 
     assert outcome == tx.outcome
+
+
+@pytest.mark.full
+async def test_a_coroutine_that_replaces_the_soft_time_limit_of_a_celery_worker_is_not_retried(tmp_path: Path) -> None:
+    from billiard.pool import SIG_SOFT_TIMEOUT, soft_timeout_sighandler
+
+    coordinator, calls = transactions.Coordinator(data=tmp_path), []
+
+    @coordinator.action
+    async def charge() -> None:
+        calls.append("charge")
+        with suppress(SoftTimeLimitExceeded):
+            signal.raise_signal(SIG_SOFT_TIMEOUT)
+        raise ConnectionError
+
+    charge.cancel(lambda: calls.append("refund"))
+    previous = signal.signal(SIG_SOFT_TIMEOUT, soft_timeout_sighandler)
+    try:
+        with pytest.raises(ConnectionError):
+            async with coordinator, coordinator.begin():
+                await charge()
+    finally:
+        signal.signal(SIG_SOFT_TIMEOUT, previous)
+
+    assert ["charge", "refund"] == calls
