@@ -1,6 +1,7 @@
 """The WSGI middleware that joins a caller's transaction (PEP 3333).
 
-Invariant: the server's `start_response` is called only after the request's work has been prepared, committed or rolled back.
+Invariant: the server's `start_response` is called only after the request's work has been prepared, committed or rolled back. While a
+transaction of a streaming body or of an outer middleware is open, the client does not get a complete response.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -13,6 +14,7 @@ from quorate.errors import BadRequest
 from quorate.sync.bridge.wrappers import check_plain
 from quorate.sync.transactions.serving import CanJoin, RequestTransaction
 from quorate.transactions.client.context import TransactionContext, current
+from quorate.transactions.errors import RolledBack
 from quorate.transactions.header import HEADER, no_vote
 
 T = TypeVar("T")
@@ -58,7 +60,7 @@ class TransactionMiddleware:
             text = error.message.encode()
             start_response("400 Bad Request", [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(text)))])
             return [text]
-        response = _Response(transaction, start_response)
+        response = _Response(transaction, start_response, is_head=environ.get("REQUEST_METHOD") == "HEAD")
         try:
             with transaction:
                 response.run(self._app, environ)
@@ -67,6 +69,11 @@ class TransactionMiddleware:
             with suppress(Exception):  # The application may try to end the blocks that have just been rolled back.
                 response.close()
             raise
+
+
+def _open_transaction() -> TransactionContext | None:
+    transaction = current.get()
+    return None if transaction is None or transaction.is_closed else transaction
 
 
 class _Stage(Enum):
@@ -85,8 +92,11 @@ class _Stage(Enum):
 class _Response:
     """One response on its way from the application to the server. It is also the iterable that the server gets for a streaming body."""
 
-    def __init__(self, transaction: RequestTransaction, start_response: StartResponse) -> None:
+    def __init__(self, transaction: RequestTransaction, start_response: StartResponse, *, is_head: bool) -> None:
         self._transaction = transaction
+        self._outer = None if is_head else _open_transaction()
+        """The transaction of an outer middleware or of a caller in the same thread. It ends after the response, so it cannot be awaited."""
+        self._had_failed = self._outer is not None and self._outer.failure is not None
         self._start_response = start_response
         self._stage = _Stage.WORKING
         self._exc_info: Any = None
@@ -111,8 +121,13 @@ class _Response:
         is_inert = isinstance(self._body, list | tuple) or (isinstance(file_wrapper, type) and isinstance(self._body, file_wrapper))
         if self._chunks is None and (is_inert or self._vote is None):
             self._start()
-            return self._body
+            if is_inert or self._length is None:
+                return self._body
         return self
+
+    @property
+    def _length(self) -> int | None:
+        return next((int(value) for key, value in self._headers if key.lower() == "content-length" and value.isdecimal()), None)
 
     def _describe(self, status: str, headers: Headers, exc_info: Any = None) -> Callable[[bytes], object]:
         """The `start_response` function that the application gets."""
@@ -131,7 +146,13 @@ class _Response:
         if self._stage is _Stage.WORKING:
             raise BadRequest("the WSGI application produced its body without calling start_response; call it before the first chunk")
         if self._stage is _Stage.DESCRIBED:
-            self._vote = self._transaction.finish(int(self._status.split()[0]), self._exc_info and self._exc_info[1])
+            status, outer = int(self._status.split()[0]), self._outer
+            self._vote = self._transaction.finish(status, self._exc_info and self._exc_info[1])
+            if outer is not None and status < 400:
+                if outer.failure is not None and not self._had_failed:
+                    raise RolledBack(f"transaction {outer.gid} will be rolled back, because an operation failed") from outer.failure
+                # Without a length, the client notices a body that is aborted because the commit has failed.
+                self._headers = [(key, value) for key, value in self._headers if key.lower() != "content-length"]
             self._stage = _Stage.FINISHED
 
     def _start(self) -> None:
@@ -156,7 +177,10 @@ class _Response:
         if chunk is None:
             chunk = self._in_body(lambda: next(chunks, None))
         self._start()
+        missing_bytes = self._length
         while chunk is not None:
+            if missing_bytes is not None and (missing_bytes := missing_bytes - len(chunk)) == 0 and self._in_body(_open_transaction):
+                chunk += self._in_body(lambda: next(filter(None, chunks), b""))  # The body's block ends before the last byte is sent.
             yield chunk
             chunk = self._in_body(lambda: next(chunks, None))
 
@@ -165,6 +189,8 @@ class _Response:
             self._in_body(close)
 
     def _in_body(self, step: Callable[[], T]) -> T:
+        if self._vote is None:
+            return step()
         outer = current.get()
         current.set(self._current)
         try:

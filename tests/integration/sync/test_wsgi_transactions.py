@@ -310,6 +310,45 @@ def test_a_streaming_body_runs_after_the_vote_and_cannot_add_work(shop):
     assert [3] == shop.orders()
 
 
+@pytest.mark.parametrize("place", ["body", "outer middleware"])
+def test_a_commit_that_fails_after_the_status_aborts_the_body_even_if_it_has_a_length(shop, place):
+    app = shop.flask()
+
+    def atomically(chunks) -> Iterator[bytes]:
+        with shop.service.begin():
+            shop.order(1)
+            yield from chunks()
+
+    @app.get("/")
+    def stream():
+        return atomically(lambda: [b"ord", b"ered"]) if place == "body" else "ordered", {"Content-Length": "7"}
+
+    def get() -> bytes:
+        """Returns the body, and asserts that a client cannot have considered it complete before the application did."""
+        headers, received = {}, b""
+        call = partial(app, create_environ(), lambda status, sent, exc_info=None: headers.update(sent))
+        for chunk in call() if place == "body" else atomically(call):
+            received += chunk
+            assert str(len(received)) != headers.get("Content-Length") or current.get() is None
+        return received
+
+    assert b"ordered" == get()
+    with pytest.raises(RolledBack):
+        get()
+    assert [1] == shop.orders()
+
+
+def test_a_request_that_has_failed_the_transaction_of_an_outer_middleware_does_not_succeed(shop):
+    def app(environ, start_response):
+        with pytest.raises(LookupError), shop.service.begin():
+            raise LookupError
+        start_response("200 OK", TEXT)
+        return [b"ordered"]
+
+    with pytest.raises(RolledBack), shop.service.begin():
+        serve(shop, app, False, lambda *_: pytest.fail("the response has started"))
+
+
 @pytest.mark.parametrize("is_late", [False, True])
 def test_exc_info_before_the_first_chunk_replaces_the_response_and_votes_no(shop, is_late):
     def app(environ, start_response):
