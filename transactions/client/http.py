@@ -2,7 +2,9 @@
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from http import HTTPStatus
 from inspect import CO_COROUTINE
+from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
 
 from quorate.errors import BadRequest, QuorateError
@@ -38,7 +40,8 @@ class TransactionMiddleware:
 
     A request with a `Quorate-Transaction` header joins that transaction, and its response carries the service's vote. A FastAPI dependency
     or another middleware can keep a transaction or session open in an `async with` block. In every request, this middleware ends such
-    blocks before the response starts. If such a block cannot commit, its error replaces the response.
+    blocks before the response starts. If such a block cannot commit, its error replaces the response. If the transaction of a streaming
+    body fails and the body raises the error, the response is aborted.
 
     Args:
         app: The ASGI application to wrap.
@@ -92,17 +95,59 @@ class TransactionMiddleware:
                     with ending():
                         vote = await joined.vote()
                     message["headers"] = [*message.get("headers", ()), (ASGI_HEADER, vote.encode())]
-            await send(message)
+            await output.send(message)
 
         with PendingResponse() as response:
             response.adopt_outer_blocks(scope)
+            output = _Output(send, response, is_head=scope.get("method") == "HEAD")
             try:
                 await self._app(scope, receive, send_when_decided)
             except Exception:
                 if failure is None:
+                    if not response.has_failure:
+                        await output.flush()
                     raise
+            await output.flush()
         if failure is not None:
             raise failure  # Starlette may have wrapped it in "response already started", although nothing has been sent.
+
+
+class _Output:
+    """Forwards a response to the server, but withholds its end while a transaction of the request can still fail.
+
+    `send` never waits for that transaction, because the transaction's block may end only after `send` has returned.
+    """
+
+    def __init__(self, send: Send, response: PendingResponse, *, is_head: bool) -> None:
+        self._send = send
+        self._response = response
+        self._withheld: list[Message] = []
+        self._is_success = False
+        self._is_sized = is_head
+        self._missing_bytes = 0.0 if is_head else inf
+        """How much more of the body the client needs before it considers the response complete."""
+
+    async def send(self, message: Message) -> None:
+        is_start = message["type"] == "http.response.start"
+        if is_start:
+            self._is_success = message["status"] < HTTPStatus.BAD_REQUEST
+            headers = message["headers"] = list(message.get("headers", ()))
+            length = next((value for key, value in headers if key.lower() == b"content-length"), b"")
+            length = b"0" if message["status"] in (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED) else length
+            if length.isdigit() and not self._is_sized:
+                self._is_sized, self._missing_bytes = True, int(length)
+        elif message["type"] in ("http.response.body", "http.response.pathsend"):
+            self._missing_bytes = self._missing_bytes - len(message.get("body", b"")) if message.get("more_body") else 0
+        self._withheld.append(message)
+        is_decisive = self._missing_bytes == 0 or (is_start and self._is_sized)
+        # BaseHTTPMiddleware ends a stream normally even if its body has raised an exception, and raises that exception afterwards.
+        might_fail = self._response.is_provisional or (self._response.has_failure and not self._is_sized)
+        if not (self._is_success and is_decisive and might_fail):
+            await self.flush()
+
+    async def flush(self) -> None:
+        while self._withheld:
+            await self._send(self._withheld.pop(0))
 
 
 async def _refuse(send: Send, error: QuorateError) -> None:

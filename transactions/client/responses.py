@@ -6,7 +6,8 @@ that point would be too late to change the status code, and a vote would wait fo
 Invariant: under `TransactionMiddleware`, every block that can end only after the response has ended before the response's first byte.
 
 Such a block is one that the sending task is inside, because that task entered the block or was created in it. Only a response that is
-relayed from another task, as by Starlette's `BaseHTTPMiddleware`, needs more: see `_find_holder`.
+relayed from another task, as by Starlette's `BaseHTTPMiddleware`, needs more: see `_find_holder`. If that function cannot classify a
+block, the block stays open, and the client does not get a complete response until the application has returned.
 """
 
 import asyncio
@@ -57,11 +58,12 @@ class OpenBlock:
         self._end: End | None = end
         self.number = next(_block_numbers)
         self.loop = asyncio.get_running_loop()
-        self.responses = [each for each in (_pending.get(), inner) if each is not None and not each.has_started]
+        self.request = _pending.get()
+        self.responses = [each for each in (self.request, inner) if each is not None and not each.has_started]
         self.holder = _find_holder() if self.responses or PendingResponse.is_in_use else Holder(is_across_response=False)
-        if self.holder.is_across_response:
-            for response in self.responses:
-                response.held.add(self)
+        for response in self.responses:
+            if self.holder.is_across_response is not False:
+                (response.held if self.holder.is_across_response else response.unclassified).add(self)
         _enclosing.set((*(each for each in _enclosing.get() if each.is_open), self))
 
     @property
@@ -73,6 +75,7 @@ class OpenBlock:
         end, self._end = self._end, None
         for response in self.responses:
             response.held.discard(self)
+            response.unclassified.discard(self)
         return end
 
 
@@ -89,6 +92,16 @@ class PendingResponse:
         self.has_started = False
         self.held: set[OpenBlock] = set()
         """The open blocks of dependencies and middleware, which must end even if another task sends the response."""
+        self.unclassified: set[OpenBlock] = set()
+        """The open blocks that might belong to either a middleware or an independent task."""
+        self.has_failure = False
+        """True if a transaction of the request has left its own block without committing."""
+        self._is_doubtful = False
+
+    @property
+    def is_provisional(self) -> bool:
+        """True if a transaction that the response might report on can still fail."""
+        return self._is_doubtful or any(block.request is self and block.is_open for block in _enclosing.get())
 
     def adopt_outer_blocks(self, scope: Mapping[str, object]) -> None:
         """Takes charge of the blocks that middleware outside `TransactionMiddleware` holds around this request.
@@ -96,8 +109,7 @@ class PendingResponse:
         Other enclosing blocks belong to a caller in the same process, such as a test, and must stay open.
         """
         for block in _enclosing.get():
-            # Middleware may pass on a copy of the scope, but the copy shares the list of headers.
-            if not block.responses and block.holder.headers is scope.get("headers", ()):
+            if not block.responses and block.holder.request_id is _request_id(scope):
                 block.responses.append(self)
                 self.held.add(block)
 
@@ -122,6 +134,7 @@ class PendingResponse:
         if self.held:
             has_failed = status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.REQUEST_TIMEOUT
             await run_to_completion(self.end_blocks(RolledBack(f"the response has status {status}") if has_failed else None))
+        self._is_doubtful = bool(self.unclassified)
 
     async def end_blocks(self, reason: BaseException | None) -> None:
         """Ends the open transactions and sessions as if the exception `reason` had been raised in their `async with` blocks. If that causes
@@ -153,10 +166,15 @@ def ending() -> Iterator[None]:
 class Holder(NamedTuple):
     """What `_find_holder` knows about the code that enters a block."""
 
-    is_across_response: bool
-    """True for a dependency or a middleware, which keeps its block open while the response is sent."""
-    headers: object = None
-    """For a middleware, the headers in its ASGI scope, which identify the request."""
+    is_across_response: bool | None
+    """True for a dependency or a middleware, which keeps its block open while the response is sent. None if the stack has no ASGI call."""
+    request_id: object = None
+    """For a middleware, the result of `_request_id`."""
+
+
+def _request_id(scope: Mapping[str, object]) -> object:
+    """Returns an object whose identity stands for the request, even if middleware copies the scope or replaces its headers."""
+    return scope.get("asgi", scope.get("headers", ()))
 
 
 def _find_holder() -> Holder:
@@ -170,15 +188,15 @@ def _find_holder() -> Holder:
     for frame in _callers():
         module, code = frame.f_globals.get("__name__", ""), frame.f_code
         if module == "starlette.responses":
-            break
+            return Holder(is_across_response=False)
         if module == "contextlib":
             is_suspendable |= code.co_name == "enter_async_context"
         elif code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR) and not module.startswith("quorate."):
             is_suspendable |= bool(code.co_flags & inspect.CO_ASYNC_GENERATOR)
             if (scope := _asgi_scope(frame)) is not None:
                 is_framework = module.startswith(("starlette.", "fastapi."))
-                return Holder(is_suspendable) if is_framework else Holder(is_across_response=True, headers=scope["headers"])
-    return Holder(is_across_response=False)
+                return Holder(is_suspendable) if is_framework else Holder(is_across_response=True, request_id=_request_id(scope))
+    return Holder(is_across_response=None)
 
 
 def _asgi_scope(frame: FrameType) -> Mapping[str, object] | None:

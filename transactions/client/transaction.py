@@ -168,6 +168,8 @@ class Transaction(TransactionContext):
                 warn_if_response_was_sent()
             await self._leave(kind, error, trace)
         finally:
+            if self._block.request is not None and self._status is not Status.NESTED and self.outcome is not Outcome.COMMITTED:
+                self._block.request.has_failure = True
             if current.get() is self:  # A generator may be closed in another context.
                 current.set(self._outer)
 

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -12,7 +12,7 @@ import pytest
 from starlette.middleware.base import BaseHTTPMiddleware
 from starlette.responses import PlainTextResponse, StreamingResponse
 
-from quorate.transactions import Coordinator, Outcome, TransactionMiddleware
+from quorate.transactions import Coordinator, Outcome, RolledBack, TransactionMiddleware
 
 
 @pytest.fixture
@@ -31,6 +31,10 @@ def relayed(app):
 
 def in_a_task(app):
     return lambda *arguments: asyncio.create_task(app(*arguments))
+
+
+def with_new_headers(app):
+    return lambda scope, *rest: app(scope | {"headers": [*scope["headers"]]}, *rest)
 
 
 async def test_the_status_follows_the_outcome_of_the_transaction_of_any_middleware(tx: Coordinator) -> None:
@@ -58,6 +62,7 @@ async def test_the_status_follows_the_outcome_of_the_transaction_of_any_middlewa
     stacks = {
         "inside": lambda holding: guarded(holding(endpoint)),
         "outside": lambda holding: holding(guarded(endpoint)),
+        "outside, with new headers": lambda holding: holding(with_new_headers(guarded(endpoint))),
         "between tasks": lambda holding: guarded(in_a_task(holding(in_a_task(endpoint)))),
         "behind a relay": lambda holding: guarded(relayed(in_a_task(holding(endpoint)))),
         "before a relay": lambda holding: guarded(holding(relayed(endpoint))),
@@ -67,6 +72,43 @@ async def test_the_status_follows_the_outcome_of_the_transaction_of_any_middlewa
             results = [((await client.get(path)).status_code, begun[-1].outcome) for path in ("/", "/fail")]
 
         assert [(200, Outcome.COMMITTED), (500, Outcome.ROLLED_BACK)] == results, (place, middleware)
+
+
+async def fail_if(is_failing: bool, tx: Coordinator) -> None:
+    if is_failing:
+        with suppress(LookupError):
+            async with tx.begin():
+                raise LookupError
+
+
+async def test_the_response_waits_for_a_middleware_that_looks_like_an_independent_task(tx: Coordinator) -> None:
+    async def hidden(scope, receive, send) -> None:
+        async def work() -> None:
+            async with tx.begin():
+                await fail_if(scope["path"] == "/fail", tx)
+                await PlainTextResponse("done")(scope, receive, send)
+
+        await asyncio.create_task(work())
+
+    async with browser(TransactionMiddleware(relayed(hidden), tx)) as client:
+        assert [200, 500] == [(await client.get(path)).status_code for path in ("/", "/fail")]
+
+
+async def test_a_stream_whose_transaction_fails_is_never_completed(tx: Coordinator) -> None:
+    async def body(is_failing: bool) -> AsyncIterator[str]:
+        async with tx.begin():
+            await fail_if(is_failing, tx)
+            yield "done"
+
+    async def send(message) -> None:
+        sent.append(message)
+
+    for (relay, headers), is_failing in product([(relayed, {}), (in_a_task, {}), (in_a_task, {"content-length": "4"})], [False, True]):
+        app, sent = TransactionMiddleware(relay(StreamingResponse(body(is_failing), headers=headers)), tx), []
+        with pytest.raises(RolledBack) if is_failing else nullcontext():
+            await app({"type": "http", "headers": [], "asgi": {"spec_version": "2.4"}}, asyncio.Event().wait, send)
+
+        assert is_failing != any(not each["more_body"] or (headers and each["body"]) for each in sent[1:]), (relay, headers)
 
 
 @pytest.mark.full
