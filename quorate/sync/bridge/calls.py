@@ -96,9 +96,8 @@ class Call(Generic[T]):
         """
         # Lock diagnostics identify a holder by its task's name, so all tasks of one thread have the same name.
         name = f"Thread-{threading.get_ident()}"
-        self._is_served = True
         try:
-            self.runtime.loop.call_soon_threadsafe(start, self, name)
+            self.runtime.loop.call_soon_threadsafe(self._start, start, name)
             timeout: float | None = SIGNAL_CHECK_S
             while True:
                 try:
@@ -136,6 +135,10 @@ class Call(Generic[T]):
 
     # On the loop
 
+    def _start(self, start: Callable[["Call[T]", str], object], name: str) -> None:
+        self._is_served = True
+        start(self, name)
+
     def start_task(self, name: str) -> None:
         self.runtime.spawn(self.run(), name)
 
@@ -158,7 +161,7 @@ class Call(Generic[T]):
         self._is_abandoned = True
         if self._callback is not None:
             self._callback.finish(error=Unavailable("the function was interrupted in the thread that called it"))
-        if self._is_done:
+        if self._is_done or not self._is_served:  # The thread may have been interrupted before it could start the call.
             self._finish()
         else:
             self._cancel()
