@@ -9,6 +9,7 @@ Invariants:
 """
 
 import inspect
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -20,6 +21,9 @@ from quorate.logs import application_logger
 from quorate.transactions.client.context import TransactionContext, current
 
 F = TypeVar("F", bound=Callable[..., object])
+
+SCHEMA_CHANGE = re.compile(r"(?is)\s*(ALTER|CREATE(?!\s+OR\s+REPLACE\s+TABLE))\b(?!.*(;\s*\S|\b(SELECT|TRUNCATE)\b))")
+"""Matches a single CREATE or ALTER statement that neither copies rows nor empties a table."""
 
 
 class WriteOutsideAction(BadRequest):
@@ -181,6 +185,9 @@ def admit_write(
     if scope.step is not None and scope.step.is_running:
         return scope.step
     if is_temporary():
+        return None
+    if SCHEMA_CHANGE.match(sql):  # No session of the transaction could make this change instead.
+        application_logger().warning("a schema change is not part of the transaction", gid=transaction.gid, statement=_excerpt(sql))
         return None
     refusal = WriteOutsideAction(
         f"this write to database {name!r} is not part of transaction {transaction.gid}, so a rollback would not undo it: "

@@ -68,6 +68,16 @@ def test_each_kind_of_write_is_refused_and_fails_the_transaction(coordinator: Co
     assert (OPENING, [], 0) == (store.balances(), store.notes(), outbox.status().waiting)
 
 
+def test_a_schema_change_is_logged_unless_it_copies_or_deletes_rows(coordinator: Coordinator, store: Store, caplog) -> None:
+    coordinator.database("bank", store.url, mode="local")
+    with coordinator.begin():
+        run(store.engine, "CREATE TABLE extra (id INT)", "ALTER TABLE extra ADD COLUMN n INT;")
+    for write in "CREATE TABLE copy AS SELECT * FROM account", "DROP TABLE extra", "CREATE TABLE more (id INT); DELETE FROM account":
+        assert_refused(coordinator, partial(run, store.engine, write))
+
+    assert 2 == sum("a schema change is not part of the transaction" in each for each in caplog.messages)
+
+
 def test_the_session_of_flask_sqlalchemy_reads_but_does_not_write(coordinator: Coordinator, store: Store) -> None:
     app = Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = store.url
