@@ -4,6 +4,7 @@ Invariant: the result is the same in all processes and releases of a service, ho
 because a branch without an owner only waits, whereas a wrong owner would report a compensation that has not happened.
 """
 
+import inspect
 import re
 import sys
 import tomllib
@@ -13,12 +14,13 @@ from pathlib import Path
 from quorate.transactions.owners import as_owner
 
 RELEASE = re.compile(
-    r"""^\d+$ | (^|[-_.@]) (
-        v\d[\d.]* | \d+(\.\d+)+ | \d{4}[\dTZ_-]* | (?=[a-f]*\d)[\da-f]{7,} | (releases?|builds?)[-_]?\d* | current|blue|green|old|new
-    ) (?=$|[-_.])""",
+    r"""^\d+$ | ((^|[-_.@]) (
+        (v\d|\d+\.\d|\d{4}) ([-_.+\dTZ]|a|b|rc|dev|post|alpha|beta)* | g?[\da-f]{7,} | (releases?|builds?)[-_]?\d*
+        | current|blue|green|old|new
+    )){1,2} $""",
     re.VERBOSE,
 )
-"""Matches the parts of a file or directory name that change with each release: a version, a date, a commit hash, or a deployment slot."""
+"""Matches the end of a file or directory name if it changes with each release: a version, a date, a commit hash, or a deployment slot."""
 INSTALLED = ("site-packages", "dist-packages")
 """The directories in which a module's name alone identifies it."""
 
@@ -28,6 +30,7 @@ def origin_of(function: object, *, whole_package: bool = False) -> str:
 
     Containers tend to share one path, so the name of the enclosing project precedes it if there is one, as in "orders:app/steps".
     """
+    is_configured = not inspect.isfunction(function) or "<locals>" in function.__qualname__
     while isinstance(function, partial):
         function = function.func
     name = getattr(function, "__module__", None) or "__main__"
@@ -37,9 +40,11 @@ def origin_of(function: object, *, whole_package: bool = False) -> str:
     path = path.parent if path.stem == "__init__" else path.with_suffix("")
     while whole_package and path.with_name("__init__.py").exists() and path.parent.name:
         path = path.parent
+    if is_configured and not whole_package and not set(INSTALLED).isdisjoint(path.parts):
+        path = Path.cwd()  # What a library's method or wrapper does depends on the application, which its module does not show.
     start = max((index for index, part in enumerate(path.parts) if part in INSTALLED), default=0) + 1
     place = "/".join(filter(None, (RELEASE.sub("", part) for part in path.parts[start:]))) or name
-    project = _project_name(path.parent) if start == 1 else ""
+    project = _project_name(path) if start == 1 else ""
     return as_owner(f"{project}:{place}" if project else place)
 
 

@@ -56,8 +56,9 @@ def test_the_worker_confirms_for_a_process_that_was_killed_in_its_confirm_handle
 
 @only("postgresql")
 def test_a_sqlalchemy_process_finishes_the_branches_and_relays_the_messages_of_django(project: Project, cluster: LocalCluster) -> None:
+    project.quorate["SERVICE"] = "shop"
     project.python('outbox.send("orders", 7)\nwith coordinator.begin(timeout=2):\n    reserve("a")\n    die()', code=-signal.SIGKILL)
-    coordinator, published = Coordinator(cluster.endpoints), []
+    coordinator, published = Coordinator(cluster.endpoints, service="shop"), []
     shop = coordinator.database("shop", project.async_url, mode="local")
     shop.outbox(lambda topic, message: published.append((topic, message.body)))
 
@@ -79,10 +80,11 @@ def test_a_sqlalchemy_process_finishes_the_branches_and_relays_the_messages_of_d
 
 @only("postgresql")
 def test_the_worker_finishes_the_branches_and_relays_the_messages_of_sqlalchemy(project: Project, cluster: LocalCluster) -> None:
+    project.quorate["SERVICE"] = "shop"
     program = f"""
         from sqlalchemy import text
         from quorate.sync.transactions import Coordinator
-        other = Coordinator({cluster.endpoints!r})
+        other = Coordinator({cluster.endpoints!r}, service="shop")
         shop = other.database("shop", {project.url!r}, mode="local")
         messages = shop.outbox()
 
@@ -156,7 +158,7 @@ def test_messages_flow_while_the_cluster_is_down_and_a_signal_stops_the_worker(p
 
         assert 0 == worker.wait(PATIENCE_S)
     output = (project.folder / "worker.log").read_text()
-    assert "Outboxes: default. Actions: book, shop.debit, shop.reserve." in output
+    assert "Outboxes: default. Actions: announce, book, hold, shop.debit, shop.reserve." in output
     assert output.endswith("The worker has stopped.\n") and "Traceback" not in output
     assert [] == project.sql("SELECT * FROM quorate_outbox")
 

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 
@@ -35,7 +36,10 @@ def test_the_origin_does_not_depend_on_how_the_program_is_started(tmp_path: Path
         ("/srv/billing-1.4.0/main.py", "srv/billing/main"),
         ("/srv/billing_2026-01-02/main.py", "srv/billing/main"),
         ("/srv/billing-3fa9c81/main.py", "srv/billing/main"),
+        ("/srv/billing-1.2.0rc1/main.py", "srv/billing/main"),
+        ("/srv/billing/v1.2.0-14-g2414721/main.py", "srv/billing/main"),
         ("/srv/billing.green/main.py", "srv/billing/main"),
+        ("/srv/new-cars/build-service/2024-orders/main.py", "srv/new-cars/build-service/2024-orders/main"),
         ("/srv/service-2/s3/newsletter.py", "srv/service-2/s3/newsletter"),
         ("/srv/my shop+/main.py", "srv/my_shop_/main"),
         ("/opt/any/lib/python3.12/site-packages/orders/steps.py", "orders/steps"),
@@ -53,10 +57,19 @@ def test_the_name_of_the_project_is_part_of_the_origin_unless_the_module_is_inst
     assert "library/steps" == origin_of_file(monkeypatch, f"{tmp_path}/.venv/site-packages/library/steps.py")
 
 
-def origin_of_file(monkeypatch: pytest.MonkeyPatch, file: str) -> str:
-    def book() -> None: ...
+def test_the_working_directory_stands_in_for_a_library_whose_function_the_application_has_configured(monkeypatch, tmp_path) -> None:
+    (tmp_path / "orders").mkdir()
+    monkeypatch.chdir(tmp_path / "orders")
 
-    book.__module__ = "deployed"
+    assert origin_of(partial(pytest.approx, 1)).endswith("/orders") and origin_of(monkeypatch.undo).endswith("/orders")
+    assert origin_of(pytest.approx).startswith("_pytest/")
+
+
+def book() -> None: ...
+
+
+def origin_of_file(monkeypatch: pytest.MonkeyPatch, file: str) -> str:
+    monkeypatch.setattr(book, "__module__", "deployed")
     monkeypatch.setitem(sys.modules, "deployed", module := ModuleType("deployed"))
     module.__file__ = file
     return origin_of(book)
