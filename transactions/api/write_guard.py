@@ -20,6 +20,8 @@ from quorate.transactions.sql.urls import DIALECTS, MARIADB
 
 _rolled_back: WeakSet[object] = WeakSet()
 """The local transactions that the database has rolled back, on connections that a saga step has written to."""
+_may_have_committed: WeakSet[object] = WeakSet()
+"""Those in which a statement such as COMMIT or TRUNCATE has followed a write, so that their rollback proves nothing."""
 
 
 def guard_engines() -> None:
@@ -71,7 +73,7 @@ def _reaches(connection: Connection, sql: str, declared: Connections) -> bool:
 def _record(step: StepWrites, connection: Connection, sql: str, context: object) -> None:
     """Counts a write as lasting until it is known to have changed nothing or to have been rolled back."""
     local = connection.get_transaction() if is_ordinary(sql) else None  # MariaDB and MySQL commit DDL implicitly.
-    step.record(ref(context), sql, lambda: local not in _rolled_back)
+    step.record(ref(context), sql, lambda: local not in _rolled_back or local in _may_have_committed)
     event.listen(connection, "after_cursor_execute", _after_statement)  # `listen` ignores duplicates.
     event.listen(connection, "rollback", _on_rollback)
 
@@ -79,6 +81,8 @@ def _record(step: StepWrites, connection: Connection, sql: str, context: object)
 def _after_statement(connection: Connection, cursor: Any, sql: str, parameters: object, context: object, many: bool) -> None:
     if (step := current_step()) is not None and not many and has_changed_nothing(sql, cursor):
         step.writes.pop(ref(context), None)
+    elif not is_ordinary(sql) and "SAVEPOINT" not in sql and (local := connection.get_transaction()) is not None:
+        _may_have_committed.add(local)
 
 
 def _on_rollback(connection: Connection) -> None:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from quorate.transactions.sql.statements import written_table
+from quorate.transactions.sql.statements import reads_previous_result, written_table
 
 _MYSQL = "SELECT concat_ws(' ', @@hostname, @@port, @@datadir, @@server_id), DATABASE(), ''"
 QUERIES = {
@@ -52,6 +52,8 @@ def may_write_to(declared: Location, connection: Connection, sql: str, *, is_sam
             if file == declared.database:
                 return alias == "main" or alias.lower() in schemas or not tables.isdisjoint(_only_in(alias, connection))
         return False
+    if backend != "postgresql" and reads_previous_result(sql):
+        return is_same_server and declared.database in (connection.engine.url.database, *schemas)
     # The first query is one that every server with this protocol understands, including those that Quorate does not support.
     if backend != "postgresql" and declared.database not in schemas and connection.scalar(text("SELECT DATABASE()")) != declared.database:
         return False

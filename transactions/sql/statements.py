@@ -61,6 +61,7 @@ _QUERY = re.compile(
 )
 """Matches the start of a statement that changes no persistent row, unless the rest of it contains a write."""
 _MYSQL_EVALUATION = re.compile(r"\s*(?:SET|(?P<do>DO))\b(?!\s*\$)", _FLAGS)
+_PREVIOUS_RESULT = re.compile(r"\b(?:ROW_COUNT|FOUND_ROWS)\b", _FLAGS)
 _COUNTED = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b(?!.*;)", _FLAGS)
 _INERT_CLAUSE = re.compile(
     r"\b(?:FOR\s+(?:NO\s+KEY\s+)?UPDATE | ON\s+(?:UPDATE|(?:COMMIT\s+)?DELETE) | (?<!INSERT\s)INTO\s+TEMP(?:ORARY)?\s+TABLE)\b", _FLAGS
@@ -107,7 +108,12 @@ def _statements(sql: str, is_mysql: bool) -> list[str]:
 def _calls_stored_function(statement: str, first_row: FirstRow) -> bool:
     names = ", ".join(f"'{name}'" for name in re.findall(r"([\w$]+)`?\s*\(", statement))
     functions = "SELECT 1 FROM information_schema.routines WHERE routine_type = 'FUNCTION' AND routine_schema <> 'sys'"
-    return bool(names and first_row(f"{functions} AND routine_name IN ({names})"))
+    return bool(names and not reads_previous_result(statement) and first_row(f"{functions} AND routine_name IN ({names})"))
+
+
+def reads_previous_result(sql: str) -> bool:
+    """Returns True if a query just before `sql` would change its effect on MariaDB or MySQL."""
+    return _PREVIOUS_RESULT.search(sql) is not None
 
 
 def written_table(sql: str, *, is_mysql: bool) -> str | None:

@@ -78,6 +78,35 @@ def test_a_schema_change_is_logged_unless_it_copies_or_deletes_rows(coordinator:
     assert 2 == sum("a schema change is not part of the transaction" in each for each in caplog.messages)
 
 
+def test_a_refused_step_that_has_committed_with_a_statement_is_compensated(coordinator: Coordinator, store: Store) -> None:
+    coordinator.database("bank", store.url, mode="local")
+
+    @coordinator.action
+    def book() -> None:
+        with Session(store.engine) as session:
+            session.execute(insert(Entry).values(account_id=1, note="booked"))
+            session.execute(text("COMMIT"))
+            session.execute(insert(Entry).values(account_id=1, note="lost"))
+            raise Refused("sold out")
+
+    book.cancel(partial(note, store.engine, "cancelled"))
+    with pytest.raises(Refused), coordinator.begin():
+        book()
+
+    assert ["booked", "cancelled"] == store.notes()
+
+
+@pytest.mark.parametrize("store", SERVERS[1:], indirect=True)
+def test_the_check_does_not_change_the_row_count_that_a_statement_reads(coordinator: Coordinator, store: Store, request, tmp_path) -> None:
+    coordinator.database("bank", store.url, mode="local")
+    other = new_store(request, tmp_path, f"{store.kind}-at")
+    change, save = "UPDATE account SET balance = balance + 1", "INSERT INTO entry (account_id, note) VALUES (1, {})"
+    with coordinator.begin():
+        run(other.engine, change, save.format("ROW_COUNT()"), change, "SET @count = ROW_COUNT()", save.format("@count * 2"))
+
+    assert ["4", "8"] == other.notes()
+
+
 def test_the_session_of_flask_sqlalchemy_reads_but_does_not_write(coordinator: Coordinator, store: Store) -> None:
     app = Flask(__name__)
     app.config["SQLALCHEMY_DATABASE_URI"] = store.url
