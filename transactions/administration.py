@@ -19,7 +19,7 @@ from quorate.transactions.encoding import Done, ResultTag
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog
 from quorate.transactions.owners import plain_name
-from quorate.transactions.records import describe_row
+from quorate.transactions.records import Branch, describe_row
 from quorate.transactions.status_report import StatusReport
 from quorate.transactions.verdicts import wait_for_verdict
 
@@ -78,10 +78,14 @@ class Administration(CoordinatorLog):
 
     async def with_action(self, name: str, *, limit: int, timeout: float = CALL_TIMEOUT_S) -> dict[str, Outcome]:
         """Searches all unfinished transactions for those that may still need a handler of the action, and returns their outcomes by gid."""
+
+        def is_call(branch: Branch) -> bool:
+            return plain_name(name) in (found := plain_name(branch.action), found.partition(".")[2])  # The database's name is optional.
+
         gids: list[str] = []
         after = ""
         while len(gids) < limit and (page := (await self._ask(ListUnfinished(after, PAGE_COUNT), timeout)).transactions):
-            gids += [each.gid for each in page if any(plain_name(branch.action) == name for branch in each.open_branches)]
+            gids += [each.gid for each in page if any(is_call(branch) for branch in each.open_branches if branch.action)]
             after = page[-1].gid
         return {gid: await self.current_outcome(gid, timeout=timeout) for gid in gids[:limit]}
 
@@ -118,6 +122,13 @@ class Administration(CoordinatorLog):
         """Retries open branches immediately, and returns the number of branches that were retried."""
         reply = await self._client.call("transactions_retry", gid, database, timeout=timeout, repeatable=True)
         return reply if isinstance(reply, int) else 0
+
+    async def commit_restored(self, gid: str, *, timeout: float = CALL_TIMEOUT_S) -> Outcome:
+        """Commits a transaction that was undecided in a restored backup, and returns its outcome. Raises Refused for any other one."""
+        if (transaction := await self.show(gid, timeout=timeout)) is None or not transaction.is_restored:
+            raise Refused(f"transaction {gid} is not an undecided transaction of a restored backup, so an operator cannot commit it")
+        decision, _ = await self.decide(gid, commit=True, ready=[branch.id for branch in transaction.branches], timeout=timeout)
+        return await self.outcome_after(gid, decision, wait_s=0)
 
     async def resolve(self, gid: str, branch: str, note: str, *, timeout: float = CALL_TIMEOUT_S) -> None:
         """Records the outcome of a branch. The coordinator then stops retrying the branch.

@@ -139,6 +139,10 @@ registration: Callable[[Branch], Registration] = itemgetter(slice(8))
 """Returns the fields of a branch that are sent in a command."""
 
 
+RESTORED = "it was undecided in the backup and may have ended either way; run `quorate transactions commit` or `rollback`"
+"""The `reason` of an undecided transaction in a restored cluster."""
+
+
 class TransactionRecord(NamedTuple):
     """The coordinator's record of an unfinished global transaction."""
 
@@ -153,7 +157,12 @@ class TransactionRecord(NamedTuple):
     state: State = State.ACTIVE
     decided_ms: int = 0
     reason: str = ""
-    """The reason for a rollback."""
+    """The reason for a rollback, or `RESTORED`."""
+
+    @property
+    def is_restored(self) -> bool:
+        """True if only an operator can decide the transaction, because its decision may be missing from the backup that was restored."""
+        return self.reason == RESTORED and self.state == ACTIVE
 
     @property
     def open_branches(self) -> tuple[Branch, ...]:

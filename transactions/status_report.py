@@ -56,11 +56,13 @@ class UnfinishedTransaction(NamedTuple):
     @property
     def waits_for(self) -> str:
         if self.transaction.state == State.ACTIVE:
-            return "its initiator to decide"
+            return f"{'an operator' if self.transaction.is_restored else 'its initiator'} to decide"
         return ", ".join(dict.fromkeys(each.participant for each in self.awaited))
 
     @property
     def reason(self) -> str:
+        if self.transaction.is_restored:
+            return self.transaction.reason
         return "; ".join(dict.fromkeys(each.reason for each in self.awaited))
 
     def as_json(self) -> dict[str, Any]:

@@ -52,7 +52,7 @@ def _timeline(each: UnfinishedTransaction, now_ms: int) -> Iterator[str]:
     yield f"{_clock(transaction.began_ms)}  begun{f' by process {printable(transaction.worker)}' if transaction.worker else ''}"
     if transaction.state == State.ACTIVE:
         yield f"{_clock(now_ms)}  undecided; waiting for {printable(each.waits_for)}"
-        yield f"{_clock(transaction.deadline_ms)}  will be rolled back if still undecided"
+        yield each.reason or f"{_clock(transaction.deadline_ms)}  will be rolled back if still undecided"
     else:
         reason = f": {printable(transaction.reason)}" if transaction.reason else ""
         yield f"{_clock(transaction.decided_ms)}  {STATES[transaction.state]}{reason}"

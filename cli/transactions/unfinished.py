@@ -191,6 +191,22 @@ def retry(
         raise ExitWith(Exit.NO)
 
 
+@transactions_app.command("commit")
+@common_options()
+def commit(invocation: Invocation, gid: GidArgument) -> None:
+    """Commit a transaction that was undecided in the backup from which this cluster was restored.
+
+    First check in its databases and services that it did commit. The exit code is 5 for any other transaction.
+
+    Example:
+
+    - `quorate transactions commit 019b4c2a7f003fa9c81d5e6b7a0912cd`
+    """
+    _check(gid)
+    outcome = _with_log(invocation, lambda log: log.commit_restored(gid, timeout=invocation.timeout))
+    invocation.report({"gid": gid, "outcome": outcome.value}, outcome.value)
+
+
 @transactions_app.command("rollback")
 @common_options()
 def rollback(

@@ -58,6 +58,7 @@ from quorate.transactions.records import (
     KEY_LENGTH_MAX,
     KEYS_MAX,
     LABEL_LENGTH_MAX,
+    RESTORED,
     ROLLED_BACK,
     Branch,
     BranchState,
@@ -123,6 +124,14 @@ class Decisions:
     def has_clock(self) -> bool:
         """True once the log has reached `CLOCK_VERSION`. Earlier entries must keep the effect that they had."""
         return self.version is None or self.version >= CLOCK_VERSION
+
+    def begin_anew(self, index: int) -> None:
+        """Leaves the undecided transactions of a restored backup to an operator. Most of them committed just after it was taken.
+
+        The backup of an earlier release keeps the meaning that it had there, so its undecided transactions expire.
+        """
+        for transaction in [each for each in self.unfinished.values() if each.state == ACTIVE and self.has_clock]:
+            self._store(transaction._replace(reason=RESTORED))
 
     # The decision
 

@@ -224,7 +224,7 @@ class Driver:
         decided, self._decided = self._decided, []
         for gid in (*decided, *gids):
             transaction = self.machine.unfinished.get(gid)
-            if transaction is None:
+            if transaction is None or transaction.is_restored:
                 continue
             caller = self.workers.get(transaction.worker)
             if transaction.state == ACTIVE:

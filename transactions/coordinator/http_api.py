@@ -216,6 +216,8 @@ class HttpApi:
         transaction = await log.show(gid, timeout=REQUEST_TIMEOUT_S)
         votes = Votes()
         if transaction is not None and transaction.state == State.ACTIVE:
+            if transaction.is_restored:
+                return error_response(409, "Refused", f"transaction {gid} needs an operator: {transaction.reason}")
             if transaction.worker:
                 return error_response(409, "Refused", f"transaction {gid} can be committed only by the process that began it")
             votes = await self._ask(transaction)
@@ -245,11 +247,11 @@ class HttpApi:
     async def _outcome(self, gid: str, decision: Outcome, reason: str, *, wanted: Outcome) -> web.Response:
         """Returns the HTTP response for a decision.
 
-        The status is 409 if the decision differs from the requested one (`wanted`), and 404 if there is none. Scripts can therefore check
-        the status without parsing the body.
+        The status is 409 if the outcome is mixed or the decision differs from the requested one (`wanted`), and 404 if there is none.
+        Scripts can therefore check the status without parsing the body.
         """
         outcome = await self._connections.log().outcome_after(gid, decision, wait_s=UNDO_WAIT_S)
-        status = 404 if decision is Outcome.UNKNOWN else 200 if decision is wanted else 409
+        status = 404 if decision is Outcome.UNKNOWN else 200 if decision is wanted and outcome is not Outcome.MIXED else 409
         return web.json_response({"gid": gid, "outcome": outcome.value, "reason": reason}, status=status)
 
 

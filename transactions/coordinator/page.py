@@ -53,7 +53,7 @@ def _row(each: UnfinishedTransaction, label: str, now_ms: int) -> Row:
     transaction = each.transaction
     next_ms = min((awaited.next_ms for awaited in each.awaited if awaited.next_ms), default=0)
     if transaction.state == State.ACTIVE:
-        kind, planned = "undecided", f"rollback {_relative_time(transaction.deadline_ms, now_ms)}"
+        kind, planned = "undecided", "" if transaction.is_restored else f"rollback {_relative_time(transaction.deadline_ms, now_ms)}"
     else:
         kind = "heuristic" if any(awaited.is_heuristic for awaited in each.awaited) else "awaited"
         planned = f"retry {_relative_time(next_ms, now_ms)}" if next_ms else ""

@@ -29,7 +29,7 @@ GAUGES = {
     "quorate_transactions_oldest_unfinished_seconds": "age of the oldest unfinished transaction",
     "quorate_transactions_awaited_branches": "branches that have not completed phase two, by participant",
     "quorate_transactions_ownerless_branches": "branches that no connected process can finish; only the leader reports them",
-    "quorate_transactions_heuristic_branches": "branches with a heuristic outcome that an operator must resolve",
+    "quorate_transactions_heuristic_branches": "heuristic branches and restored transactions that an operator must resolve",
 }
 ALARMING_MS = 60_000
 DECISIONS = "quorate_transactions_decisions"
@@ -66,6 +66,10 @@ def build_report(
 def decided(machine: CoordinatorMachine) -> Iterator[TransactionRecord]:
     """Returns up to EXAMINED_MAX decided transactions that are still unfinished, oldest first."""
     return islice(filter(_state_of, machine.unfinished.values()), EXAMINED_MAX)
+
+
+def _restored_count(machine: CoordinatorMachine) -> int:
+    return sum(each.is_restored for each in islice(machine.unfinished.values(), EXAMINED_MAX))
 
 
 def _urgency(transaction: TransactionRecord) -> tuple[bool, int]:
@@ -121,7 +125,7 @@ def samples(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int) ->
     for name, count in awaited.items():
         yield _gauge("awaited_branches", count, {"participant": name})
     yield _gauge("ownerless_branches", _ownerless_count(driver, unix_ms))
-    yield _gauge("heuristic_branches", sum(branch.state == BranchState.HEURISTIC for branch in branches))
+    yield _gauge("heuristic_branches", sum(branch.state == BranchState.HEURISTIC for branch in branches) + _restored_count(machine))
     for state, count in machine.counts.items():
         yield Sample(DECISIONS, "counter", DECISIONS_HELP, {"decision": LABELS[state]}, count)
 
@@ -137,7 +141,7 @@ def status_line(machine: CoordinatorMachine, driver: Driver | None, unix_ms: int
     how = f"{len(machine.unfinished):,} unfinished, the oldest began {format_duration(max(0, unix_ms - first.began_ms))} ago"
     if ownerless_count := _ownerless_count(driver, unix_ms):
         how += f"; no connected process can finish {ownerless_count:,} of their branches"
-    return StatusLine("Transactions", how, is_alarming=since_ms > ALARMING_MS, path="/transactions")
+    return StatusLine("Transactions", how, is_alarming=since_ms > ALARMING_MS or _restored_count(machine) > 0, path="/transactions")
 
 
 def _gauge(name: str, value: float, labels: Mapping[str, str] | None = None) -> Sample:

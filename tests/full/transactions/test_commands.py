@@ -126,6 +126,8 @@ def test_a_transaction_is_found_by_its_label_and_by_its_action(typed: Command, w
 
     gid = asyncio.run(leave())
     listed, by_action = typed().out, json.loads(typed("find", "--action", "book", "--json").out)
+    assert gid in typed("find", "--action", "book@travel").out
+    assert 5 == typed("commit", gid).code
     typed("resolve", gid, "book.1", "rolled-back", "--reason", "cancelled by phone")
 
     assert "order 7" in listed and "it needs the action book@travel with a cancel handler" in listed

@@ -7,6 +7,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from quorate import connect
+from quorate.transactions.administration import Administration
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.errors import Outcome
 from tests.full.transactions.live_cluster import Node, World
@@ -217,3 +219,16 @@ async def test_a_repeated_begin_with_an_idempotency_key_names_the_first_transact
         (answer.status, answer.body["gid"], answer.body["outcome"]) for answer in (running, committed)
     ]
     assert "order &lt;7&gt;" in page
+
+
+async def test_a_mixed_outcome_is_a_conflict_even_if_the_decision_is_the_requested_one(world: World, nodes: list[Node]) -> None:
+    gid = await nodes[0].begin()
+    await nodes[0].post(f"/transactions/{gid}/branches", RESERVE | {"try": False})
+    committed = await nodes[0].post(f"/transactions/{gid}/commit")
+    async with connect(world.cluster.endpoints) as client:
+        await Administration(client).resolve(
+            gid, (await nodes[0].get(f"/transactions/{gid}")).body["branches"][0]["branch"], "rolled back: "
+        )
+    repeated = await nodes[0].post(f"/transactions/{gid}/commit")
+
+    assert (200, 409, "mixed") == (committed.status, repeated.status, repeated.body["outcome"])
