@@ -53,7 +53,7 @@ class Coordinator:
             ids.
         service: The name of the service that this process belongs to. Only processes of the same service finish each other's actions, and
             idempotency keys are unique within it. The default is the environment variable QUORATE_SERVICE. Without a name, the service is
-            derived from each action's package and from the declared databases.
+            derived from the path of each action's module and from the declared databases.
 
     Example:
         ```python
