@@ -59,7 +59,7 @@ def _row(each: UnfinishedTransaction, label: str, now_ms: int) -> Row:
         planned = f"retry {_relative_time(next_ms, now_ms)}" if next_ms else ""
     since = format_duration(max(0, now_ms - each.since_ms))
     reason = each.reason if len(each.reason) <= REASON_LENGTH_MAX else f"{each.reason[:REASON_LENGTH_MAX]}..."
-    state = "mixed" if transaction.is_mixed else STATES[transaction.state]
+    state = "mixed" if transaction.is_mixed else "rolling back" if transaction.state == State.ROLLED_BACK else STATES[transaction.state]
     return Row(transaction.gid, label, state, kind, each.waits_for, since, planned, reason)
 
 

@@ -14,7 +14,7 @@ from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.transactions.coordinator.driver import HEARTBEAT_TIMEOUT_MS, Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
-from quorate.transactions.records import GROUP, Branch, BranchState, State, TransactionRecord, capability
+from quorate.transactions.records import GROUP, Branch, BranchState, Mode, State, TransactionRecord, capability
 from quorate.transactions.status_report import PendingBranch, StatusReport, UnfinishedTransaction, missing_process, participant
 from quorate.units import format_duration
 
@@ -89,7 +89,8 @@ def _unfinished(transaction: TransactionRecord, driver: Driver | None, now_ms: i
 
 def _pending_branch(gid: str, branch: Branch, driver: Driver | None, now_ms: int, unix_ms: int) -> PendingBranch:
     if branch.state == BranchState.HEURISTIC:
-        return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, branch.note)
+        cause = branch.note or ("it has no cancel handler" if branch.mode == Mode.ACTION else "")
+        return PendingBranch(branch.id, participant(branch), True, 0, 0, 0, cause)
     attempts = driver.attempts(gid, branch.id) if driver is not None else None
     worker_count = len(driver.capable_workers(branch)) if driver is not None else None
     if worker_count == 0:

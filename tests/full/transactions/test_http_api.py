@@ -201,6 +201,7 @@ async def test_a_rollback_is_reported_as_complete_only_after_the_cancel_call(wor
     gid = await nodes[1].begin()
     await nodes[1].post(f"/transactions/{gid}/branches", RESERVE | {"try": False})
     requested, shown = await nodes[1].post(f"/transactions/{gid}/rollback"), await nodes[2].get(f"/transactions/{gid}")
+    assert "rolling back" in await nodes[2].page()
     async with WebService().listen(world.port):
         finished = await nodes[1].finished(gid)
 
