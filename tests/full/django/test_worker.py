@@ -65,6 +65,9 @@ def test_a_sqlalchemy_process_finishes_the_branches_and_relays_the_messages_of_d
     @shop.action
     async def reserve(session, name: str) -> None: ...
 
+    @reserve.confirm
+    async def confirm(session, name: str) -> None: ...
+
     @reserve.cancel
     async def cancel(session, name: str) -> None:
         await session.execute(text("INSERT INTO shop_entry (text) VALUES (:text)"), {"text": f"sqlalchemy cancel {name}"})
