@@ -30,6 +30,8 @@ CONTROL_TIMEOUT_S = 30.0
 
 Without the timeout, a paused database would block the connection forever.
 """
+RELEASE_WAIT_S = 1.0
+"""How long a cancelled task waits for its connection to return to the pool. SQLAlchemy logs an error if that is interrupted."""
 OWNER = "quorate_owner"
 """The key under which a connection's `info` stores the process id and the event loop that opened the connection."""
 
@@ -130,7 +132,7 @@ class Connections:
         except Exception as error:
             raise self.explained(error) from None
         finally:
-            await connection.close()
+            await _release(connection)
 
     @asynccontextmanager
     async def control(self) -> AsyncIterator[AsyncConnection]:
@@ -151,7 +153,7 @@ class Connections:
             if isinstance(error, Exception):
                 raise self.explained(error) from None
             raise
-        await connection.close()
+        await _release(connection)
 
     async def check_durability(self, connection: AsyncConnection) -> None:
         """Raises BadRequest if a crash of the database process can lose commits, and logs the remedy if only a power failure can."""
@@ -223,3 +225,13 @@ def _current_owner() -> tuple[int, asyncio.AbstractEventLoop | None]:
         return os.getpid(), asyncio.get_running_loop()
     except RuntimeError:
         return os.getpid(), None
+
+
+async def _release(connection: AsyncConnection) -> None:
+    closing = asyncio.create_task(connection.close())
+    try:
+        await asyncio.shield(closing)
+    except asyncio.CancelledError:
+        await asyncio.wait([closing], timeout=RELEASE_WAIT_S)
+        closing.cancel()
+        raise
