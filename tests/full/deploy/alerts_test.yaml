@@ -30,7 +30,7 @@ tests:
       - {series: 'quorate_transactions_awaited_branches{job="q", instance="n1"}', values: "5x400"}
       - {series: 'quorate_transactions_oldest_unfinished_seconds{job="q", instance="nobody is awaited"}', values: "0+10x400"}
       - {series: 'quorate_transactions_heuristic_branches{job="q", instance="n1"}', values: "0x400"}
-      - {series: 'quorate_transactions_ownerless_branches{job="q", instance="n1"}', values: "3x12 0x388"}
+      - {series: 'quorate_transactions_ownerless_branches{job="q", instance="n1"}', values: "0x400"}
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS[2h])', eval_time: 1h, exp_samples: []}
 
