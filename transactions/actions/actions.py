@@ -297,7 +297,7 @@ class SagaStep(CompensableAction[P, T]):
                 with _with_branch_key(branch), running_step(writes):
                     return await self._function(*args, **kwargs)
             except Exception as error:
-                if isinstance(error, Refused) and attempt == 1 and not writes.may_remain and not is_interruption(error):
+                if isinstance(error, Refused) and attempt == 1 and not writes.lasting_write() and not is_interruption(error):
                     transaction.mark_no_effect(branch.branch)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.

@@ -45,10 +45,6 @@ class StepWrites:
         """Records a write. `remains` returns False once the database has rolled the write back."""
         self.writes[key] = _excerpt(sql), remains
 
-    @property
-    def may_remain(self) -> bool:
-        return bool(self.lasting_write())
-
     def lasting_write(self) -> str:
         """Returns the start of the first write that has been committed or can still be committed, or an empty string if there is none."""
         return next((excerpt for excerpt, remains in list(self.writes.values()) if remains()), "")

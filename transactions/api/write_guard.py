@@ -21,7 +21,7 @@ from quorate.transactions.sql.urls import DIALECTS, MARIADB
 _rolled_back: WeakSet[object] = WeakSet()
 """The local transactions that the database has rolled back, on connections that a saga step has written to."""
 _may_have_committed: WeakSet[object] = WeakSet()
-"""Those in which a statement such as COMMIT or TRUNCATE has followed a write, so that their rollback proves nothing."""
+"""The local transactions in which a statement such as COMMIT or TRUNCATE has followed a write. Their rollback proves nothing."""
 
 
 def guard_engines() -> None:

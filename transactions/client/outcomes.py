@@ -27,10 +27,8 @@ async def find_outcome(log: CoordinatorLog, participants: Participants, topics: 
         outcome = own if isinstance(own, Outcome) else await own()
     elif (state := await topics.outcome(gid)) is not None:
         outcome = OUTCOMES[state]  # The transaction may have entered the log since the first query.
-        if outcome is not Outcome.UNDECIDED and await _in_databases(log, participants, gid, timeout=timeout) not in (
-            outcome,
-            Outcome.UNKNOWN,
-        ):
+        recorded = Outcome.UNKNOWN if outcome is Outcome.UNDECIDED else await _in_databases(log, participants, gid, timeout=timeout)
+        if recorded not in (outcome, Outcome.UNKNOWN):
             outcome = Outcome.MIXED  # An operator has published or dropped the messages against the database's decision.
     else:
         outcome = await _in_databases(log, participants, gid, timeout=timeout)

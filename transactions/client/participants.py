@@ -39,7 +39,7 @@ class BranchFinisher(ABC):
     database = ""
     """The name of the database in which the action runs, or an empty string for a saga step."""
     origins: dict[str, str]
-    """Where the action's function (under the key "") and each of its handlers (under its kind) are defined. See origins.py."""
+    """The origin (origins.py) of each handler by its kind, and that of the action's function under the empty key."""
     previous_names: tuple[str, ...] = ()
     """The plain or qualified names under which earlier releases recorded the action."""
 

@@ -7,6 +7,7 @@ Invariant: a `with` statement looks up `__exit__` before it calls `__enter__`, a
 """
 
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
@@ -15,16 +16,17 @@ from typing import TYPE_CHECKING, Any
 from quorate.sync.bridge.calls import Block
 
 
-class GuardedBlock:
-    """The base class of a context manager whose `Block` must not outlive its `with` statement. Subclasses define `_leave`."""
+class GuardedBlock(ABC):
+    """The base class of a context manager whose `Block` must not outlive its `with` statement."""
 
     _block: Block | None = None
     """The block, which `__enter__` must assign before it enters the block."""
     _statement: object = None
     """A weak reference to the `__exit__` method that the `with` statement holds."""
 
+    @abstractmethod
     def _leave(self, block: Block, error: BaseException | None) -> None:
-        raise NotImplementedError
+        """Leaves the block with the exception that its body raised, if any."""
 
     def _clean_up(self) -> None:
         """Leaves the block as a cancelled task would, unless it has been left already."""
