@@ -62,7 +62,7 @@ class Recovery(BackgroundService):
                 if database.may_fail_over:
                     found = await database.unfinished(self._log.id)
                     scan_counts = {branch: scan_counts.get(branch, 0) + 1 for branch in found}
-                    if due := {branch: mode for branch, mode in found.items() if _is_due(scan_counts[branch])}:
+                    if due := [branch for branch in found if _is_due(scan_counts[branch])]:
                         await self._participants.verify(database, self._log.id)
                         await self._finish_all(database, due)
             except Unavailable:  # The application reports an outage when it uses the database or the cluster.
@@ -72,20 +72,30 @@ class Recovery(BackgroundService):
                     application_logger().warning("cannot look for unfinished branches", database=database.name, reason=str(error))
                 logged = str(error)
 
-    async def _finish_all(self, database: DatabaseResource, branches: dict[BranchId, Mode]) -> None:
-        unknown = []
-        for branch, mode in branches.items():
+    async def _finish_all(self, database: DatabaseResource, branches: list[BranchId]) -> None:
+        outcomes: dict[BranchId, State | None] = {}  # None means that the coordinator has no record of the transaction.
+        for branch in branches:
             if self._stopping.is_set():
                 return
             match await self._log.look_up(branch.gid):
                 case ShowResult(transaction=record):
                     if any(each.id == branch.branch and each.state == AS_DECIDED.get(record.state) for each in record.branches):
-                        await self._finish(database, branch, mode, record.state)
-                case AlreadyDecided(state=state, reason=reason):
+                        outcomes[branch] = record.state
+                case AlreadyDecided(state=decided, reason=reason):
                     if not reason.startswith(RESOLVED):  # Otherwise, an operator may have settled the branch in another way.
-                        await self._finish(database, branch, mode, state)
+                        outcomes[branch] = decided
                 case _:
-                    unknown.append(branch)
+                    outcomes[branch] = None
+        # A branch can have ended normally since the scan. Only a list that is newer than the coordinator's answers shows what came back.
+        remaining = await database.unfinished(self._log.id) if outcomes else {}
+        unknown = []
+        for branch, state in outcomes.items():
+            if branch not in remaining or self._stopping.is_set():
+                continue
+            if state is None:
+                unknown.append(branch)
+            else:
+                await self._finish(database, branch, remaining[branch], state)
         if unknown:
             application_logger().error(
                 "branches are unfinished, but the coordinator has no record of their outcome; run `quorate transactions doctor`",

@@ -1,5 +1,6 @@
 """A process finishes the branches that a database has brought back, and deletes old records only behind the coordinator's horizon."""
 
+import asyncio
 from contextlib import suppress
 from pathlib import Path
 
@@ -9,6 +10,7 @@ from sqlalchemy import text
 from quorate import Client
 from quorate.transactions import Coordinator, allow_writes
 from quorate.transactions.administration import Administration
+from quorate.transactions.at.resource_manager import ATDatabase
 from quorate.transactions.client import recovery
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import began_ms
@@ -100,6 +102,36 @@ async def test_an_undo_record_of_an_ended_transaction_is_finished(cluster: Clien
         await until(is_finished)
 
     assert expected == await stock_of(url)
+
+
+async def test_a_branch_that_ends_during_a_scan_is_not_finished_again(cluster: Client, tmp_path: Path, postgresql, monkeypatch, caplog):
+    url = await new_stock(postgresql, tmp_path, "main")
+    coordinator = Coordinator(cluster)
+    shop = coordinator.database("main", url, mode="at")
+    real, listings, ended = ATDatabase.unfinished, [], asyncio.Event()
+
+    async def delayed(database: ATDatabase, coordinator_id: str) -> object:
+        found = await real(database, coordinator_id)
+        if found or listings:
+            listings.append(found)
+            if len(listings) == 2:  # The coordinator is asked about a branch that two scans have found.
+                await ended.wait()
+        return found
+
+    monkeypatch.setattr(ATDatabase, "unfinished", delayed)
+    async with coordinator:
+        with suppress(Stop):
+            async with coordinator.begin() as tx:
+                async with shop.session() as session:
+                    await session.execute(TAKE)
+                await until(lambda: len(listings) == 2)
+                raise Stop
+        await until_ended(cluster, tx.gid)
+        ended.set()
+        await until(lambda: len(listings) > 3)
+
+    assert await sql(url, "SELECT gid FROM quorate_undo") == []
+    assert "brought back" not in caplog.text
 
 
 async def test_records_are_deleted_by_the_horizon_and_not_by_the_clock_of_the_process(cluster: Client, tmp_path: Path, monkeypatch) -> None:
