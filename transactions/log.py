@@ -56,6 +56,7 @@ from quorate.transactions.records import (
     is_gid,
     pack,
     registration,
+    unscoped,
 )
 from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
@@ -226,7 +227,7 @@ class CoordinatorLog(TaskOwner):
         """
         await self.group_commit.wait()
         lasts_ms = _duration_ms(lasts) if lasts is not None else 0
-        result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), list(keys)), timeout, opening)
+        result = await self._write(Lock(gid, self.worker, lasts_ms, phases, registration(branch), self._row_keys(keys)), timeout, opening)
         if isinstance(result, Locked):
             return result.branch_index
         if isinstance(result, LockConflict):
@@ -235,8 +236,12 @@ class CoordinatorLog(TaskOwner):
 
     async def taken(self, gid: str, keys: Sequence[bytes], *, timeout: float) -> "LockConflict | None":
         """Returns a `LockConflict` for the first row in `keys` that another transaction has locked, or None."""
-        result = await self._ask(FindLockConflict(gid, list(keys)), min(timeout, TIMEOUT_S_MAX))
+        result = await self._ask(FindLockConflict(gid, self._row_keys(keys)), min(timeout, TIMEOUT_S_MAX))
         return result if isinstance(result, LockConflict) else None
+
+    def _row_keys(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Removes the scopes until the cluster is upgraded, because an older node would not see that a key conflicts with its plain form."""
+        return list(keys if self.is_upgraded else map(unscoped, keys))
 
     async def settled(self, gid: str, *, timeout: float) -> None:
         """Waits until a transaction has been decided or the timeout has expired."""

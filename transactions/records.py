@@ -27,6 +27,8 @@ KEYS_MAX = 10_000
 """The maximum number of rows that one branch can lock. The limit exists because one log entry holds the keys of all those rows."""
 DIGEST = b"\xc1"
 """The prefix that marks a row key as a digest. No msgpack value begins with this byte."""
+SCOPED, SCOPE_LENGTH = b"\xc2", 7
+"""The first byte and the length of a *scope*, an optional prefix of a row key that identifies the row's database. See row_locks.py."""
 
 pack: Callable[[object], bytes] = Packer(autoreset=True).pack
 """Packs commands and their results. It reuses one Packer, whereas `packb` allocates a new Packer and buffer for each call."""
@@ -258,6 +260,15 @@ def row_key(database: str, table: str, values: Sequence[object]) -> bytes:
     """Returns the lock key of a row. The parts of its primary key are packed with length prefixes."""
     key: bytes = packb((database, table, *values), default=str)  # `str` covers dates and decimals.
     return key if len(key) <= KEY_LENGTH_MAX else DIGEST + blake2b(key, digest_size=32).digest()
+
+
+def row_scope(unique_id: str) -> bytes:
+    """Returns the scope for the rows of the database that stores this id."""
+    return SCOPED + blake2b(unique_id.encode(), digest_size=SCOPE_LENGTH - len(SCOPED)).digest()
+
+
+def unscoped(key: bytes) -> bytes:
+    return key[SCOPE_LENGTH:] if key[:1] == SCOPED else key
 
 
 def describe_row(key: bytes) -> str:

@@ -80,6 +80,8 @@ class Table:
     columns: Mapping[str, Column]
     key: tuple[str, ...]
     """The columns of the primary key, or else of a unique key. It is empty if the table has neither."""
+    root_schema: str = ""
+    """The schema of the table that `name` refers to, on databases where a partition can be in another schema than its root."""
     key_index: str = ""
     """The index that a locking read by key must use, on databases where a table scan would also lock other rows."""
     unique: tuple[tuple[str, ...], ...] = ()

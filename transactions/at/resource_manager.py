@@ -25,7 +25,7 @@ from quorate.transactions.at.rows import Identity
 from quorate.transactions.at.sql import SqlExecutor
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.records import Mode, row_key
+from quorate.transactions.records import Mode, row_key, row_scope
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
@@ -115,9 +115,17 @@ class ATDatabase(SqlDatabase, UndoingResource):
         return self._undo
 
     def lock_keys(self, rows: Sequence[tuple[Table, Identity]]) -> Iterator[list[bytes]]:
-        """Yields the keys of the global row locks for these rows, in one list for each name, because the size of a request is limited."""
+        """Yields the keys of the global row locks for these rows, in one list for each name, because the size of a request is limited.
+
+        Only the tables in the schema that stores this database's id get its scope. Another schema can have an id of its own.
+        """
+        scopes = dict.fromkeys(("", self.tables.schema.strip('`".')), row_scope(self._unique_id))
         for name in self.lock_names:
-            yield list(dict.fromkeys(row_key(name, table.name, [image for _, image in identity]) for table, identity in rows))
+            keys = (
+                scopes.get(table.root_schema or table.qualified_name[0], b"") + row_key(name, table.name, [image for _, image in identity])
+                for table, identity in rows
+            )
+            yield list(dict.fromkeys(keys))
 
     # Phase one
 

@@ -66,10 +66,11 @@ from quorate.transactions.records import (
     Registration,
     TransactionRecord,
     is_gid,
+    unscoped,
 )
 
 CLOCK_VERSION = 2
-"""The version of the coordinator's commands that introduced the log's clock (log_clock.py), `Start` and `StoreResult`."""
+"""The version of the coordinator's commands that introduced the log's clock (log_clock.py), `Start`, `StoreResult` and row scopes."""
 TRANSACTIONS_MAX = 100_000
 """The maximum number of unfinished transactions.
 
@@ -275,7 +276,7 @@ class Decisions:
         return transaction.state != ACTIVE
 
     def lock(self, now_ms: int, command: Lock, *, is_new: bool = False) -> Locked | LockConflict | Ended | Unknown:
-        gid, keys = command.gid, _checked_keys(command.keys)
+        gid, keys = command.gid, _checked_keys(command.keys, may_have_scopes=self.has_clock)
         if len(self.locks) + len(keys) > HELD_MAX:
             raise Refusal(f"the limit of {HELD_MAX} locked rows has been reached; `quorate transactions locks` shows the holders")
         known, branch = self.unfinished.get(gid), _read_branch(command.branch)
@@ -429,11 +430,11 @@ def _check_gid(gid: str) -> None:
         raise Refusal(f"a transaction id must be {GID_LENGTH} hexadecimal digits, got {gid!r:.80}")
 
 
-def _checked_keys(keys: Sequence[Item[bytes]]) -> Sequence[bytes]:
+def _checked_keys(keys: Sequence[Item[bytes]], *, may_have_scopes: bool) -> Sequence[bytes]:
     if len(keys) > KEYS_MAX:
         raise Refusal(f"a branch can change at most {KEYS_MAX} rows, got {len(keys)}; split the changes across several transactions")
     for key in keys:
-        if type(key) is not bytes or len(key) > KEY_LENGTH_MAX:
+        if type(key) is not bytes or len(unscoped(key) if may_have_scopes else key) > KEY_LENGTH_MAX:
             raise Refusal(f"a row key must be at most {KEY_LENGTH_MAX} bytes, got {key!r:.100}")
     return cast("Sequence[bytes]", keys)
 

@@ -32,7 +32,7 @@ from quorate.transactions.coordinator.idempotency import KEY_BYTES, IdempotencyK
 from quorate.transactions.coordinator.outcomes import Outcomes, packed_slices
 from quorate.transactions.coordinator.row_locks import RowLocks
 from quorate.transactions.encoding import MALFORMED, STAMP, Done, Refusal, Rejected, ResultTag, Unknown, by_tag, read_query
-from quorate.transactions.records import TransactionRecord, pack
+from quorate.transactions.records import TransactionRecord, pack, unscoped
 
 LIST_ITEMS_MAX = 1_000
 """The maximum number of items in one response."""
@@ -211,14 +211,15 @@ class CoordinatorMachine(Decisions, StateMachine):
                 found = self.unfinished.get(query.gid)
                 return query.reply(ShowResult(found) if found else self._ended(query.gid) or Unknown())
             case commands.FindLockConflict():
-                return query.reply(self.taken(query.gid, query.keys) or Done())
+                return query.reply(self.taken(query.gid, [key for key in query.keys if type(key) is bytes]) or Done())
             case commands.ListUnfinished():
                 later = nsmallest(min(query.limit, LIST_ITEMS_MAX), (gid for gid in self.unfinished if gid > query.after))
                 return query.reply(ListResult([self.unfinished[gid] for gid in later]))
             case commands.ListLocks():
                 after = ((gid, branch, keys) for (gid, branch), keys in self.locks.branches.items() if gid > query.after)
                 held = nsmallest(min(query.limit, LIST_ITEMS_MAX), after)
-                return query.reply(ListLocksResult([LockedRows(gid, branch, len(keys), keys[:KEYS_SHOWN]) for gid, branch, keys in held]))
+                rows = [LockedRows(gid, branch, len(keys), list(map(unscoped, keys[:KEYS_SHOWN]))) for gid, branch, keys in held]
+                return query.reply(ListLocksResult(rows))
             case commands.GetLabels():
                 labels = self.outcomes.labels
                 return query.reply(Labels({gid: labels[gid] for gid in query.gids[:LIST_ITEMS_MAX] if type(gid) is str and gid in labels}))

@@ -3,9 +3,14 @@
 A transaction that requests a global lock already holds the row's lock in the database. At most one transaction therefore waits for each
 global lock, while any other transactions queue in the database. This module needs no wait queue of its own. Several branches of a
 transaction may lock the same row. The row is free once all of them have released it.
+
+Different databases can have the same name, and therefore the same row keys. Two such keys do not conflict if they have different scopes. A
+key without a scope, such as that of an older release, could be in any of those databases, so it conflicts with all of them.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+
+from quorate.transactions.records import unscoped
 
 HELD_MAX = 500_000
 """The maximum total number of locked rows. At this limit, the locks take about 100 MB on each node."""
@@ -15,6 +20,8 @@ class RowLocks:
     def __init__(self) -> None:
         self._holders: dict[bytes, str] = {}
         """The gid of the transaction that holds each row."""
+        self._scoped: dict[bytes, tuple[bytes, ...]] = {}
+        """The held keys that have a scope, by the rest of the key."""
         self._shared: dict[bytes, int] = {}
         """For each row that is locked by several branches of one transaction, the number of those branches minus one."""
         self.branches: dict[tuple[str, str], tuple[bytes, ...]] = {}
@@ -25,10 +32,16 @@ class RowLocks:
 
     def taken(self, gid: str, keys: Iterable[bytes]) -> tuple[bytes, str] | None:
         """Finds the first row in `keys` that another transaction has locked. Returns the row's key and that transaction's gid, or None."""
-        return next(((key, holder) for key in keys if (holder := self._holders.get(key, gid)) != gid), None)
+        for key in keys:
+            row = unscoped(key)
+            # Sorting gives the same result on a replica that has read its locks from a snapshot.
+            for rival in (row, *sorted(self._scoped.get(row, ()))) if row == key else (row, key):
+                if (holder := self._holders.get(rival, gid)) != gid:
+                    return row, holder
+        return None
 
     def take(self, gid: str, branch: str, keys: Sequence[bytes]) -> None:
-        """Locks the rows in `keys` for a branch, skipping any row that another transaction has locked."""
+        """Locks the rows in `keys` for a branch, skipping any key that another transaction holds."""
         known = dict.fromkeys(self.branches.get((gid, branch), ()))
         new = tuple(dict.fromkeys(key for key in keys if key not in known and self._holders.get(key, gid) == gid))
         for key in new:
@@ -36,6 +49,8 @@ class RowLocks:
                 self._shared[key] = self._shared.get(key, 0) + 1
             else:
                 self._holders[key] = gid
+                if (row := unscoped(key)) != key:
+                    self._scoped[row] = (*self._scoped.get(row, ()), key)
         if new:
             self.branches[gid, branch] = (*known, *new)
 
@@ -46,6 +61,8 @@ class RowLocks:
                 self._shared[key] = others - 1
             elif not others:
                 del self._holders[key]
+                if (row := unscoped(key)) != key and len(scoped := self._scoped.pop(row)) > 1:
+                    self._scoped[row] = tuple(each for each in scoped if each != key)
 
     def encode(self, slice_items: int) -> Iterator[list[tuple[str, str, tuple[bytes, ...]]]]:
         """Returns the locks in slices, for a snapshot."""

@@ -213,6 +213,7 @@ class PostgreSQLImageDialect(ImageDialect):
         return Table(
             name=root_name if root_schema == "public" else f"{root_schema}.{root_name}",
             qualified_name=(schema, name),
+            root_schema=root_schema,
             sql=self.quoted(schema, name),
             columns={name: column._replace(is_in_key=name in key) for name, column in columns.items()},
             key=key,

@@ -1,6 +1,7 @@
 """Which transaction has which rows."""
 
 from quorate.transactions.coordinator.row_locks import RowLocks
+from quorate.transactions.records import row_scope
 
 
 def test_a_row_that_several_branches_have_written_is_free_when_the_last_of_them_is() -> None:
@@ -25,3 +26,20 @@ def test_nobody_takes_a_row_of_another_transaction() -> None:
 
     assert (b"row", "mine") == locks.taken("another", [b"row"])
     assert 1 == len(locks)
+
+
+def test_a_key_with_a_scope_conflicts_with_its_plain_form_but_not_with_another_scope() -> None:
+    locks, orders, billing = RowLocks(), row_scope("orders") + b"row", row_scope("billing") + b"row"
+
+    def holders() -> list[str | None]:
+        return [(taken := locks.taken("new", [key])) and taken[1] for key in (orders, billing, b"row")]
+
+    locks.take("order", "first", [orders])
+    assert ["order", None, "order"] == holders()
+    locks.take("bill", "first", [billing])
+    locks.release("order", "first")
+    assert [None, "bill", "bill"] == holders()
+    locks.release("bill", "first")
+    assert vars(RowLocks()) == vars(locks)
+    locks.take("older", "first", [b"row"])
+    assert ["older"] * 3 == holders()

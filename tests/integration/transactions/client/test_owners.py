@@ -1,18 +1,22 @@
 """Only the owner of a branch finishes it: the same database, the same service, and a release that has the branch's handlers."""
 
+import asyncio
 import shutil
 import sys
 from collections.abc import Callable
 from contextlib import aclosing
+from contextvars import Context
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 from sqlalchemy import text
+from sqlalchemy.ext.asyncio import create_async_engine
 
-from quorate import BadRequest, Client, Unavailable
+from quorate import BadRequest, Client, Refused, Unavailable
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.administration import Administration
+from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, Mode, pack
 from tests.support.databases import mariadb, postgresql
 from tests.support.transactions.services import cluster, new_stock, only_connected, reason_of, rolled_back, sql, stock_of, until_ended
@@ -70,6 +74,45 @@ async def test_another_database_of_the_same_name_does_not_finish_a_branch(cluste
             assert Outcome.ROLLED_BACK == await until_ended(cluster, gid)
 
     assert [10, 10] == [await stock_of(orders), await stock_of(billing)]
+
+
+async def is_blocked(other: Shop, *, by: Shop) -> bool:
+    """Returns True if `other` cannot write its row while `by` holds the global lock of its own row."""
+
+    async def write() -> bool:
+        try:
+            async with other.coordinator.begin() as tx:
+                tx.lock_s = 0
+                await other.take()
+        except Refused as refusal:
+            assert "main: stock 1 is locked" in refusal.message
+        return tx.outcome is not Outcome.COMMITTED
+
+    async with by.coordinator, other.coordinator, by.coordinator.begin():
+        await by.take()
+        return await asyncio.create_task(write(), context=Context())
+
+
+@pytest.mark.parametrize("kind", ["sqlite", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("postgresql", "mariadb"))])
+async def test_databases_of_the_same_name_have_separate_row_locks_after_the_upgrade(cluster, tmp_path, kind, request, monkeypatch) -> None:
+    server = kind != "sqlite" and request.getfixturevalue(kind)
+    orders, billing = [await new_stock(server, tmp_path, name) for name in ("orders", "billing")]
+
+    assert [True, False] == [await is_blocked(Shop(cluster, url, "at"), by=Shop(cluster, orders, "at")) for url in (orders, billing)]
+    monkeypatch.setattr(CoordinatorLog, "is_upgraded", False)
+    assert await is_blocked(Shop(cluster, billing, "at"), by=Shop(cluster, orders, "at"))
+
+
+async def test_two_schemas_share_the_row_locks_of_a_table_that_both_reach(cluster: Client, tmp_path: Path, postgresql) -> None:
+    url = await new_stock(postgresql, tmp_path, "shared")
+    await sql(url, "CREATE SCHEMA tenant")
+    engine = create_async_engine(url, connect_args={"server_settings": {"search_path": "tenant, public"}})
+    tenant, public = Shop(cluster, engine, "at"), Shop(cluster, url, "at")
+    try:
+        assert await is_blocked(public, by=tenant)
+    finally:
+        await engine.dispose()
+    assert tenant.database._resource.identity != public.database._resource.identity
 
 
 async def test_a_copy_of_a_database_has_another_identity(cluster: Client, tmp_path: Path) -> None:
