@@ -51,7 +51,8 @@ def as_owner(text: str) -> str:
 def is_collision(ours: Mapping[str, str], theirs: Mapping[str, str]) -> bool:
     """Returns True if two processes that claim the same thing belong to different services.
 
-    Two releases of one service can differ in some respects. Two services differ in every respect that both descriptions have.
+    Two releases of one service can differ in some respects. Two services differ in every respect that both descriptions have. A respect
+    can have several values, one on each line, and then differs only if none of them is shared.
     """
     shared = ours.keys() & theirs.keys()
-    return bool(shared) and all(ours[respect] != theirs[respect] for respect in shared)
+    return bool(shared) and all(set(ours[respect].split("\n")).isdisjoint(theirs[respect].split("\n")) for respect in shared)

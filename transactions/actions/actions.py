@@ -27,11 +27,11 @@ from quorate.transactions.actions.retries import RetryPolicy
 from quorate.transactions.actions.values import pack_arguments, pack_value, unpack_value
 from quorate.transactions.actions.writes import StepWrites, WriteOutsideAction, running_step
 from quorate.transactions.client.context import TransactionContext
-from quorate.transactions.client.origins import origin_of
+from quorate.transactions.client.origins import origin_of, source_checksum
 from quorate.transactions.client.participants import BranchFinisher
 from quorate.transactions.errors import RolledBack
 from quorate.transactions.log import unfinished_upgrade
-from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name
+from quorate.transactions.owners import as_owner, handlers_of, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState
 from quorate.transactions.resources import BranchId, LocalResource, Operation, check_name
 
@@ -116,6 +116,8 @@ class CompensableAction(Action[P, T], BranchFinisher):
     ) -> None:
         super().__init__(name, function, current)
         self.origins = {"": origin_of(self._function.declared)}
+        self._checksums = {"": source_checksum(self._function.declared)}
+        """The checksums of the sources, under the same keys as in `origins`."""
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
         self._result_takers: set[Function[object]] = set()
@@ -181,6 +183,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
         function = super()._handler(kind, handler)
         self.origins[kind] = origin_of(function.declared)
+        self._checksums[kind] = source_checksum(function.declared)
         if _takes_result(function.declared, self._function.declared, role=f"the {kind} handler of {self.name}"):
             self._result_takers.add(function)
         return function
@@ -193,7 +196,9 @@ class CompensableAction(Action[P, T], BranchFinisher):
         handler = self._confirm if commit else self._cancel
         if commit and owner_of(branch.action) and "confirm" not in handlers_of(branch.action):
             handler = None  # The release that made the call had no confirm handler, so its function has done all the work.
-        args, kwargs = unpack_value(branch.arguments) if handler is not None else ([], dict[str, object]())
+        args, kwargs, *recorded = unpack_value(branch.arguments) if handler is not None else ([], dict[str, object]())
+        if recorded:
+            self._check_source(branch.action, "confirm" if commit else "cancel", recorded[0])
         if handler in self._result_takers:
             kwargs.setdefault(RESULT, unpack_value(branch.details) if branch.details else None)
         try:
@@ -205,6 +210,17 @@ class CompensableAction(Action[P, T], BranchFinisher):
             raise Unavailable(
                 f"the {'confirm' if commit else 'cancel'} handler of {self.name} timed out after {HANDLER_TIMEOUT_S:g} s"
             ) from error
+
+    def _check_source(self, action: str, kind: str, checksums: Mapping[str, int]) -> None:
+        """Raises BadRequest if the caller had neither this action's function nor its handler, so that it might be another service."""
+        name = qualified(plain_name(action), owner_of(action))
+        is_adopted = name in self.previous_names or plain_name(name) in self.previous_names
+        if not is_adopted and all(checksums.get(each) != self._checksums[each] for each in ("", kind)):
+            raise BadRequest(
+                f"{name} was called by a process whose step and {kind} handler both have other code, so it might belong to another "
+                f"service. Name each service with `service` or QUORATE_SERVICE, and call `{self.name}.renamed_from({name!r})` in the one "
+                "that made the call"
+            )
 
     @abstractmethod
     async def _finish(
@@ -228,7 +244,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
                 raise BadRequest(f"action {self.name} has been retired, so it cannot be called")
             if self._result_takers and RESULT not in kwargs and not transaction.log.is_upgraded:
                 raise unfinished_upgrade(f"the `{RESULT}` parameter of a handler of {self.name}")
-            return await transaction.register_action(self, self._packed(args, kwargs), resource=resource)
+            return await transaction.register_action(self, self._packed(transaction, args, kwargs), resource=resource)
         except BaseException as error:
             transaction.fail(error)
             raise
@@ -245,9 +261,11 @@ class CompensableAction(Action[P, T], BranchFinisher):
             transaction.fail(error)
             raise
 
-    def _packed(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
+    def _packed(self, transaction: TransactionContext, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         check_size((args, kwargs), f"the argument list of {self.name}")
-        packed = pack_arguments(self.name, args, kwargs)
+        # Without a name or a database, only a path identifies the service, and containers tend to share one path.
+        is_identified = transaction.participants.service or transaction.participants.databases
+        packed = pack_arguments(self.name, args, kwargs, *(() if is_identified else (self._checksums,)))
         check_size(packed, f"the argument list of {self.name}")
         return packed
 

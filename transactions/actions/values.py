@@ -65,12 +65,12 @@ def pack_value(value: object) -> bytes:
     return TYPED + tree
 
 
-def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-    """Encodes the arguments of a call. Raises BadRequest if they cannot be restored, unless earlier releases accepted them.
+def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, object], *extra: object) -> bytes:
+    """Encodes `[args, kwargs, *extra]`. Raises BadRequest if the arguments cannot be restored, unless earlier releases accepted them.
 
     Those releases stored any subclass of a built-in type as that type. Their handlers expect this, so such a call only logs a warning.
     """
-    arguments = [list(args), dict(kwargs)]
+    arguments = [list(args), dict(kwargs), *extra]
     try:
         return pack_value(arguments)
     except BadRequest as error:

@@ -8,8 +8,11 @@ import inspect
 import re
 import sys
 import tomllib
+from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
+from tokenize import TokenError
+from zlib import crc32
 
 from quorate.transactions.owners import as_owner
 
@@ -46,6 +49,17 @@ def origin_of(function: object, *, whole_package: bool = False) -> str:
     place = "/".join(filter(None, (RELEASE.sub("", part) for part in path.parts[start:]))) or name
     project = _project_name(path) if start == 1 else ""
     return as_owner(f"{project}:{place}" if project else place)
+
+
+def source_checksum(function: Callable[..., object]) -> int:
+    """Returns a checksum of the words in a function's source, which reformatting does not change. Without a source, its name is used."""
+    while isinstance(function, partial):
+        function = function.func
+    try:
+        source = inspect.getsource(function if inspect.isroutine(function) else type(function).__call__)
+    except (OSError, TypeError, SyntaxError, TokenError):
+        source = getattr(function, "__qualname__", "")
+    return crc32(" ".join(re.findall(r"\w+", source)).encode())
 
 
 @cache

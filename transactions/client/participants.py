@@ -185,7 +185,8 @@ class Participants:
     def claims(self) -> Claims:
         """Describes what this process has that no other service may have under the same name. A service's name overrides all guesses."""
         named = {"service": self.service} if self.service else {}
-        identities = {f"database {each.name}": each.identity for each in self.databases if self.is_open(each)}
+        is_known = self.databases and all(map(self.is_open, self.databases))
+        identities = {"databases": "\n".join(sorted({each.identity for each in self.databases}))} if is_known else {}
         found = dict.fromkeys(sorted(self.consumer_groups), named or identities)
         for name, publisher in self.relays.items():
             if self.is_open(database := self.resources[name]):

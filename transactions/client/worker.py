@@ -66,8 +66,9 @@ class Worker:
                 "let only one service pass a publisher, or give each its own schema" if "outbox" in subject.split()[:2] else "rename it"
             )
             raise BadRequest(
-                f"{subject} is in use by a running process that appears to be another service ({differences}), and each would take the "
-                f"other's work; {remedy}. If both processes are one service, give them the same `service` or QUORATE_SERVICE"
+                f"{subject} is in use by a running process that appears to be another service "
+                f"({' and '.join(differences.splitlines())}), and each would take the other's work; {remedy}. "
+                "If both processes are one service, give them the same `service` or QUORATE_SERVICE"
             )
 
     async def join_group(self, topic: str, group: str) -> None:

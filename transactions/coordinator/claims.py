@@ -47,6 +47,6 @@ def _unpacked(packed: bytes) -> Claims:
     if len(packed) > CLAIMS_BYTES_MAX:
         raise BadRequest(f"the claims of a process must be at most {CLAIMS_BYTES_MAX} bytes, got {len(packed)}")
     try:
-        return {str(subject): dict(description.items()) for subject, description in unpackb(packed).items()}
+        return {str(subject): {key: str(value) for key, value in description.items()} for subject, description in unpackb(packed).items()}
     except (*MALFORMED, AttributeError):
         raise BadRequest(f"claims must be a map of maps, got {packed!r:.80}") from None

@@ -1,6 +1,8 @@
 """Only the owner of a branch finishes it: the same database, the same service, and a release that has the branch's handlers."""
 
 import asyncio
+import linecache
+import re
 import shutil
 import sys
 from collections.abc import Callable
@@ -281,6 +283,49 @@ async def test_a_step_runs_and_is_compensated_although_the_database_of_its_proce
             assert (Outcome.ROLLED_BACK, ["cancel"]) == (await until_ended(cluster, gid), calls)
 
 
+CONTAINER = """
+@coordinator.action
+async def book(trip):
+    calls.append("book {step}")
+
+@book.cancel
+async def cancel(trip):
+    calls.append("cancel {handler}" if is_up else 1 / 0)
+"""
+
+
+@pytest.mark.parametrize(("step", "handler"), [("flight", "seat"), ("seat", "flight"), ("seat", "seat")])
+async def test_services_that_have_only_a_path_in_common_leave_each_others_steps_alone(
+    cluster, tmp_path, monkeypatch, step, handler
+) -> None:
+    calls: list[str] = []
+
+    def container(step: str, handler: str, *, is_up: bool = True, **options: str):
+        (file := tmp_path / "main.py").write_text(source := CONTAINER.format(step=step, handler=handler))
+        linecache.clearcache()
+        monkeypatch.setitem(sys.modules, "main", module := ModuleType("main"))
+        vars(module).update(__file__=str(file), coordinator=Coordinator(cluster, **options), calls=calls, is_up=is_up)
+        exec(compile(source, file, "exec"), vars(module))
+        return module
+
+    async def is_refused() -> bool:
+        return "might belong to another service" in await reason_of(cluster, gid)
+
+    flights = container("flight", "flight", is_up=False)
+    async with flights.coordinator:
+        gid = await rolled_back(flights.coordinator, lambda: flights.book(7))
+    async with only_connected(cluster, container("hotel", "hotel").coordinator):
+        await until(is_refused, "the other service has refused the branch")
+        advice = await reason_of(cluster, gid)
+
+    is_rewritten = "flight" not in (step, handler)
+    next_release = container(step, handler, service="flights" if is_rewritten else None)
+    if is_rewritten:
+        next_release.book.renamed_from(re.search(r"book\.renamed_from\('(.+)'\)", advice)[1])
+    async with only_connected(cluster, next_release.coordinator):
+        assert (Outcome.ROLLED_BACK, ["book flight", f"cancel {handler}"]) == (await until_ended(cluster, gid), calls)
+
+
 # Collisions
 
 
@@ -331,11 +376,11 @@ async def test_two_services_cannot_relay_one_outbox(cluster: Client, tmp_path: P
             await relay("orders", service="billing").__aenter__()
 
 
-@pytest.mark.parametrize("is_named", [True, False])
-async def test_two_services_cannot_share_a_consumer_group(cluster: Client, tmp_path: Path, is_named: bool) -> None:
+@pytest.mark.parametrize(("is_named", "database"), [(True, "main"), (False, "main"), (False, None)])
+async def test_two_services_cannot_share_a_consumer_group(cluster: Client, tmp_path: Path, is_named: bool, database: str | None) -> None:
     orders, billing = coordinators = [Coordinator(cluster, service=name if is_named else None) for name in ("orders", "billing")]
     for coordinator, name in zip(coordinators, ("orders", "billing")):
-        coordinator.database("main", await new_stock(None, tmp_path, name), mode="local")
+        coordinator.database(database or name, await new_stock(None, tmp_path, name), mode="local")
 
     async with orders, billing, aclosing(orders.messages("events", group="worker")) as messages:
         await orders.send("events", 1)
