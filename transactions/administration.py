@@ -16,9 +16,9 @@ from quorate.transactions.commands import (
     Resolve,
 )
 from quorate.transactions.encoding import Done, ResultTag
-from quorate.transactions.errors import Outcome
-from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog
-from quorate.transactions.owners import plain_name
+from quorate.transactions.errors import DuplicateTransaction, Outcome
+from quorate.transactions.log import CALL_TIMEOUT_S, OUTCOMES, CoordinatorLog, check_same_service
+from quorate.transactions.owners import gid_suffix, plain_name, scoped_key
 from quorate.transactions.records import Branch, describe_row
 from quorate.transactions.status_report import StatusReport
 from quorate.transactions.verdicts import wait_for_verdict
@@ -50,7 +50,7 @@ class OutcomeLookup(NamedTuple):
 class Administration(CoordinatorLog):
     """Extends the coordinator's client with administrative operations."""
 
-    async def begin_without_caller(self, *, lasts: float, label: str = "", idempotency_key: str = "") -> str:
+    async def begin_without_caller(self, *, lasts: float, label: str = "", idempotency_key: str = "", service: str = "") -> str:
         """Begins a transaction that no process owns, and returns its gid.
 
         Such a transaction is not rolled back when a process dies, but it is rolled back when its timeout (`lasts`, in seconds) expires. The
@@ -58,8 +58,13 @@ class Administration(CoordinatorLog):
         """
         if not self.id:
             await self.open()
-        opening, gid = await self.opening(label or idempotency_key, idempotency_key), self.new_gid()
-        await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_TIMEOUT_S, opening)
+        suffix = gid_suffix() if idempotency_key and not service else ""
+        opening, gid = await self.opening(label or idempotency_key, scoped_key(service, idempotency_key)), self.new_gid(suffix)
+        try:
+            await self._register(Begin(gid, "", max(1, int(lasts * 1000)), 2, []), CALL_TIMEOUT_S, opening)
+        except DuplicateTransaction as duplicate:
+            check_same_service(duplicate, suffix)
+            raise
         return gid
 
     async def status(self, *, gid: str = "", limit: int, timeout: float = CALL_TIMEOUT_S) -> StatusReport:

@@ -171,9 +171,9 @@ class CoordinatorLog(TaskOwner):
         identity = await self._write(Identify(self._make_id(8)), CALL_TIMEOUT_S)
         self.id, self._ahead_ms = identity.id, identity.now_ms - int(loop.time() * 1000)
 
-    def new_gid(self) -> str:
-        """Returns a new transaction id, which begins with the current time."""
-        return f"{self.now_ms():012x}{self._make_id(10)}"
+    def new_gid(self, suffix: str = "") -> str:
+        """Returns a new transaction id, which begins with the current time. `suffix` replaces its last random digits."""
+        return f"{self.now_ms():012x}{self._make_id(10 - len(suffix) // 2)}{suffix}"
 
     def now_ms(self) -> int:
         """Returns the current time on the coordinator's clock."""
@@ -416,6 +416,15 @@ def _duplicate(key: str, taken: KeyTaken) -> DuplicateTransaction:
     outcome = Outcome.MIXED if taken.is_mixed else outcome
     message = f"the idempotency key {key.splitlines()[-1]!r} belongs to transaction {taken.gid}, which is {outcome.value}"
     return DuplicateTransaction(message, gid=taken.gid, outcome=outcome.value)
+
+
+def check_same_service(duplicate: DuplicateTransaction, suffix: str) -> None:
+    """Raises BadRequest unless the transaction that has an idempotency key has the caller's `owners.gid_suffix`."""
+    if not duplicate.gid.endswith(suffix):
+        raise BadRequest(
+            f"{duplicate.message}, but its caller had other databases or actions, so it might belong to another service. Nothing was run. "
+            "Name each service with `service` or QUORATE_SERVICE, so that it has its own keys"
+        ) from None
 
 
 def _closed(gid: str, result: Ended | Unknown) -> Closed:

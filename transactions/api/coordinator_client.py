@@ -30,7 +30,7 @@ from quorate.transactions.client.worker import Worker
 from quorate.transactions.errors import Outcome
 from quorate.transactions.header import TransactionHeader
 from quorate.transactions.log import CALL_TIMEOUT_S, CoordinatorLog, check_tag
-from quorate.transactions.owners import check_service
+from quorate.transactions.owners import check_service, scoped_key
 from quorate.transactions.records import GROUP
 from quorate.transactions.resources import check_name
 from quorate.transactions.topics.client.branch import TopicsResource
@@ -337,8 +337,7 @@ class Coordinator:
             raise BadRequest(f"timeout must be a number of seconds, got {timeout!r:.40}")
         key = "" if idempotency_key is None else check_tag(idempotency_key, "idempotency_key")
         label = key if label is None else check_tag(label, "label")
-        if key and self._participants.service:
-            key = f"{self._participants.service}\n{key}"  # A key cannot contain this separator.
+        key = scoped_key(self._participants.service, key)
         return Transaction(self._opened(), self._participants, timeout=timeout, phases=phases, label=label, idempotency_key=key)
 
     def join(self, header: str) -> JoinedTransaction:

@@ -20,7 +20,7 @@ from msgpack import unpackb
 
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
-from quorate.transactions.owners import Claims, owner_of, plain_name, qualified
+from quorate.transactions.owners import Claims, gid_suffix, owner_of, plain_name, qualified
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId, BranchResult, DatabaseResource, ResourceManager, UndoingResource
 
@@ -181,6 +181,12 @@ class Participants:
                         if name == action.name or offered not in found:
                             found[offered] = action
         return found
+
+    def gid_suffix(self) -> str:
+        """Returns this process's `owners.gid_suffix`, or an empty string if its service has a name."""
+        if self.service:
+            return ""
+        return gid_suffix([*(each.identity for each in self.databases), *(each.origins[""] for each in self.actions.values())])
 
     def claims(self) -> Claims:
         """Describes what this process has that no other service may have under the same name. A service's name overrides all guesses."""

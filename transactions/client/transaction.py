@@ -28,7 +28,7 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import OpenBlock, PendingResponse, is_ending, warn_if_response_was_sent
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import DuplicateTransaction, InDoubt, Mixed, Outcome, RolledBack, RollingBack
-from quorate.transactions.log import CoordinatorLog, Opening, run_to_completion
+from quorate.transactions.log import CoordinatorLog, Opening, check_same_service, run_to_completion
 from quorate.transactions.records import Branch, BranchState, Mode
 from quorate.transactions.resources import TOPICS, BranchId, DecidingResource, ResourceManager
 from quorate.transactions.tasks import gather_all, gather_requests, has_loop
@@ -60,6 +60,7 @@ class Transaction(TransactionContext):
 
     Raises:
         DuplicateTransaction: On entry, if another transaction has the idempotency key.
+        BadRequest: On entry, if the service has no name, and a transaction that might be another service's has the idempotency key.
         RolledBack: If the transaction timed out, an operation in it failed, or a participant voted no.
         RollingBack: If the transaction will not commit, but some of its changes have not been undone yet.
         InDoubt: If it is unknown whether the transaction committed.
@@ -115,13 +116,14 @@ class Transaction(TransactionContext):
         outer = self._outer = current.get()
         # A task may outlive the block in which it was created. The transactions that it begins after that are independent.
         is_nested = outer is not None and outer.log is self.log and not outer.is_closed
-        self.gid = outer.gid if outer is not None and is_nested else self.log.new_gid()
+        suffix = self._idempotency_key and self.participants.gid_suffix()
+        self.gid = outer.gid if outer is not None and is_nested else self.log.new_gid(suffix)
         if is_nested and self._idempotency_key:
             raise BadRequest(f"a nested block joins transaction {self.gid}, so only the outermost `begin` can have an idempotency key")
         self._become(Status.NESTED if is_nested else Status.ACTIVE)
         self.until = asyncio.get_running_loop().time() + self._timeout
         if self._idempotency_key:
-            await self._take_idempotency_key()
+            await self._take_idempotency_key(suffix)
         self._timer = asyncio.timeout_at(self.until)
         await self._timer.__aenter__()
         self._holder = asyncio.current_task()
@@ -133,7 +135,7 @@ class Transaction(TransactionContext):
         self.log.remember(self.gid, Outcome.UNDECIDED)
         return self
 
-    async def _take_idempotency_key(self) -> None:
+    async def _take_idempotency_key(self, suffix: str) -> None:
         """Begins the transaction in the log. If another transaction has the key, waits for that one to commit or to release the key."""
         pause_s = POLL_BACKOFF_S.first
         try:
@@ -144,6 +146,7 @@ class Transaction(TransactionContext):
                     return
                 except DuplicateTransaction as duplicate:
                     if duplicate.outcome in (Outcome.COMMITTED, Outcome.MIXED) or self.left < pause_s + POLL_BACKOFF_S.after(pause_s):
+                        check_same_service(duplicate, suffix)
                         raise
                 await asyncio.sleep(pause_s)
                 pause_s = POLL_BACKOFF_S.after(pause_s)

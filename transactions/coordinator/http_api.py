@@ -31,6 +31,7 @@ from quorate.transactions.coordinator.unfinished import SHOWN_MAX, build_report,
 from quorate.transactions.encoding import ResultTag
 from quorate.transactions.errors import Closed, DuplicateTransaction, Outcome
 from quorate.transactions.log import check_tag
+from quorate.transactions.owners import check_service
 from quorate.transactions.records import Branch, Mode, State, TransactionRecord, is_gid
 from quorate.transactions.resources import BRANCH_LENGTH_MAX
 from quorate.transactions.status_report import StatusReport
@@ -62,6 +63,8 @@ class BeginBody(BaseModel):
     """The number of seconds after which the transaction is rolled back if it is still undecided."""
     label: str | None = None
     idempotency_key: str | None = None
+    service: str | None = None
+    """The name of the caller's service, within which the idempotency key is unique."""
 
     @field_validator("timeout", mode="before")
     @classmethod
@@ -179,9 +182,9 @@ class HttpApi:
 
     async def _begin(self, request: web.Request) -> web.Response:
         body = await _body(request, BeginBody)
-        tags = {name: check_tag(text, name) for name, text in body.model_dump(exclude={"timeout"}, exclude_none=True).items()}
+        tags = {name: check_tag(text, name) for name, text in body.model_dump(exclude={"timeout", "service"}, exclude_none=True).items()}
         try:
-            gid = await self._connections.log().begin_without_caller(lasts=body.timeout, **tags)
+            gid = await self._connections.log().begin_without_caller(lasts=body.timeout, service=check_service(body.service), **tags)
         except DuplicateTransaction as error:
             return web.json_response({"gid": error.gid, "outcome": error.outcome.value, "reason": error.message}, status=409)
         return web.json_response({"gid": gid, "timeout": body.timeout}, status=201, headers={"Location": f"/transactions/{gid}"})

@@ -220,6 +220,7 @@ async def test_a_repeated_begin_with_an_idempotency_key_names_the_first_transact
         (answer.status, answer.body["gid"], answer.body["outcome"]) for answer in (running, committed)
     ]
     assert "order &lt;7&gt;" in page
+    assert [201, 409, 400] == [(await nodes[0].post("/transactions", body | {"service": name})).status for name in ("pay", "pay", "a b")]
 
 
 async def test_a_mixed_outcome_is_a_conflict_even_if_the_decision_is_the_requested_one(world: World, nodes: list[Node]) -> None:

@@ -212,6 +212,24 @@ async def test_named_services_have_keys_of_their_own(cluster: Client) -> None:
     assert [Outcome.COMMITTED] * 2 == [await order("orders"), await order("billing")]
     with pytest.raises(DuplicateTransaction, match="the idempotency key '7' "):
         await order("orders")
+    with pytest.raises(DuplicateTransaction):
+        await Administration(cluster).begin_without_caller(lasts=60, idempotency_key="7", service="orders")
+
+
+async def test_an_unnamed_service_is_not_told_that_its_request_has_committed_when_another_has_the_key(cluster: Client, tmp_path) -> None:
+    async def order(database: str) -> None:
+        coordinator = Coordinator(cluster)
+        coordinator.database("main", f"sqlite+aiosqlite:///{tmp_path}/{database}.db", mode="local")
+        async with coordinator, coordinator.begin(idempotency_key="7"):
+            pass
+
+    await order("orders")
+
+    for other in order("billing"), Administration(cluster).begin_without_caller(lasts=60, idempotency_key="7"):
+        with pytest.raises(BadRequest, match="might belong to another service"):
+            await other
+    with pytest.raises(DuplicateTransaction):
+        await order("orders")
 
 
 async def test_a_key_is_refused_where_it_would_have_no_effect(cluster: Client, tmp_path: Path) -> None:
