@@ -240,7 +240,7 @@ class CoordinatorLog(TaskOwner):
         return result if isinstance(result, LockConflict) else None
 
     def _row_keys(self, keys: Sequence[bytes]) -> list[bytes]:
-        """Removes the scopes until the cluster is upgraded, because an older node would not see that a key conflicts with its plain form."""
+        """Removes the scopes until the cluster is upgraded, because an older node would miss the conflict with a key's plain form."""
         return list(keys if self.is_upgraded else map(unscoped, keys))
 
     async def settled(self, gid: str, *, timeout: float) -> None:

@@ -186,7 +186,8 @@ class Participants:
         """Returns this process's `owners.gid_suffix`, or an empty string if its service has a name."""
         if self.service:
             return ""
-        return gid_suffix([*(each.identity for each in self.databases), *(each.origins[""] for each in self.actions.values())])
+        databases = [each.identity or each.address for each in self.databases]
+        return gid_suffix([*databases, *(each.origins[""] for each in self.actions.values())])
 
     def claims(self) -> Claims:
         """Describes what this process has that no other service may have under the same name. A service's name overrides all guesses."""
