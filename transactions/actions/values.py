@@ -9,7 +9,7 @@ the recorded kind, and is instantiated without its `__init__` unless it is a pyd
 
 import dataclasses
 import sys
-from collections import OrderedDict, defaultdict, namedtuple
+from collections import Counter, OrderedDict, defaultdict, namedtuple
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone
@@ -43,8 +43,13 @@ BUILT_IN: Mapping[type, Callable[[Any], object]] = {
     **{base: base for base in COLLECTIONS.values()},
 }
 """The built-in types whose subclasses are accepted, each with the function that converts an instance of a subclass to that type."""
-FACTORIES: Mapping[str, Any] = {"None": None, **{each.__name__: each for each in (*BUILT_IN, bool, Decimal)}}
+FACTORIES: Mapping[str, Any] = {
+    "None": None,
+    **{each.__name__: each for each in (*BUILT_IN, bool, Decimal, timedelta, Counter, OrderedDict)},
+}
 """The default factories with which a `defaultdict` can be restored."""
+BRANCH_BYTES_MAX = 65_536
+"""The coordinator's limit for the arguments of a call."""
 CACHED_COUNT_MAX = 256
 """The number of rebuilt named tuple classes, and of logged warnings, that are remembered. An application has only a few of each."""
 
@@ -72,7 +77,10 @@ def pack_arguments(action: str, args: Sequence[object], kwargs: Mapping[str, obj
     """
     arguments = [list(args), dict(kwargs), *extra]
     try:
-        return pack_value(arguments)
+        typed = pack_value(arguments)
+        if typed.startswith(TYPED) and len(typed) > BRANCH_BYTES_MAX:
+            raise BadRequest(f"with their types they must be at most {BRANCH_BYTES_MAX} bytes, got {len(typed)}; pass an ID instead")
+        return typed
     except BadRequest as error:
         with suppress(*UNENCODABLE, BadRequest):
             packed: bytes = packb(arguments)
@@ -193,6 +201,8 @@ def _encode_subclass(value: Any, plain: object) -> object:
         if cls is not defaultdict or factory is None:
             raise TypeError(f"the default factory of a {cls.__qualname__} cannot be stored; pass `dict(value)` instead")
         return ["defaultdict", factory, encoded]
+    if isinstance(value, dict) and hasattr(cls, "getlist"):  # The `items` of a multi-value dict has only one value for each key.
+        return ["multidict", _reference(cls), encoded, _encode(dict(dict.items(value))), _encode_fields(cls, vars(value))]
     if object.__getstate__(value):
         raise _not_restorable(cls, type(plain))
     if _is_named_tuple(cls):
@@ -203,7 +213,7 @@ def _encode_subclass(value: Any, plain: object) -> object:
             return ["row", cls.__name__, _encode(cls._fields), encoded]
     reference = _reference(cls)
     with suppress(TypeError):
-        if _as_subclass(cls, plain) == value:  # A multi-value dict differs, because its `items` has one value for each key.
+        if _as_subclass(cls, plain) == value:
             return ["subclass", reference, encoded]
     raise _not_restorable(cls, type(plain))
 
@@ -231,9 +241,9 @@ def _decode(node: Any) -> Any:
 
 def _decode_instance(kind: str, reference: list[Any], *parts: Any) -> object:
     cls, name = _find(*reference), ".".join(reference[:2])
-    if cls is None and kind in ("enum", "namedtuple", "subclass") and parts[0] is not None:
+    if cls is None and kind in ("enum", "namedtuple", "subclass", "multidict") and parts[0] is not None:
         # Handlers that were written for the built-in type work in a process that never imports the subclass.
-        application_logger().warning("a class is not imported, so a handler receives an equal value of its built-in type", name=name)
+        application_logger().warning("a class is not imported, so a handler receives a value of its built-in type", name=name)
         return parts[0]
     if cls is None:
         raise LookupError(f"the class {name} is not imported; import it where the action is declared, or keep its old name as an alias")
@@ -260,6 +270,12 @@ def _as_subclass(cls: Any, plain: Any) -> object:
     instance = base.__new__(cls, plain)
     if isinstance(plain, dict | list | set):
         base.__init__(instance, plain)
+    return instance
+
+
+def _as_multidict(cls: Any, plain: object, lists: dict[object, object], attributes: dict[str, object]) -> object:
+    instance = _as_subclass(cls, lists)
+    vars(instance).update(attributes)
     return instance
 
 
@@ -324,6 +340,7 @@ CLASS_KINDS: Mapping[str, tuple[Callable[[type], bool], Callable[..., object]]] 
     "enum": (lambda cls: issubclass(cls, Enum), _as_member),
     "namedtuple": (_is_named_tuple, _as_named_tuple),
     "subclass": (lambda cls: issubclass(cls, tuple(BUILT_IN)) and not issubclass(cls, Enum), _as_subclass),
+    "multidict": (lambda cls: issubclass(cls, dict), _as_multidict),
     "dataclass": (dataclasses.is_dataclass, _as_dataclass),
     "pydantic": (lambda cls: issubclass(cls, _imported("pydantic.main", "BaseModel") or ()), _as_pydantic),
     "url": (_is_url, lambda cls, text: cls(text)),

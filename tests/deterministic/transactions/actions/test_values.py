@@ -20,7 +20,7 @@ from django.utils.safestring import SafeString
 from msgpack import ExtType, Timestamp, packb
 from pydantic import BaseModel, Field, HttpUrl, PrivateAttr, RootModel, SecretStr, field_validator
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
-from werkzeug.datastructures import ImmutableMultiDict
+from werkzeug.datastructures import CombinedMultiDict, ImmutableMultiDict, MultiDict
 
 from quorate.errors import BadRequest
 from quorate.transactions.actions.values import TYPED, pack_arguments, pack_value, unpack_value
@@ -120,7 +120,7 @@ VALUES = [
     *(Seat(12, "A"), Sku("a"), Cents(5), Basket([(1,)]), SafeString("<b>"), OrderedDict(b=1, a=2), Counter("aab")),
     *(Line(Price(Decimal("1.5")), 2, 3), {Price(Decimal(1)): 1, (1, 2): 2, UUID(int=1): 3, Level.LOW: 4}),
     *(Customer(customerId=UUID(int=7), visits=1, extra=(1,)), Tags(["a"]), Webhook(url="https://example.com/a?b")),
-    *(defaultdict(list, a=[1]), defaultdict(None, a=1)),
+    *(defaultdict(list, a=[1]), defaultdict(None, a=1), defaultdict(Counter, a=Counter("b"))),
 ]
 
 
@@ -129,6 +129,20 @@ def test_a_value_is_restored_with_its_types(value: object) -> None:
     restored = unpack_value(pack_value(value))
 
     assert (value, type(value), repr(value)) == (restored, type(restored), repr(restored))
+
+
+def test_a_multi_value_dict_keeps_all_of_its_values() -> None:
+    pairs = [("a", 1), ("a", 2)]
+    for form in MultiValueDict({"a": [1, 2]}), MultiDict(pairs), ImmutableMultiDict(pairs), CombinedMultiDict([MultiDict(pairs)]):
+        [restored], _ = unpack_value(pack_arguments("book", [form], {}))
+
+        assert (form, type(form), form["a"], [1, 2]) == (restored, type(restored), restored["a"], restored.getlist("a"))
+
+
+def test_arguments_that_fit_the_log_only_without_their_types_are_still_accepted() -> None:
+    pairs = [(1, 2)] * 10_000
+
+    assert [[[[1, 2]] * 10_000], {}] == unpack_value(pack_arguments("book", [pairs], {}))
 
 
 def test_attributes_that_are_not_fields_are_restored_except_for_cached_properties() -> None:
@@ -165,8 +179,7 @@ def test_a_subclass_that_cannot_be_restored_is_accepted_with_a_warning_only_as_i
 
     with_state = Basket([1])
     with_state.owner = object()
-    forms = MultiValueDict({"a": [1, 2]}), ImmutableMultiDict([("a", 1), ("a", 2)])
-    for value in Point(1), IntEnum("Local", ["ONE"]).ONE, with_state, defaultdict(lambda: 1), *forms:
+    for value in Point(1), IntEnum("Local", ["ONE"]).ONE, with_state, defaultdict(lambda: 1):
         caplog.clear()
 
         assert [packb([[value], {}])] * 2 == [pack_arguments("book", [value], {}) for _ in range(2)]
