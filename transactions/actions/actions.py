@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from typing import Generic, ParamSpec, TypeVar
 
 from quorate.cluster.wire.request_limits import check_size
-from quorate.errors import BadRequest, Refused, Unavailable
+from quorate.errors import BadRequest, QuorateError, Refused, Unavailable
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
 from quorate.transactions.actions.functions import Function, as_function, outside_transaction
@@ -255,8 +255,9 @@ class CompensableAction(Action[P, T], BranchFinisher):
             if self._result_takers and RESULT not in kwargs and result is not None:
                 try:
                     await transaction.store_result(branch.branch, pack_value(result))
-                except BadRequest as error:
-                    raise BadRequest(f"the result of {self.name} could not be stored for its handlers: {error.message}") from None
+                except QuorateError as error:
+                    message = f"the result of {self.name} could not be stored for its handlers: {error.message}"
+                    raise type(error)(message, **error.details) from None
         except BaseException as error:
             transaction.fail(error)
             raise

@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from quorate import BadRequest, Client, Unavailable
+from quorate import BadRequest, Client, TooLarge, Unavailable
 from quorate.sync import transactions as sync
 from quorate.transactions import Coordinator, Outcome
 from quorate.transactions.actions.retries import RetryPolicy
@@ -112,21 +112,25 @@ def test_a_result_parameter_that_would_not_receive_the_result_is_reported_where_
     assert "*args" in filled
 
 
-async def test_a_result_that_cannot_be_stored_fails_the_transaction_and_the_step_is_compensated(cluster: Client) -> None:
+@pytest.mark.parametrize(
+    ("size", "error"),
+    [(0, BadRequest), *(pytest.param(*each, marks=pytest.mark.full) for each in [(2**17, BadRequest), (2**25, TooLarge)])],
+)
+async def test_a_result_that_cannot_be_stored_fails_the_transaction_and_the_step_is_compensated(cluster: Client, size: int, error) -> None:
     received: list[object] = []
     coordinator = Coordinator(cluster)
 
     @coordinator.action
     async def book() -> object:
-        return object()
+        return bytes(size) or object()
 
     book.cancel(lambda *, result: received.append(result))
     async with coordinator:
-        with pytest.raises(BadRequest, match=r"^the result of book could not be stored"):
+        with pytest.raises(error, match=r"^the result of book could not be stored"):
             async with coordinator.begin() as tx:
                 await book()
 
-    assert (Outcome.ROLLED_BACK, [None]) == (tx.outcome, received)
+    assert (Outcome.ROLLED_BACK, [bytes(size) or None]) == (tx.outcome, received)  # The process keeps a copy of an encodable result.
 
 
 @pytest.mark.parametrize(
