@@ -316,8 +316,11 @@ class SagaStep(CompensableAction[P, T]):
                 with _with_branch_key(branch), running_step(writes):
                     return await self._function(*args, **kwargs)
             except Exception as error:
-                if isinstance(error, Refused) and attempt == 1 and not writes.lasting_write() and not is_interruption(error):
-                    transaction.mark_no_effect(branch.branch)
+                if isinstance(error, Refused) and attempt == 1 and not is_interruption(error):
+                    if not writes.lasting_write():
+                        transaction.mark_no_effect(branch.branch)
+                    elif self._confirm is not None:  # Otherwise, the branch stays: a commit keeps the write, and a rollback compensates it.
+                        await self._withdraw(transaction, branch, error)
                     raise
                 # If a retry is refused, an earlier attempt may still have succeeded. For example, that attempt may have booked the seat.
                 is_final = isinstance(error, Refused | WriteOutsideAction) or is_interruption(error)
@@ -326,6 +329,18 @@ class SagaStep(CompensableAction[P, T]):
                     raise
             await asyncio.sleep(self._retries.delay_s(attempt))
             attempt += 1
+
+    async def _withdraw(self, transaction: TransactionContext, branch: BranchId, refusal: Refused) -> None:
+        """Compensates a refused call at once, because a commit would confirm it. If that is impossible, the transaction fails."""
+        try:
+            if await self.finish(branch, transaction.branches[branch.branch], commit=False) is BranchState.ROLLED_BACK:
+                transaction.mark_no_effect(branch.branch)
+            else:
+                transaction.fail(refusal)
+        except Exception as error:
+            transaction.fail(error)  # The rollback retries the compensation.
+            if is_interruption(error):
+                raise
 
     async def _finish(
         self, branch: BranchId, handler: Function[object] | None, args: list[object], kwargs: dict[str, object], *, commit: bool

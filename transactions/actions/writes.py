@@ -5,7 +5,7 @@ Invariants:
 - Such a write runs only if the application has allowed it, or if it belongs to a running saga step. The step's compensation
   undoes the write. A step without a compensation cannot be rolled back at all, so a later failure is reported as a mixed outcome.
 - A refused write never reaches the database, and it fails the global transaction even if the application catches the error.
-- A step whose write may remain is compensated, even if the step raises `Refused`.
+- A step whose write may remain is compensated in a rollback, even if the step raises `Refused`. A refused step is never confirmed.
 """
 
 import inspect
@@ -144,12 +144,11 @@ def running_step(step: StepWrites) -> Iterator[None]:
     except Refused as error:
         if (write := step.lasting_write()) and scope.transaction is not None:
             reason = (
-                f"step {step.name} raised Refused ({error}) after it had written to a database ({write}), so it must be compensated. "
-                "Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
+                f"step {step.name} raised Refused ({error}) after it had written to a database ({write}), so a rollback must "
+                "compensate it. Roll the write back first, or wrap it in `with allow_writes():` if it should remain"
             )
             error.add_note(reason)  # The message stays unchanged, because applications show it to their users.
             application_logger().warning("a refused step has left a write behind", gid=scope.transaction.gid, reason=reason)
-            scope.transaction.fail(Refused(reason))
         raise
     finally:
         step.is_running = False

@@ -14,7 +14,7 @@ from sqlalchemy import Engine, NullPool, create_engine, event, insert, make_url,
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from quorate import BadRequest
+from quorate import BadRequest, QuorateError
 from quorate.sync.transactions import Coordinator, Outcome, Refused, RolledBack, WriteOutsideAction, allow_writes
 from tests.support.sync.bank import KINDS, MODES, OPENING, SERVERS, Entry, Stop, Store, add, new_store, only_with_all
 
@@ -347,11 +347,12 @@ def test_a_step_is_compensated_if_a_write_may_remain(coordinator: Coordinator, s
         book("succeeded")
         raise Stop
     for way in "committed", "autocommit":
-        with (
-            pytest.raises(RolledBack, match=r"after it had written .*INSERT INTO entry.*allow_writes"),
-            coordinator.begin(),
-            suppress(Refused),
-        ):
+        with pytest.raises(Stop), coordinator.begin():
+            with pytest.raises(Refused, match=r"after it had written .*INSERT INTO entry.*allow_writes"):
+                book(way)
+            raise Stop
+    for way in "no row", "rolled back", "duplicate":
+        with pytest.raises(Refused), coordinator.begin():
             book(way)
     with coordinator.begin() as tx:
         for way in "no row", "rolled back", "duplicate":
@@ -360,3 +361,44 @@ def test_a_step_is_compensated_if_a_write_may_remain(coordinator: Coordinator, s
 
     assert Outcome.COMMITTED is tx.outcome
     assert ["succeeded", "committed", "autocommit"] == cancelled == store.notes()
+
+
+@pytest.mark.parametrize(
+    ("handlers", "outcome", "handled"),
+    [
+        ("cancel", Outcome.COMMITTED, []),
+        ("cancel confirm", Outcome.COMMITTED, ["cancel"]),
+        pytest.param("", Outcome.COMMITTED, [], marks=pytest.mark.full),
+        pytest.param("confirm", Outcome.MIXED, [], marks=pytest.mark.full),
+        pytest.param("cancel confirm failing", Outcome.ROLLED_BACK, ["cancel", "cancel"], marks=pytest.mark.full),
+    ],
+)
+def test_an_alternative_can_follow_a_step_that_is_refused_after_a_write(
+    coordinator: Coordinator, store: Store, handlers: str, outcome: Outcome, handled: list[str]
+) -> None:
+    bank, calls = coordinator.database("bank", store.url, mode="local"), []
+
+    @coordinator.action
+    def charge() -> None:
+        note(bank.engine, "declined")
+        raise Refused("declined")
+
+    @coordinator.action
+    def invoice() -> None:
+        note(bank.engine, "invoiced")
+
+    def handle(kind: str) -> None:
+        calls.append(kind)
+        if "failing" in handlers and len(calls) == 1:
+            raise Stop
+
+    invoice.cancel(lambda: None)
+    for kind in handlers.split()[:2]:
+        getattr(charge, kind)(partial(handle, kind))
+    with suppress(QuorateError), coordinator.begin() as tx:
+        with pytest.raises(Refused, match="declined"):
+            charge()
+        invoice()
+
+    assert (outcome, handled) == (tx.outcome, calls)
+    assert outcome is not Outcome.COMMITTED or ["declined", "invoiced"] == store.notes()

@@ -93,10 +93,13 @@ async def test_a_refused_step_is_compensated_only_after_a_lasting_write(coordina
     lasting = ["committed"] if store.kind == "sqlite" else ["committed", "autocommit"]
     async with coordinator:
         for way in "rolled back", *lasting:
-            with suppress(RolledBack):
+            with pytest.raises(Refused, match="declined"):
                 async with coordinator.begin() as tx:
-                    with suppress(Refused):
-                        await book(way)
-            assert (Outcome.ROLLED_BACK if way in lasting else Outcome.COMMITTED) is tx.outcome
+                    await book(way)
+            assert Outcome.ROLLED_BACK is tx.outcome
+        async with coordinator.begin() as tx:
+            with suppress(Refused):
+                await book("rolled back")
+        assert Outcome.COMMITTED is tx.outcome
 
     assert [text for way in lasting for text in (way, f"cancel {way}")] == store.notes()

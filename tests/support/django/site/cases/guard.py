@@ -136,10 +136,20 @@ class Guard(ActionCase):
         for expected, hook in (["stray"], lambda: (Entry.objects.create(text="stray"), decline())), (["atomic"], commit_and_decline):
             Entry.objects.all().delete()
             hooks["hold"] = hook
-            with self.assertRaisesMessage(RolledBack, "after it had written"), coordinator.begin(), suppress(Refused):
+            with self.assertRaises(Refused) as caught, coordinator.begin():
                 hold()
 
+            assert "after it had written" in caught.exception.__notes__[0]
             assert [*expected, "release"] == entries()
+
+    def test_an_alternative_can_follow_a_step_that_is_refused_after_a_write(self):
+        hooks["hold"] = lambda: (Entry.objects.create(text="log"), decline())
+        with coordinator.begin() as tx:
+            with self.assertRaises(Refused):
+                hold()
+            book("b")
+
+        assert (Outcome.COMMITTED, ["log", "book b"]) == (tx.outcome, entries())
 
     def test_a_step_that_is_refused_without_a_lasting_write_has_no_effect(self):
         def attempt():
@@ -152,6 +162,8 @@ class Guard(ActionCase):
                 decline()
 
         hooks["hold"] = attempt
+        with self.assertRaises(Refused), coordinator.begin():
+            hold()
         with coordinator.begin() as tx:
             with self.assertRaises(Refused):
                 hold()
@@ -176,6 +188,9 @@ class Guard(ActionCase):
                 hold()
 
         assert (Outcome.COMMITTED, 4) == (tx.outcome, cache.get("count"))
+        with self.assertRaises(Refused), coordinator.begin():
+            hold()
+        assert [] == entries()
 
     def test_the_methods_that_bypass_execute_are_checked(self):
         Entry.objects.create(text="kept")
