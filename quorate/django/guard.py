@@ -1,6 +1,6 @@
 """Applies the rules of transactions/actions/writes.py to Django's connections. Every alias in DATABASES counts as a declared database."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -12,6 +12,7 @@ from django.db.backends.utils import CursorWrapper
 
 from quorate.transactions.actions.writes import StepWrites, admit_write, guarded_transaction
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 
 DRIVER_METHODS = {
@@ -71,17 +72,16 @@ def _text(sql: Any, connection: BaseDatabaseWrapper) -> str:
 def _admit(transaction: TransactionContext, connection: BaseDatabaseWrapper, sql: str) -> StepWrites | None:
     """Applies `admit_write` to a statement, unless it only reads or it writes a database cache."""
 
-    def first_row(query: str) -> object:
+    def query(text: str) -> Sequence[object]:
         with connection.cursor() as cursor:
-            cursor.execute(query)
-            return cursor.fetchone()
+            cursor.execute(text)
+            return list(cursor.fetchall())
 
-    if not is_write(sql, is_mysql=connection.vendor == "mysql", first_row=first_row) or _writes_cache(connection, sql):
+    if not is_write(sql, is_mysql=connection.vendor == "mysql", query=query) or _writes_cache(connection, sql):
         return None
-    is_temporary = partial(writes_temporary_table, sql, connection.vendor, first_row)
-    return admit_write(
-        transaction, sql, connection.alias, connection, remedy="Use an `@action` of that database", is_temporary=is_temporary
-    )
+    remedy = "Use an `@action` of that database"
+    only_reads, is_temporary = (partial(check, sql, connection.vendor, query) for check in (is_reading_call, writes_temporary_table))
+    return admit_write(transaction, sql, connection.alias, connection, remedy=remedy, only_reads=only_reads, is_temporary=is_temporary)
 
 
 def _writes_cache(connection: BaseDatabaseWrapper, sql: str) -> bool:

@@ -21,6 +21,7 @@ from quorate.logs import application_logger
 from quorate.transactions.client.context import TransactionContext, current
 
 F = TypeVar("F", bound=Callable[..., object])
+Check = Callable[[], bool]
 
 SCHEMA_CHANGE = re.compile(r"(?is)\s*(ALTER|CREATE(?!\s+OR\s+REPLACE\s+TABLE))\b(?!.*(;\s*\S|\b(SELECT|TRUNCATE)\b))")
 """Matches a single CREATE or ALTER statement that neither copies rows nor empties a table."""
@@ -167,15 +168,15 @@ def current_step() -> StepWrites | None:
 
 
 def admit_write(
-    transaction: TransactionContext, sql: str, name: str, *synonyms: object, remedy: str, is_temporary: Callable[[], bool]
+    transaction: TransactionContext, sql: str, name: str, *synonyms: object, remedy: str, only_reads: Check, is_temporary: Check
 ) -> StepWrites | None:
     """Returns the saga step that must record the write, or None if the write is allowed. Raises WriteOutsideAction otherwise.
 
     `name` and `synonyms` are the values by which a permission can refer to the connection. `remedy` names the proper place for the write.
-    `is_temporary` returns True for a write to a temporary table. It costs a query, so it is called only to avoid a refusal.
+    `only_reads` recognizes a call that cannot write, and `is_temporary` a write to a temporary table. Both cost queries, so they are lazy.
     """
     scope = _current_scope()
-    if any(target in scope.allowed for target in (None, name, *synonyms)):
+    if any(target in scope.allowed for target in (None, name, *synonyms)) or only_reads():
         return None
     if scope.step is not None and scope.step.is_running:
         return scope.step

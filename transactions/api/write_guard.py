@@ -4,6 +4,8 @@ Invariant: only the application's writes to a database of the current transactio
 listener reads a context variable and returns.
 """
 
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakSet, ref
 
@@ -15,6 +17,7 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.location import Location, may_write_to
 from quorate.transactions.sql.open_transaction import is_quorate_connection
+from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 from quorate.transactions.sql.urls import DIALECTS, MARIADB
 
@@ -35,19 +38,20 @@ def guard_engines() -> None:
 def _before_statement(cursor: object, sql: str, *arguments: Any) -> None:
     if (transaction := guarded_transaction()) is None or (context := arguments[-1]) is None:  # Only sequences run without a context.
         return
-    connection = context.root_connection
+    connection: Connection = context.root_connection
     if is_quorate_connection(connection):
         return
     resources, backend = transaction.participants.resources.values(), connection.dialect.name
 
-    def first_row(query: str) -> object:
-        return connection.exec_driver_sql(query).first()
+    def query(text: str) -> Sequence[object]:
+        return connection.exec_driver_sql(text).all()
 
-    if not is_write(sql, is_mysql=DIALECTS.get(backend) is MARIADB, first_row=first_row):
+    if not is_write(sql, is_mysql=DIALECTS.get(backend) is MARIADB, query=query):
         return
     if names := [each.name for each in resources if isinstance(each, SqlDatabase) and _reaches(connection, sql, each.connections)]:
         remedy = "Use the session that this database's `session()` or `action` provides"
-        step = admit_write(transaction, sql, *names, remedy=remedy, is_temporary=lambda: writes_temporary_table(sql, backend, first_row))
+        only_reads, is_temporary = (partial(check, sql, backend, query) for check in (is_reading_call, writes_temporary_table))
+        step = admit_write(transaction, sql, *names, remedy=remedy, only_reads=only_reads, is_temporary=is_temporary)
         if step is not None:
             _record(step, connection, sql, context)
 
@@ -64,7 +68,7 @@ def _reaches(connection: Connection, sql: str, declared: Connections) -> bool:
     if expected is None:  # Quorate has not reached the database yet, so only the URLs can be compared.
         if not is_same_address or declared.dialect is not MARIADB:
             return is_same_address and url.database == own.database
-        expected = Location("", own.database, "")
+        expected = Location("", own.database)
     if connection.dialect.name == "postgresql" and url.database and url.database not in (own.database, expected.database):
         return False
     return may_write_to(expected, connection, sql, is_same_server=is_same_address)

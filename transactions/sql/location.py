@@ -1,28 +1,31 @@
 """Asks a connection where it leads, because different URLs, drivers and poolers can reach the same database."""
 
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from quorate.transactions.sql.statements import reads_previous_result, written_table
+from quorate.transactions.sql.routines import called_routines
+from quorate.transactions.sql.statements import names_in, reads_previous_result, written_table
 
-_MYSQL = "SELECT concat_ws(' ', @@hostname, @@port, @@datadir, @@server_id), DATABASE(), ''"
+_MYSQL = "SELECT concat_ws(' ', @@hostname, @@port, @@datadir, @@server_id), DATABASE()"
 QUERIES = {
     # The system identifier is of no use here, because servers that were restored from one backup share it.
-    "postgresql": "SELECT CAST(extract(epoch FROM pg_postmaster_start_time()) AS text), current_database(), current_schema()",
+    "postgresql": "SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database(), current_schemas(false)::text[]",
     "mariadb": _MYSQL,
     "mysql": _MYSQL,
-    "sqlite": "SELECT '', file, '' FROM pragma_database_list WHERE name = 'main'",
+    "sqlite": "SELECT '', file FROM pragma_database_list WHERE name = 'main'",
 }
 """The query for a `Location`, by SQLAlchemy's backend name. None of them needs a privilege."""
 _ON_SEARCH_PATH = text(
-    "SELECT 1 FROM pg_namespace n WHERE nspname = :schema AND ("
+    "SELECT 1 FROM pg_namespace n WHERE nspname = ANY(:schemas) AND ("
     "EXISTS (SELECT FROM pg_class c WHERE relnamespace = n.oid AND relname = ANY(:names) AND pg_table_is_visible(c.oid)) OR EXISTS "
     "(SELECT FROM pg_proc p WHERE pronamespace = n.oid AND proname = ANY(:names) AND prokind = 'p' AND pg_function_is_visible(p.oid)))"
 )
-"""Finds the tables and procedures of a PostgreSQL schema to which one of the unqualified `names` refers."""
+"""Finds the tables and procedures of the PostgreSQL `schemas` to which one of the unqualified `names` refers."""
+_CHANGES_PATH = re.compile(r"(?i)\b(?:search_path|RESET\s+ALL)\b")
 
 
 class Location(NamedTuple):
@@ -31,7 +34,8 @@ class Location(NamedTuple):
     server: str
     """A value that distinguishes running servers. It can change with a restart or a failover."""
     database: str | None
-    schema: str | None
+    schemas: Sequence[str] = ()
+    """PostgreSQL's search path."""
 
 
 def locate(connection: Connection) -> Location:
@@ -41,12 +45,15 @@ def locate(connection: Connection) -> Location:
 def may_write_to(declared: Location, connection: Connection, sql: str, *, is_same_server: bool) -> bool:
     """Returns True if the write `sql` can reach a location, by default, through a qualified name, or through the search path.
 
-    Every name in a statement counts, unless the statement is so simple that the written table is evident.
+    Every name in a statement and in the routines that it calls counts, unless the statement is so simple that the written table is evident.
     """
     backend = connection.dialect.name
     table = written_table(sql, is_mysql=backend in ("mariadb", "mysql"))
+    if is_same_server and not table:
+        routines = called_routines(sql, backend, lambda query: connection.exec_driver_sql(query).all())
+        sql = "\n".join([sql, *(definition or "" for _, definition in routines)])
     qualifier, _, name = table.rpartition(".") if table else (sql, "", sql)
-    schemas, tables = _names(qualifier), set() if table and qualifier else _names(name)
+    schemas, tables = names_in(qualifier), set() if table and qualifier else names_in(name)
     if backend == "sqlite":
         for alias, file in connection.exec_driver_sql("SELECT name, file FROM pragma_database_list").all():
             if file == declared.database:
@@ -63,15 +70,10 @@ def may_write_to(declared: Location, connection: Connection, sql: str, *, is_sam
     if backend != "postgresql":
         return True
     return found.database == declared.database and (
-        declared.schema in (found.schema, *schemas)
-        or bool(tables and connection.scalar(_ON_SEARCH_PATH, {"schema": declared.schema, "names": list(tables)}))
+        not {*found.schemas[:1], *schemas}.isdisjoint(declared.schemas)
+        or bool(not table and _CHANGES_PATH.search(sql))
+        or bool(tables and connection.scalar(_ON_SEARCH_PATH, {"schemas": declared.schemas, "names": list(tables)}))
     )
-
-
-def _names(sql: str) -> set[str]:
-    """Returns everything in `sql` that might be an identifier, both as it is written and in lower case."""
-    names = {*re.findall(r"[\w$]+", sql), *re.findall(r'["`](?=([^"`]+)["`])', sql)}
-    return names | {name.lower() for name in names}
 
 
 def _only_in(alias: str, connection: Connection) -> list[str]:

@@ -5,14 +5,14 @@ statement has run. Source: "Statements That Cause an Implicit Commit" in the MyS
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
 Routine = tuple[str | None, str]
 """The schema and the name of a stored procedure. A schema of None means the current database."""
-FirstRow = Callable[[str], Any]
-"""A function that runs a query on the connection of the statement that is being checked, and returns the first row or None."""
+Query = Callable[[str], Sequence[Any]]
+"""A function that runs a query on the connection of the statement that is being checked, and returns its rows."""
 
 _FLAGS = re.IGNORECASE | re.DOTALL | re.VERBOSE
 _ORDINARY = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|WITH)\b", _FLAGS)
@@ -47,14 +47,15 @@ _HARMLESS = re.compile(
     r"""[\s(]*(?:$ | (?:
         SHOW | DESC | DESCRIBE | SET(?!\s+STATEMENT\b(?!.*?\bFOR\s+SELECT\b)) | RESET | USE | PRAGMA | LISTEN | UNLISTEN | NOTIFY
         | FETCH | MOVE | CLOSE | DISCARD | DEALLOCATE | ATTACH | DETACH | CHECK | CHECKSUM | VACUUM | DROP\s+TEMPORARY
-        | ANALY[SZ]E(?!.*\b(?:INSERT|UPDATE|DELETE|REPLACE)\b)
+        | ANALY[SZ]E(?!\s+(?:FORMAT\s*=\s*\w*\s*)?(?:INSERT|UPDATE|DELETE|REPLACE|WITH)\b) | OPTIMIZE | REINDEX | CLUSTER | CHECKPOINT
         | BEGIN(?!\s+NOT\b) | START | SAVEPOINT | RELEASE | COMMIT | END | ROLLBACK | LOCK | UNLOCK | EXPLAIN(?!.*\bANALY[SZ]E\b)
     )\b)""",
     _FLAGS,
 )
 _QUERY = re.compile(
     r"""[\s(]*(?:
-        SELECT | WITH | VALUES | TABLE | DECLARE | EXPLAIN | COPY(?=\b.*\bTO\s+STDOUT\b)
+        SELECT | WITH | VALUES | TABLE | DECLARE | EXPLAIN(?!.*\bEXECUTE\b) | ANALYZE\s+WITH | COPY(?=\b.*\bTO\s+STDOUT\b)
+        | PREPARE\s+\w+\s*(?:\([^()]*\)\s*)?\bAS
         | CREATE\s+(?:OR\s+REPLACE\s+|GLOBAL\s+|LOCAL\s+)?TEMP(?:ORARY)?\s+(?:TABLE|VIEW)
     )\b""",
     _FLAGS,
@@ -84,31 +85,38 @@ _TEMPORARY_TABLE = {
 """The queries that find a temporary table. They exclude temporary views, because a write to a view reaches its table."""
 
 
-def is_write(sql: str, *, is_mysql: bool, first_row: FirstRow | None = None) -> bool:
+def is_write(sql: str, *, is_mysql: bool, query: Query | None = None) -> bool:
     """Returns True unless `sql` leaves all persistent rows unchanged. Writes by a function that a query calls are not recognized.
 
-    With `first_row`, a SET or DO statement of MariaDB or MySQL counts as a write if it calls a stored function.
+    With `query`, a SET or DO statement of MariaDB or MySQL counts as a write if it calls a stored function.
     """
-    for statement in _statements(sql, is_mysql):
+    for statement in split_statements(sql, is_mysql):
         evaluation = _MYSQL_EVALUATION.match(statement) if is_mysql else None
-        if evaluation and first_row is not None and _calls_stored_function(statement, first_row):
+        if evaluation and query is not None and _calls_stored_function(statement, query):
             return True
         code = re.sub("`[^`]*`", " ", statement) if is_mysql else statement
         if _HARMLESS.match(code) or (evaluation and evaluation["do"]):
             continue
-        if not (query := _QUERY.match(code)) or _WRITE_IN_QUERY.search(_INERT_CLAUSE.sub(" ", code[query.end() :])):
+        if not (start := _QUERY.match(code)) or _WRITE_IN_QUERY.search(_INERT_CLAUSE.sub(" ", code[start.end() :])):
             return True
     return False
 
 
-def _statements(sql: str, is_mysql: bool) -> list[str]:
+def split_statements(sql: str, is_mysql: bool) -> list[str]:
+    """Returns the statements of `sql` without their comments and string literals."""
     return (_mysql_code(sql) if is_mysql else _STANDARD_QUOTED.sub(" ", sql)).rstrip("; \t\r\n").split(";")
 
 
-def _calls_stored_function(statement: str, first_row: FirstRow) -> bool:
+def _calls_stored_function(statement: str, query: Query) -> bool:
     names = ", ".join(f"'{name}'" for name in re.findall(r"([\w$]+)`?\s*\(", statement))
     functions = "SELECT 1 FROM information_schema.routines WHERE routine_type = 'FUNCTION' AND routine_schema <> 'sys'"
-    return bool(names and not reads_previous_result(statement) and first_row(f"{functions} AND routine_name IN ({names})"))
+    return bool(names and not reads_previous_result(statement) and query(f"{functions} AND routine_name IN ({names})"))
+
+
+def names_in(sql: str) -> set[str]:
+    """Returns everything in `sql` that might be an identifier, both as it is written and in lower case."""
+    names = {*re.findall(r"[\w$]+", sql), *re.findall(r'["`](?=([^"`]+)["`])', sql)}
+    return names | {name.lower() for name in names}
 
 
 def reads_previous_result(sql: str) -> bool:
@@ -122,17 +130,17 @@ def written_table(sql: str, *, is_mysql: bool) -> str | None:
     The result contains no character that is special in a string literal.
     """
     found = _SINGLE_TABLE_WRITE.match(sql)
-    return "".join(found.groups("")) if found and len(_statements(sql, is_mysql)) == 1 else None
+    return "".join(found.groups("")) if found and len(split_statements(sql, is_mysql)) == 1 else None
 
 
-def writes_temporary_table(sql: str, backend: str, first_row: FirstRow) -> bool:
+def writes_temporary_table(sql: str, backend: str, query: Query) -> bool:
     """Returns True if the database confirms that `sql` writes only a temporary table. `backend` is the name of the database product."""
     is_mysql = backend in ("mariadb", "mysql")
     if (table := written_table(sql, is_mysql=is_mysql)) is not None:
         with suppress(Exception):  # For example, the table does not exist. The caller then refuses the statement.
             if is_mysql:
-                return bool(first_row(f"SHOW CREATE TABLE {table}")[1].startswith("CREATE TEMPORARY"))
-            return bool(first_row(_TEMPORARY_TABLE[backend].format(table)))
+                return bool(query(f"SHOW CREATE TABLE {table}")[0][1].startswith("CREATE TEMPORARY"))
+            return bool(query(_TEMPORARY_TABLE[backend].format(table)))
     return False
 
 

@@ -159,8 +159,8 @@ def test_another_schema_of_postgresql_is_another_database(coordinator: Coordinat
 @pytest.mark.parametrize("store", SERVERS[:1], indirect=True)
 def test_a_connection_with_another_search_path_is_refused_only_for_the_declared_schema(coordinator: Coordinator, store: Store) -> None:
     coordinator.database("bank", store.url, mode="xa")
-    procedure = "CREATE PROCEDURE wipe() LANGUAGE sql AS 'DELETE FROM account'"
-    run(store.engine, "CREATE SCHEMA audit", "CREATE TABLE audit.entry (id INT)", procedure)
+    wipe = "CREATE PROCEDURE wipe() LANGUAGE sql AS 'DELETE FROM account'"
+    run(store.engine, "CREATE SCHEMA audit", "CREATE TABLE audit.entry (id INT)", wipe)
     path = "SET LOCAL search_path = audit, public"
 
     for write in "DELETE FROM Account", 'DELETE FROM "public".entry', "WITH a AS (SELECT 1) DELETE FROM account", "CALL wipe()":
@@ -205,6 +205,85 @@ def test_set_and_do_are_refused_only_if_they_call_a_stored_function(coordinator:
         run(store.engine, "SET @a = concat('wipe()', now())", "DO SLEEP(0)")
 
     assert OPENING == store.balances()
+
+
+@pytest.mark.parametrize("store", SERVERS[:1], indirect=True)
+def test_every_schema_on_the_declared_search_path_is_guarded(coordinator: Coordinator, store: Store) -> None:
+    run(store.engine, "CREATE SCHEMA app", "CREATE SCHEMA audit")
+    coordinator.database("bank", store.engine.url.update_query_dict({"options": "-csearch_path=app,public"}), mode="xa")
+
+    for path, table in ("public", "account"), ("audit, public", "account"), ("audit", "PUBLIC . account"), ("''", "public.account"):
+        assert_refused(coordinator, partial(run, store.engine, f"SET search_path = {path}", f"DELETE FROM {table}"))
+    for change in "SET search_path = public", "RESET search_path":
+        assert_refused(coordinator, partial(run, store.engine, "SET search_path = audit", f"{change}; DELETE FROM account"))
+
+    assert OPENING == store.balances()
+
+
+def procedure(store: Store, name: str, body: str) -> str:
+    block = f"BEGIN {body}; END"
+    return f"CREATE PROCEDURE {name}() " + (f"LANGUAGE plpgsql AS $${block}$$" if store.kind == "postgresql" else block)
+
+
+@pytest.mark.parametrize("store", SERVERS, indirect=True)
+def test_a_procedure_of_another_schema_is_refused_only_if_it_names_the_declared_one(coordinator: Coordinator, store: Store) -> None:
+    coordinator.database("bank", store.url, mode="local")
+    name = store.engine.url.database
+    use, declared = (f"SET search_path = {name}_b", "public") if store.kind == "postgresql" else (f"USE {name}_b", name)
+    run(store.engine, f"CREATE SCHEMA {name}_b", use, "CREATE TABLE own (id INT)", procedure(store, "tidy", "DELETE FROM own"))
+    run(store.engine, use, procedure(store, "wipe", f"DELETE FROM {declared}.account"))
+
+    assert_refused(coordinator, partial(run, store.engine, use, "CALL wipe()"))
+    with coordinator.begin():
+        run(store.engine, use, "CALL tidy()")
+
+
+@pytest.mark.parametrize("store", [*SERVERS, *only_with_all("postgresql+psycopg2")], indirect=True)
+def test_a_call_is_refused_only_if_its_routines_can_write(coordinator: Coordinator, store: Store) -> None:
+    bank = coordinator.database("bank", store.url, mode="local")
+
+    @coordinator.action
+    def decline() -> None:
+        run(bank.engine, "CALL report()")
+        raise Refused("declined")
+
+    if store.kind == "postgresql":
+        select, dynamic, quoted = "PERFORM", "EXECUTE", '"wipe all"'
+        function = "CREATE FUNCTION {}(a TEXT) RETURNS INT BEGIN ATOMIC {} SELECT 1; END"
+        reads = ["ANALYZE account", "DO $$ BEGIN CALL report(); END $$", "PREPARE q (int) AS SELECT $1", "EXECUTE q(1)"]
+        writes = ["DO $$ BEGIN PERFORM wiped(''); END $$", "CALL copied()", "DO $$ BEGIN PERFORM setval('entry_id_seq', 1); END $$"]
+        run(store.engine, "CREATE PROCEDURE copied() LANGUAGE sql AS 'SELECT * INTO extra FROM account'")
+        for execute in "EXECUTE w", "EXPLAIN ANALYZE EXECUTE w":
+            with store.engine.connect() as connection:
+                connection.exec_driver_sql("PREPARE w AS DELETE FROM account")
+                assert_refused(coordinator, partial(connection.exec_driver_sql, execute))
+    else:
+        select, dynamic, quoted = "SELECT", "EXECUTE IMMEDIATE", "`wipe all`"
+        function = "CREATE FUNCTION {}(a TEXT) RETURNS INT BEGIN {} RETURN 1; END"
+        reads = ["ANALYZE TABLE account", "SET @a = counted('delete')", f"CALL `{store.engine.url.database}`.report"]
+        writes = ["EXECUTE report", "SET STATEMENT max_statement_time = 1 FOR CALL nested()"]
+    writers = {
+        quoted: f"{select} 'it''s'; -- What it is for\n UPDATE account SET balance = 0; {select} 'done'",
+        "nested": f"CALL report(); CALL {quoted}()",
+        "indirect": f"{select} wiped('')",
+        "built": f"{dynamic} concat('DEL', 'ETE FROM account')",
+    }
+    readers = {
+        "report": f"\n-- Create the report.\n{select} counted(replace('a', 'b', 'c')) FROM account FOR UPDATE",
+        "again": "IF false THEN CALL again(); END IF; CALL Report()",
+    }
+    run(store.engine, function.format("wiped", "DELETE FROM account;"), function.format("counted", ""))
+    run(store.engine, *(procedure(store, name, body) for name, body in (writers | readers).items()))
+
+    for engine in bank.engine, store.engine:
+        with coordinator.begin():
+            run(engine, "CALL report()", "/* Totals */ call again();", *reads)
+        for write in *writes, *(f"CALL {name}()" for name in writers), "CALL missing()", "CALL report(); DELETE FROM account":
+            assert_refused(coordinator, partial(run, engine, write))
+    with pytest.raises(Refused, match="declined"), coordinator.begin() as tx:
+        decline()
+
+    assert (Outcome.ROLLED_BACK, OPENING) == (tx.outcome, store.balances())
 
 
 @every_driver

@@ -215,6 +215,17 @@ class Guard(ActionCase):
 
         assert ["kept"] == entries()
 
+    @skipUnless(connection.vendor != "sqlite", "SQLite has no procedures")
+    def test_a_procedure_that_only_reads_can_be_called(self):
+        is_mysql = connection.vendor == "mysql"
+        connection.cursor().execute("CREATE PROCEDURE report() " + ("SELECT 1" if is_mysql else "LANGUAGE sql AS 'SELECT 1'"))
+        self.addCleanup(lambda: connection.cursor().execute("DROP PROCEDURE report"))
+        with coordinator.begin(), connection.cursor() as cursor:
+            cursor.execute("CALL report()")
+            if is_mysql:
+                cursor.callproc("report")
+                assert (1,) == cursor.fetchone()
+
     def test_a_temporary_table_can_be_written(self):
         with coordinator.begin(), connection.cursor() as cursor:
             for statement in "CREATE TEMPORARY TABLE picked (id INT)", "INSERT INTO picked VALUES (1)", "DROP TABLE picked":
