@@ -179,8 +179,10 @@ class _Response:
         self._start()
         missing_bytes = self._length
         while chunk is not None:
-            if missing_bytes is not None and (missing_bytes := missing_bytes - len(chunk)) == 0 and self._in_body(_open_transaction):
-                chunk += self._in_body(lambda: next(filter(None, chunks), b""))  # The body's block ends before the last byte is sent.
+            if missing_bytes is not None and (missing_bytes := missing_bytes - len(chunk)) <= 0:
+                # The body's block ends before the last byte is sent. A client would ignore the chunks beyond the declared length.
+                while self._in_body(_open_transaction) not in (None, self._outer) and self._in_body(lambda: next(chunks, None)) is not None:
+                    pass
             yield chunk
             chunk = self._in_body(lambda: next(chunks, None))
 

@@ -451,3 +451,21 @@ def test_an_asynchronous_client_propagates_a_synchronous_transaction(shop, url):
         asyncio.run(post(), debug=True)  # In debug mode, asyncio detects the use of another loop's objects.
 
     assert [1] == shop.orders()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("length", [None, 7, 5, 3, 0])
+def test_a_client_never_gets_the_complete_body_of_a_stream_that_rolls_back(shop, length):
+    app = shop.flask()
+
+    def body() -> Iterator[bytes]:
+        with shop.service.begin():
+            shop.order(1)
+            yield from [b"ord", b"ered"]
+            raise LookupError
+
+    app.get("/")(lambda: (body(), {} if length is None else {"Content-Length": str(length)}))
+    with serving(app) as address, pytest.raises((httpx.RemoteProtocolError, httpx.HTTPStatusError)):
+        httpx.get(f"http://{address}/").raise_for_status()
+
+    assert [] == shop.orders()
