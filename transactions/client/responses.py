@@ -200,13 +200,13 @@ def _find_holder() -> Holder:
 
 
 def _asgi_scope(frame: FrameType) -> Mapping[str, object] | None:
-    """Returns the HTTP scope among the arguments of a call, provided that another argument could be its `send` function."""
+    """Returns the HTTP scope among the arguments of a call, provided that two other arguments could be `receive` and `send`."""
     names, variadic, _, values = inspect.getargvalues(frame)
     arguments = [values.get(name) for name in names]
     if variadic is not None and type(rest := values.get(variadic)) is tuple:
         arguments += rest
     scopes = (each for each in arguments if type(each) is dict and "headers" in each and each.get("type") == "http")
-    return next(scopes, None) if any(map(callable, arguments)) else None
+    return next(scopes, None) if sum(map(callable, arguments)) >= 2 else None
 
 
 def warn_if_response_was_sent() -> None:

@@ -131,3 +131,25 @@ async def test_a_timeout_response_does_not_commit_the_unfinished_work_of_a_reque
         await client.get("/")
 
     assert [Outcome.ROLLED_BACK] == outcomes
+
+
+async def test_the_response_does_not_commit_half_of_a_task_that_has_the_scope_and_a_callback(tx: Coordinator) -> None:
+    halfway, responded, outcomes = asyncio.Event(), asyncio.Event(), []
+
+    async def audit(scope, report) -> None:
+        async with tx.begin() as transaction:
+            halfway.set()
+            await responded.wait()
+            report(transaction.outcome)
+
+    async def endpoint(scope, receive, send) -> None:
+        task = asyncio.create_task(audit(scope, outcomes.append))
+        await halfway.wait()
+        await PlainTextResponse("done")(scope, receive, send)
+        responded.set()
+        await task
+
+    async with browser(TransactionMiddleware(endpoint, tx)) as client:
+        await client.get("/")
+
+    assert [Outcome.UNDECIDED] == outcomes
