@@ -409,7 +409,11 @@ class TransactionContext(RenamedMembers, ABC):
         until = asyncio.get_running_loop().time() + (wait_s if self.lock_s is None else self.lock_s)
         while True:
             async with self._registering:
-                answer = await self.write_lock(registered, keys)
+                try:
+                    answer = await self.write_lock(registered, keys)
+                except asyncio.CancelledError:
+                    self.branches[registered.id] = registered  # The locks may have been granted, so the rollback must release them.
+                    raise
             if isinstance(answer, int):
                 self.branches[registered.id] = registered
                 return answer
