@@ -266,10 +266,8 @@ class Channel:
         from_thread, from_task = copy_context(), []
 
         async def with_context() -> T:
-            caller = _caller.get()
             for variable, value in _differences(from_thread, copy_context()):
                 variable.set(value)
-            _caller.set(caller)
             before = copy_context()
             try:
                 return await work()
@@ -325,7 +323,8 @@ class Channel:
 
 
 def _differences(new: Context, old: Context) -> list[tuple[ContextVar[Any], object]]:
-    return [(variable, value) for variable, value in new.items() if old.get(variable, _MISSING) is not value]
+    """Returns the variables that have changed, except for the bridge's own, which describe one particular task or thread."""
+    return [(each, value) for each, value in new.items() if old.get(each, _MISSING) is not value and each not in (_caller, _channel)]
 
 
 def shared_channel() -> Channel:
@@ -427,12 +426,17 @@ class _Callback(Generic[T]):
 
     def run(self, *, is_in_caller: bool) -> None:
         """Runs the function in the calling thread. In the thread that is waiting for the task, an interruption propagates."""
-        error = None
+        error: BaseException | None = None
         try:
             with watching_for_interruptions(STOP_SIGNALS):
-                self.result = self._context.run(self._call)
+                try:
+                    self.result = self._context.run(self._call)
+                except Exception as raised:
+                    error = raised
+                    raise
         except BaseException as raised:
-            if is_in_caller and (not isinstance(raised, Exception) or is_interruption(raised)):
+            # A signal handler can also raise before it is watched, or after. That exception does not come from the function.
+            if is_in_caller and (raised is not error or is_interruption(raised)):
                 raise
             error = raised
         if not self.channel.runtime.is_inherited:

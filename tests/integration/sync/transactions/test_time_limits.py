@@ -14,9 +14,11 @@ import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
 from quorate import transactions
-from quorate.sync.bridge.calls import Channel, shared_channel
+from quorate.interruptions import _WatchedHandler
+from quorate.sync.bridge.calls import Channel, call_in_thread, shared_channel
 from quorate.sync.transactions import Coordinator, Outcome
 from quorate.transactions.client.context import TransactionContext, current
+from tests.support.sync.bank import Store, add
 from tests.support.waiting import until, wait_until
 
 
@@ -222,3 +224,53 @@ async def test_a_coroutine_that_replaces_the_soft_time_limit_of_a_celery_worker_
         signal.signal(SIG_SOFT_TIMEOUT, previous)
 
     assert ["charge", "refund"] == calls
+
+
+@pytest.mark.parametrize("method", ["acquire", "release"])
+def test_a_limit_that_expires_just_before_or_after_a_step_reaches_the_caller(coordinator: Coordinator, monkeypatch, method: str) -> None:
+    original = getattr(_WatchedHandler, method)
+
+    def expire_while_unwatched(handler: _WatchedHandler) -> None:
+        original(handler)
+        if handler._number == signal.SIGVTALRM:
+            monkeypatch.undo()
+            raise TimeoutError("the limit")
+
+    @coordinator.action
+    def charge() -> None: ...
+
+    charge.cancel(lambda: None)
+    with pytest.raises(TimeoutError, match="the limit"), coordinator.begin() as tx:
+        monkeypatch.setattr(_WatchedHandler, method, expire_while_unwatched)
+        charge()
+
+    assert Outcome.ROLLED_BACK == tx.outcome
+
+
+def test_a_thread_keeps_its_channel_after_a_function_that_it_has_run_for_the_loop() -> None:
+    channel = shared_channel()
+    channel.run(partial(call_in_thread, lambda: shared_channel().run(partial(asyncio.sleep, 0))))
+
+    assert channel is shared_channel()
+
+
+@pytest.mark.parametrize("is_granted", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_a_limit_that_expires_during_a_row_lock_request_does_not_fail_later_transactions(
+    coordinator: Coordinator, store: Store, monkeypatch: pytest.MonkeyPatch, is_granted: bool
+) -> None:
+    bank, write_lock = coordinator.database("bank", store.url, mode="at"), transactions.Transaction.write_lock
+
+    async def expire_before_the_response(*arguments) -> None:
+        monkeypatch.undo()
+        if is_granted:
+            await write_lock(*arguments)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGVTALRM)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(transactions.Transaction, "write_lock", expire_before_the_response)
+    with pytest.raises(TimeoutError, match="the limit"), coordinator.begin() as tx, bank.session() as session:
+        add(session, 1)
+    with coordinator.begin(), bank.session() as session:
+        add(session, 2)
+
+    assert (Outcome.ROLLED_BACK, 102) == (tx.outcome, store.balances()[0])
