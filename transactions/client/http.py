@@ -124,6 +124,7 @@ class _Output:
         self._withheld: list[Message] = []
         self._is_success = False
         self._is_sized = is_head
+        self._is_streamed = False
         self._missing_bytes = 0.0 if is_head else inf
         """How much more of the body the client needs before it considers the response complete."""
 
@@ -139,9 +140,12 @@ class _Output:
         elif message["type"] in ("http.response.body", "http.response.pathsend"):
             self._missing_bytes = self._missing_bytes - len(message.get("body", b"")) if message.get("more_body") else 0
         self._withheld.append(message)
+        has_more = bool(message.get("more_body"))
+        self._is_streamed |= has_more
         is_decisive = self._missing_bytes == 0 or (is_start and self._is_sized)
         # BaseHTTPMiddleware ends a stream normally even if its body has raised an exception, and raises that exception afterwards.
-        might_fail = self._response.is_provisional or (self._response.has_failure and not self._is_sized)
+        might_fail = self._response.is_provisional or (self._response.has_failure and (self._is_streamed or not self._is_sized))
+        might_fail |= has_more and self._response.running_count > 0  # A relayed body holds its block in another task.
         if not (self._is_success and is_decisive and might_fail):
             await self.flush()
 

@@ -94,6 +94,8 @@ class PendingResponse:
         """The open blocks of dependencies and middleware, which must end even if another task sends the response."""
         self.unclassified: set[OpenBlock] = set()
         """The open blocks that might belong to either a middleware or an independent task."""
+        self.running_count = 0
+        """The number of transactions that have begun in any task of the request and have not ended."""
         self.has_failure = False
         """True if a transaction of the request has left its own block without committing."""
         self._is_doubtful = False

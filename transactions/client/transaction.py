@@ -131,6 +131,8 @@ class Transaction(TransactionContext):
         if is_nested:
             return cast(Transaction, outer)  # A JoinedTransaction also has `gid`, `send`, `outcome` and `differences`.
         current.set(self)
+        if self._block.request is not None:
+            self._block.request.running_count += 1
         self.log.group_commit.open_count += 1
         self.log.remember(self.gid, Outcome.UNDECIDED)
         return self
@@ -236,6 +238,8 @@ class Transaction(TransactionContext):
             self._holder = None  # The task's context refers to this transaction, which would create a reference cycle.
             if not is_nested:
                 self.log.group_commit.open_count -= 1
+                if self._block.request is not None:
+                    self._block.request.running_count -= 1
 
     async def _end(self, error: BaseException | None) -> None:
         self.ended_by = asyncio.current_task()

@@ -103,7 +103,7 @@ async def test_a_stream_whose_transaction_fails_is_never_completed(tx: Coordinat
     async def send(message) -> None:
         sent.append(message)
 
-    for (relay, headers), is_failing in product([(relayed, {}), (in_a_task, {}), (in_a_task, {"content-length": "4"})], [False, True]):
+    for relay, headers, is_failing in product([relayed, in_a_task], [{}, {"content-length": "4"}], [False, True]):
         app, sent = TransactionMiddleware(relay(StreamingResponse(body(is_failing), headers=headers)), tx), []
         with pytest.raises(RolledBack) if is_failing else nullcontext():
             await app({"type": "http", "headers": [], "asgi": {"spec_version": "2.4"}}, asyncio.Event().wait, send)
