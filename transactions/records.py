@@ -21,6 +21,11 @@ GID_LENGTH = 32
 """The number of hexadecimal digits in a gid: 12 for the start time in Unix milliseconds, followed by 20 random digits."""
 LABEL_LENGTH_MAX = 100
 """The maximum length of a label and of an idempotency key, which every node keeps in memory after the transaction has ended."""
+BRANCH_BYTES_MAX = 65_536
+"""The maximum size of a branch record, which consists mostly of the action's arguments.
+
+Large data belongs in the databases, and the log should hold only references to that data.
+"""
 KEY_LENGTH_MAX = 64
 """The maximum length of a locked row's key, in bytes. A longer primary key is replaced by its digest."""
 KEYS_MAX = 10_000

@@ -28,6 +28,7 @@ from msgpack import ExtType, Timestamp, packb, unpackb
 from quorate.cluster.wire.request_limits import UNENCODABLE
 from quorate.errors import BadRequest
 from quorate.logs import application_logger
+from quorate.transactions.records import BRANCH_BYTES_MAX
 
 TYPED = b"\xc1"
 """The first byte of the typed encoding. msgpack never uses this byte, so the two encodings cannot be confused."""
@@ -48,8 +49,6 @@ FACTORIES: Mapping[str, Any] = {
     **{each.__name__: each for each in (*BUILT_IN, bool, Decimal, timedelta, Counter, OrderedDict)},
 }
 """The default factories with which a `defaultdict` can be restored."""
-BRANCH_BYTES_MAX = 65_536
-"""The coordinator's limit for the arguments of a call."""
 CACHED_COUNT_MAX = 256
 """The number of rebuilt named tuple classes, and of logged warnings, that are remembered. An application has only a few of each."""
 

@@ -53,6 +53,7 @@ from quorate.transactions.encoding import Done, Forgotten, Item, Refusal, Unknow
 from quorate.transactions.records import (
     ACTIVE,
     AS_DECIDED,
+    BRANCH_BYTES_MAX,
     COMMITTED,
     GID_LENGTH,
     KEY_LENGTH_MAX,
@@ -78,11 +79,6 @@ Each transaction takes 1 to 2 kB in memory and in every snapshot. Reaching the l
 """
 BRANCHES_MAX = 100
 """The maximum number of branches in one transaction. Every branch must vote before the transaction can commit."""
-BRANCH_BYTES_MAX = 65_536
-"""The maximum size of a branch record, which consists mostly of the action's arguments.
-
-Large data belongs in the databases, and the log should hold only references to that data.
-"""
 TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 10, 30 * 24 * 3_600_000
 """The range of transaction timeouts. A saga may last for weeks."""
 NOTE_LENGTH_MAX = 1_000

@@ -52,7 +52,7 @@ BATCH_VERSION = 1
 """The version of the coordinator's commands that introduced batches. The next one is `CLOCK_VERSION`."""
 KEYS_SHOWN = 3
 """The number of row keys of each branch that are shown to operators."""
-ROW_LOCK_BYTES = 200
+ROW_LOCK_BYTES = 260
 """The estimated memory that one row lock takes."""
 SMALL_COMMAND_BYTES = 1_024
 """The size limit that applies, while storage is full, to commands that add branches or row locks to a running transaction.

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from quorate.transactions.records import unscoped
 
 HELD_MAX = 500_000
-"""The maximum total number of locked rows. At this limit, the locks take about 100 MB on each node."""
+"""The maximum total number of locked rows. At this limit, the locks take about 130 MB on each node."""
 
 
 class RowLocks:
