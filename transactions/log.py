@@ -423,7 +423,8 @@ def check_same_service(duplicate: DuplicateTransaction, suffix: str) -> None:
     if not duplicate.gid.endswith(suffix):
         raise BadRequest(
             f"{duplicate.message}, but its caller had other databases or actions, so it might belong to another service. Nothing was run. "
-            "Name each service with `service` or QUORATE_SERVICE, so that it has its own keys"
+            "If it belongs to another release of this service, do not repeat the request. Otherwise, name each service with `service` or "
+            "QUORATE_SERVICE, which gives it a new, empty set of keys"
         ) from None
 
 
