@@ -29,7 +29,7 @@ from quorate.transactions.records import Mode, row_key, row_scope
 from quorate.transactions.resources import BranchId, UndoingResource
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S, SqlDatabase
 from quorate.transactions.sql.open_transaction import OpenTransaction
-from quorate.transactions.sql.tables import check_branch
+from quorate.transactions.sql.tables import check_branch, identity_digest
 
 T = TypeVar("T")
 
@@ -100,7 +100,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         Of any two processes, the later one sees the name of the other, so they share a lock key even if their names differ. The identity
         cannot replace the name in the keys, because older releases lock by name.
         """
-        gid = f"names:{self.identity.rpartition(':')[2]}"  # It sorts after every real gid. A copy of the database inherits no names.
+        gid = f"names:{identity_digest(self.identity)}"  # It sorts after every real gid. A copy of the database inherits no names.
         select = text(f"SELECT branch FROM {self.tables.branches} WHERE gid = :gid")
         if self.name not in list(await connection.scalars(select, {"gid": gid})):
             insert = f"INSERT INTO {self.tables.branches} (gid, branch, phase, operation) VALUES (:gid, :name, 0, '')"
@@ -182,7 +182,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
 
     async def unfinished(self, coordinator: str) -> dict[BranchId, Mode]:
         async with self.connections.control() as connection:
-            recorded = await self.undo_table.newest_branches(connection, coordinator)
+            recorded = await self.undo_table.newest_branches(connection, coordinator, self.identity)
         found = {branch: Mode.AT for branch in recorded if branch.branch.partition(".")[0] == self.name}
         return found | await super().unfinished(coordinator) if self._only_finishes else found
 
@@ -289,7 +289,7 @@ class ATLocalTransaction:
             if self.has_written:
                 for keys in database.lock_keys(self._recorder.locked_rows()):
                     position = await lock(keys)
-                last = database.in_own_role(database.undo_table.insert_statement(self.branch, position, pack(steps)))
+                last = database.in_own_role(database.undo_table.insert_statement(self.branch, position, pack(steps), database.identity))
             transaction.check()
         except BaseException:
             await self.abandon()

@@ -15,7 +15,7 @@ from quorate.errors import BadRequest
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.resources import BRANCH_LENGTH_MAX, BranchId
 from quorate.transactions.sql.dialect import Dialect, Failure, verbatim
-from quorate.transactions.sql.tables import Tables, remove_old_rows
+from quorate.transactions.sql.tables import Tables, identity_digest, remove_old_rows
 
 PARKED = -1
 """The special `position` value of a branch that has been left for an operator to resolve. Other branches do not wait for such a branch."""
@@ -27,7 +27,7 @@ class UndoLogRow(NamedTuple):
     position: int
     """The position of the branch in its global transaction, in the order of registration with the coordinator."""
     settings: str
-    """The session settings. Only undo records of format 1 use this column."""
+    """The session settings in format 1. In format 2, the `identity_digest` of the record's database, unless an older release wrote it."""
     changes: bytes
     """The encoded undo record, or empty bytes for a tombstone."""
 
@@ -65,14 +65,14 @@ class UndoTable:
         grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON {self.name} TO {self._tables.grantee}"
         return self._tables.missing_privileges(self.create, grant)
 
-    def insert_statement(self, branch: BranchId, position: int, changes: bytes) -> str:
+    def insert_statement(self, branch: BranchId, position: int, changes: bytes, identity: str) -> str:
         """Returns the INSERT statement that stores an undo record.
 
         It runs as the last statement of the local transaction, and fails if the branch already has a tombstone.
         """
         return (
             f"INSERT INTO {self.name} (gid, branch, place, settings, changes) "
-            f"VALUES ('{branch.gid}', '{branch.branch}', {position}, '', {self._images.blob_literal(changes)})"
+            f"VALUES ('{branch.gid}', '{branch.branch}', {position}, '{identity_digest(identity)}', {self._images.blob_literal(changes)})"
         )
 
     async def insert_tombstone(self, connection: AsyncConnection, branch: BranchId) -> bool:
@@ -96,11 +96,20 @@ class UndoTable:
         select = f"SELECT branch, place FROM {self.name} WHERE gid = :gid AND place > :after ORDER BY place DESC{self._locks * locked}"
         return [(branch, position) for branch, position in await connection.execute(text(select), {"gid": gid, "after": after})]
 
-    async def newest_branches(self, connection: AsyncConnection, coordinator: str) -> list[BranchId]:
-        """Returns the branches whose changes can still be undone, latest first. Returns an empty list if the table does not exist."""
-        select = f"SELECT gid, branch FROM {self.name} WHERE place >= 0 AND LENGTH(changes) > 0 ORDER BY gid DESC, place DESC"
+    async def newest_branches(self, connection: AsyncConnection, coordinator: str, identity: str) -> list[BranchId]:
+        """Returns the branches whose changes can still be undone, latest first. Returns an empty list if the table does not exist.
+
+        Records that were copied from another database are omitted. They name that database's tables, and would undo its rows a second time.
+        """
+        select = text(
+            f"SELECT gid, branch FROM {self.name} WHERE place >= 0 AND LENGTH(changes) > 0 AND settings = :writer "
+            f"ORDER BY gid DESC, place DESC LIMIT {LISTED_MAX}"
+        )
         try:
-            return [BranchId(coordinator, gid, branch) for gid, branch in await connection.execute(text(f"{select} LIMIT {LISTED_MAX}"))]
+            return [
+                BranchId(coordinator, gid, branch)
+                for gid, branch in await connection.execute(select, {"writer": identity_digest(identity)})
+            ]
         except SQLAlchemyError as error:
             if self._dialect.failure(error) is not Failure.MISSING:
                 raise

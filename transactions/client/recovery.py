@@ -60,11 +60,10 @@ class Recovery(BackgroundService):
             try:
                 await self._participants.open(database, self._log.id)
                 if database.may_fail_over:
+                    await self._participants.verify(database, self._log.id)
                     found = await database.unfinished(self._log.id)
                     scan_counts = {branch: scan_counts.get(branch, 0) + 1 for branch in found}
-                    if due := [branch for branch in found if _is_due(scan_counts[branch])]:
-                        await self._participants.verify(database, self._log.id)
-                        await self._finish_all(database, due)
+                    await self._finish_all(database, [branch for branch in found if _is_due(scan_counts[branch])])
             except Unavailable:  # The application reports an outage when it uses the database or the cluster.
                 scan_counts = dict.fromkeys(scan_counts, 1)
             except QuorateError as error:

@@ -64,6 +64,8 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
         self.decides = self.asks_for_decisions = self.settles = mode == "local"
         self.may_fail_over = mode != "local" and not self.dialect.has_one_writer
         self._unique_id = ""
+        self._has_seen_other = False
+        """True once an open connection has led to another identity. From then on, every use of a connection is checked."""
         self.works: dict[BranchId, SqlWork] = {}
         """The branches whose connections are open in this process."""
         self._abandoned: dict[BranchId, bool] = {}
@@ -119,7 +121,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
 
     async def _check_connection(self, connection: AsyncConnection) -> None:
         """Refuses a new connection that leads to another database, where a branch would find nothing to undo."""
-        if connection.info.get(IDENTITY_KEY) != self.identity:
+        if self._has_seen_other or connection.info.get(IDENTITY_KEY) != self.identity:
             async with asyncio.timeout(FINISH_TIMEOUT_S):
                 self.check_identity(await self.tables.identity(connection, await self.tables.unique_id(connection)))
                 await connection.rollback()
@@ -131,7 +133,9 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
 
     async def read_identity(self) -> str:
         async with self.connections.control() as connection:
-            return await self.tables.identity(connection, await self.tables.unique_id(connection))
+            found = await self.tables.identity(connection, await self.tables.unique_id(connection))
+        self._has_seen_other |= found != self.identity
+        return found
 
     async def remove_old(self, horizon_ms: int) -> bool:
         async with self.connections.control() as connection:

@@ -257,6 +257,11 @@ class Tables:
         return await remove_old_rows(connection, self.branches, horizon_ms)
 
 
+def identity_digest(identity: str) -> str:
+    """Returns the hexadecimal part of a database's identity, which is unique on its own and safe to embed in SQL."""
+    return identity.rpartition(":")[2]
+
+
 async def remove_old_rows(connection: AsyncConnection, table: str, horizon_ms: int) -> int:
     """Deletes the rows of transactions that began more than `RETENTION_MS` before the horizon, and returns their number.
 

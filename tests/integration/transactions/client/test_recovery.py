@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from sqlalchemy import text
 
-from quorate import Client
+from quorate import BadRequest, Client
 from quorate.transactions import Coordinator, allow_writes
 from quorate.transactions.administration import Administration
 from quorate.transactions.at.resource_manager import ATDatabase
@@ -102,6 +102,49 @@ async def test_an_undo_record_of_an_ended_transaction_is_finished(cluster: Clien
         await until(is_finished)
 
     assert expected == await stock_of(url)
+
+
+async def test_a_process_on_a_copy_does_not_undo_the_rows_of_the_original(cluster: Client, tmp_path: Path, mariadb, monkeypatch) -> None:
+    original, copy = [await new_stock(mariadb, tmp_path, name) for name in ("original", "copy")]
+    coordinator, on_copy = Coordinator(cluster), Coordinator(cluster)
+    shop = coordinator.database("main", original, mode="at")
+    on_copy.database("main", copy, mode="at")
+    async with coordinator:
+        with suppress(Stop):
+            async with coordinator.begin() as tx:
+                async with shop.session() as session:
+                    await session.execute(TAKE)
+                with allow_writes():
+                    await sql(copy, f"CREATE TABLE quorate_undo AS SELECT * FROM {shop.engine.url.database}.quorate_undo")
+                raise Stop
+        await until_ended(cluster, tx.gid)
+    await sql(original, TAKE.text)  # A retry gives the row the value that the copied record expects.
+    real, scans = ATDatabase.unfinished, []
+    monkeypatch.setattr(ATDatabase, "unfinished", lambda *arguments: scans.append(1) or real(*arguments))
+
+    async with on_copy:
+        await until(lambda: len(scans) > 4)
+
+    assert 7 == await stock_of(original)
+
+
+async def test_open_connections_are_refused_once_a_scan_has_seen_another_identity(cluster: Client, tmp_path: Path, postgresql, caplog):
+    url = await new_stock(postgresql, tmp_path, "main")
+    coordinator = Coordinator(cluster)
+    shop = coordinator.database("main", url, mode="xa")
+
+    async def take() -> None:
+        async with coordinator.begin(), shop.session() as session:
+            await session.execute(TAKE)
+
+    async with coordinator:
+        await take()
+        await sql(url, "DELETE FROM quorate_branches WHERE gid = 'identity'")
+        await until(lambda: "which is another database" in caplog.text)
+        with pytest.raises(BadRequest, match="which is another database"):
+            await take()
+
+    assert 7 == await stock_of(url)
 
 
 async def test_a_branch_that_ends_during_a_scan_is_not_finished_again(cluster: Client, tmp_path: Path, postgresql, monkeypatch, caplog):

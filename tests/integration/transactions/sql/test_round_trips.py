@@ -76,7 +76,7 @@ async def test_undo_records_are_deleted_together_and_others_are_kept(counted: Co
     branches = [BranchId("0" * 16, digit * 32, name) for digit in "ef" for name in ("shop.1", "shop.2")]
     async with counted.engine.begin() as connection:
         for branch in branches:
-            await connection.execute(text(database.undo_table.insert_statement(branch, 0, b"record")))
+            await connection.execute(text(database.undo_table.insert_statement(branch, 0, b"record", database.identity)))
     await database.forget(branches[0]._replace(branch="shop.3"))  # This waits until the cleanup of old rows has released the connection.
     before = counted.relay.request_count
 
