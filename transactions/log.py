@@ -422,9 +422,9 @@ def check_same_service(duplicate: DuplicateTransaction, suffix: str) -> None:
     """Raises BadRequest unless the transaction that has an idempotency key has the caller's `owners.gid_suffix`."""
     if not duplicate.gid.endswith(suffix):
         raise BadRequest(
-            f"{duplicate.message}, but its caller had other databases or actions, so it might belong to another service. Nothing was run. "
-            "If it belongs to another release of this service, do not repeat the request. Otherwise, name each service with `service` or "
-            "QUORATE_SERVICE, which gives it a new, empty set of keys"
+            f"{duplicate.message}, but its caller had other actions or had reached other databases, so it might belong to another service. "
+            "Nothing was run. If it is this service's transaction, do not repeat the request. Otherwise, name each service with `service` "
+            "or QUORATE_SERVICE, which gives it a new, empty set of keys"
         ) from None
 
 

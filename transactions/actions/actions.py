@@ -116,8 +116,8 @@ class CompensableAction(Action[P, T], BranchFinisher):
     ) -> None:
         super().__init__(name, function, current)
         self.origins = {"": origin_of(self._function.declared)}
-        self._checksums = {"": source_checksum(self._function.declared)}
-        """The checksums of the sources, under the same keys as in `origins`."""
+        self.checksums = {"": source_checksum(self._function.declared)}
+        self._previous_checksums: set[str] = set()
         self._confirm: Function[object] | None = None
         self._cancel: Function[object] | None = None
         self._result_takers: set[Function[object]] = set()
@@ -165,16 +165,19 @@ class CompensableAction(Action[P, T], BranchFinisher):
 
         Args:
             name: The previous name of the function. If the action has another owner now, pass the name with its previous owner, as
-                `quorate transactions` shows it, for example "book@travel".
+                `quorate transactions` shows it, for example "book@travel". If the source has changed too, that command shows a name
+                that ends with a checksum.
 
         Raises:
             BadRequest: If the name is invalid.
         """
+        name, _, checksum = name.partition("#")
         database, _, function = plain_name(name).rpartition(".")
         check_name(function, "action", 40)
         if as_owner(owner := owner_of(name)) != owner or handlers_of(name):
             raise BadRequest(f"the previous name of {self.name} must have the form `name` or `name@owner`, got {name!r:.200}")
         self.previous_names += (f"{self.database}.{name}" if self.database and not database else name,)
+        self._previous_checksums.add(checksum)
 
     def retire(self) -> None:
         """Refuses further calls of the action. Its handlers continue to finish the calls that earlier releases made."""
@@ -183,7 +186,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
     def _handler(self, kind: str, handler: Handler) -> Function[object]:
         function = super()._handler(kind, handler)
         self.origins[kind] = origin_of(function.declared)
-        self._checksums[kind] = source_checksum(function.declared)
+        self.checksums[kind] = source_checksum(function.declared)
         if _takes_result(function.declared, self._function.declared, role=f"the {kind} handler of {self.name}"):
             self._result_takers.add(function)
         return function
@@ -213,13 +216,12 @@ class CompensableAction(Action[P, T], BranchFinisher):
 
     def _check_source(self, action: str, kind: str, checksums: Mapping[str, int]) -> None:
         """Raises BadRequest if the caller had neither this action's function nor its handler, so that it might be another service."""
-        name = qualified(plain_name(action), owner_of(action))
-        is_adopted = name in self.previous_names or plain_name(name) in self.previous_names
-        if not is_adopted and all(checksums.get(each) != self._checksums[each] for each in ("", kind)):
+        name, checksum = qualified(plain_name(action), owner_of(action)), f"{checksums['']:08x}"
+        if checksum not in self._previous_checksums and all(checksums.get(each) != self.checksums[each] for each in ("", kind)):
             raise BadRequest(
                 f"{name} was called by a process whose step and {kind} handler both have other code, so it might belong to another "
-                f"service. Name each service with `service` or QUORATE_SERVICE, and call `{self.name}.renamed_from({name!r})` in the one "
-                "that made the call"
+                f"service. If that process was an earlier release of this service, call `{self.name}.renamed_from('{name}#{checksum}')`. "
+                "To avoid this in future, name each service with `service` or QUORATE_SERVICE"
             )
 
     @abstractmethod
@@ -266,7 +268,7 @@ class CompensableAction(Action[P, T], BranchFinisher):
         check_size((args, kwargs), f"the argument list of {self.name}")
         # Without a name or a database, only a path identifies the service, and containers tend to share one path.
         is_identified = transaction.participants.service or transaction.participants.databases
-        packed = pack_arguments(self.name, args, kwargs, *(() if is_identified else (self._checksums,)))
+        packed = pack_arguments(self.name, args, kwargs, *(() if is_identified else (self.checksums,)))
         check_size(packed, f"the argument list of {self.name}")
         return packed
 

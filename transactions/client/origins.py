@@ -52,14 +52,15 @@ def origin_of(function: object, *, whole_package: bool = False) -> str:
 
 
 def source_checksum(function: Callable[..., object]) -> int:
-    """Returns a checksum of the words in a function's source, which reformatting does not change. Without a source, its name is used."""
+    """Returns a checksum of the words in a function's source, regardless of its name and layout. Without a source, it uses the name."""
     while isinstance(function, partial):
         function = function.func
     try:
         source = inspect.getsource(function if inspect.isroutine(function) else type(function).__call__)
     except (OSError, TypeError, SyntaxError, TokenError):
         source = getattr(function, "__qualname__", "")
-    return crc32(" ".join(re.findall(r"\w+", source)).encode())
+    definition = re.split(r"\bdef\s+\w+", source, maxsplit=1)[-1]
+    return crc32(" ".join(re.findall(r"\w+", definition)).encode())
 
 
 @cache

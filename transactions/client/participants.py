@@ -40,6 +40,8 @@ class BranchFinisher(ABC):
     """The name of the database in which the action runs, or an empty string for a saga step."""
     origins: dict[str, str]
     """The origin (origins.py) of each handler by its kind, and that of the action's function under the empty key."""
+    checksums: dict[str, int]
+    """The checksums of their sources, under the same keys."""
     previous_names: tuple[str, ...] = ()
     """The plain or qualified names under which earlier releases recorded the action."""
 
@@ -187,7 +189,8 @@ class Participants:
         if self.service:
             return ""
         databases = [each.identity or each.address for each in self.databases]
-        return gid_suffix([*databases, *(each.origins[""] for each in self.actions.values())])
+        sources = [str(each.checksums[""]) for each in self.actions.values()]
+        return gid_suffix([*(databases or sources), *(each.origins[""] for each in self.actions.values())])
 
     def claims(self) -> Claims:
         """Describes what this process has that no other service may have under the same name. A service's name overrides all guesses."""

@@ -408,7 +408,7 @@ class Transaction(TransactionContext):
             ) from error
         await self._finish(commit=decision is Outcome.COMMITTED)
         if decision is not Outcome.COMMITTED:
-            raise self._rolled_back(reason)
+            raise self._rolled_back(reason or "the coordinator or an operator had already ended it")
         if self.outcome is Outcome.MIXED:
             raise Mixed(
                 f"transaction {self.gid} has a mixed outcome, because a participant did not follow the decision to "

@@ -2,13 +2,13 @@
 
 import subprocess
 import sys
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 
 import pytest
 
-from quorate.transactions.client.origins import origin_of
+from quorate.transactions.client.origins import origin_of, source_checksum
 
 PROGRAM = "from quorate.transactions.client.origins import origin_of\ndef book(): ...\nprint(origin_of(book))\n"
 
@@ -63,6 +63,20 @@ def test_the_working_directory_stands_in_for_a_library_whose_function_the_applic
 
     assert origin_of(partial(pytest.approx, 1)).endswith("/orders") and origin_of(monkeypatch.undo).endswith("/orders")
     assert origin_of(pytest.approx).startswith("_pytest/")
+
+
+def test_the_checksum_of_a_source_depends_on_its_body_but_not_on_its_name_or_decorators() -> None:
+    def reserve(seat):
+        print("flight", seat)
+
+    @cache
+    def renamed(seat):
+        print("flight", seat)
+
+    def other(seat):
+        print("hotel", seat)
+
+    assert source_checksum(reserve) == source_checksum(partial(renamed, 7)) != source_checksum(other)
 
 
 def book() -> None: ...

@@ -314,7 +314,13 @@ async def test_services_that_have_only_a_path_in_common_leave_each_others_steps_
     flights = container("flight", "flight", is_up=False)
     async with flights.coordinator:
         gid = await rolled_back(flights.coordinator, lambda: flights.book(7))
-    async with only_connected(cluster, container("hotel", "hotel").coordinator):
+        async with flights.coordinator.begin(idempotency_key="7"):
+            pass
+    hotels = container("hotel", "hotel")
+    hotels.book.renamed_from("book")
+    async with only_connected(cluster, hotels.coordinator):
+        with pytest.raises(BadRequest, match="might belong to another service"):
+            await hotels.coordinator.begin(idempotency_key="7").__aenter__()
         await until(is_refused, "the other service has refused the branch")
         advice = await reason_of(cluster, gid)
 
