@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from quorate.transactions.client.context import TransactionContext
+from quorate.transactions.records import unscoped
 from tests.support.databases import as_administrator
 from tests.support.transactions.at.shop import Shop, Stop, run
 
@@ -24,7 +25,7 @@ async def test_a_record_of_format_1_is_undone_and_its_rows_have_the_same_locks(k
     locks, lock = [], TransactionContext.lock
 
     async def noting_lock(self, branch, resource, keys, **options):
-        locks.extend(key.hex() for key in keys)
+        locks.extend(unscoped(key).hex() for key in keys)  # A key conflicts with its form without a scope.
         return await lock(self, branch, resource, keys, **options)
 
     async def dump() -> list[object]:
