@@ -17,9 +17,11 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
 from quorate.django.durability import exists_durably, flushing
 from quorate.django.engines import adopt, engine_for, is_in_memory
+from quorate.django.interruptions import discard, discarding_if_interrupted
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
 from quorate.django.statements import insert_unless_present
 from quorate.errors import Refused, Uncertain
+from quorate.interruptions import is_interruption
 from quorate.sync.transactions.actions import Action
 from quorate.sync.transactions.functions import PlainFunction
 from quorate.transactions.actions.actions import TccAction
@@ -147,17 +149,19 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
     barrier, result = _Barrier(connection), None
     progress: list[str] = []
     turn: AbstractContextManager[object] = _in_memory_lock if is_in_memory(phase.alias) else nullcontext()
-    with turn, WritePermission(connection), flushing(connection):  # Another thread's connection would be outside the atomic block.
+    with turn, WritePermission(connection):  # Another thread's connection would be outside the atomic block.
         try:
-            with transaction.atomic(phase.alias):
+            with discarding_if_interrupted(connection), flushing(connection), transaction.atomic(phase.alias):
                 transaction.on_commit(lambda: progress.append("committed"), phase.alias)
                 barrier.limit_waits()
                 if admit(barrier.insert, barrier.written_by, phase.branch, phase.operation):
                     result = function(*args, **kwargs)
                 barrier.check_intact(own, name_of(function))
                 progress.append("committing")
-        except Error:
-            if progress != ["committing"] or not barrier.has_committed(own):
+        except Error as error:
+            if is_in_transaction(connection):  # The check below would see the uncommitted barrier row.
+                discard(connection)
+            if progress != ["committing"] or is_interruption(error) or not barrier.has_committed(own):
                 raise
     return result
 
@@ -198,7 +202,8 @@ class _Barrier:
     def has_committed(self, own: Row) -> bool:
         """Returns True if a phase committed although its COMMIT raised an error. See `SqlDatabase._has_committed`."""
         try:
-            with transaction.atomic(self._connection.alias):  # Django has closed the connection if it was lost, and now reconnects.
+            # Django has closed the connection if it was lost, and now reconnects.
+            with discarding_if_interrupted(self._connection), transaction.atomic(self._connection.alias):
                 self.limit_waits()
                 is_present = not self.insert(own)
                 transaction.set_rollback(True, self._connection.alias)

@@ -12,8 +12,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.cluster import client as aio
 from quorate.django.configuration import Configuration, InvalidSetting, UnconfiguredClient, configuration_or_problem
+from quorate.django.interruptions import discard, may_break_connections
 from quorate.errors import BadRequest
 from quorate.forks import register_at_fork
+from quorate.sync.bridge.calls import Block
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.client import Client
 from quorate.sync.transactions.coordinator import Coordinator
@@ -81,6 +83,17 @@ class _ProjectLifetime(Lifetime):
             self._object.state = State.IDLE
 
 
+class _ProjectTransaction(Transaction):
+    """An outermost transaction, whose compensations use the Django connections of the thread that holds its block."""
+
+    def _leave(self, block: Block, error: BaseException | None) -> None:
+        if error is not None and may_break_connections(error) and not block.is_inherited:
+            for connection in connections.all(initialized_only=True):
+                if not is_in_test_case(connection):
+                    discard(connection)
+        super()._leave(block, error)
+
+
 class _ProjectCoordinator(Coordinator):
     def __init__(self) -> None:
         self._lifetime = lifetime
@@ -94,11 +107,12 @@ class _ProjectCoordinator(Coordinator):
         idempotency_key: str | None = None,
     ) -> Transaction:
         outer = current.get()
-        if outer is None or outer.is_closed:
+        if is_outermost := outer is None or outer.is_closed:
             for connection in connections.all(initialized_only=True):
                 if is_in_transaction(connection) and not is_in_test_case(connection):
                     raise atomic_block_error("a global transaction cannot begin", connection)
-        return super().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key)
+        begun = self._lifetime.started().begin(timeout=timeout, phases=phases, label=label, idempotency_key=idempotency_key)
+        return _ProjectTransaction(begun) if is_outermost else Transaction(begun)
 
 
 def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:

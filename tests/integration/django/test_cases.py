@@ -20,9 +20,8 @@ def run_cases(project: Project, *words: str) -> None:
 
 @only("sqlite")
 def test_the_central_cases_pass(project: Project) -> None:
-    run_cases(
-        project, "cases.actions.Transactions", "cases.actions.Barrier", "cases.messages.InTestCase", "cases.guard", "cases.views.Joining"
-    )
+    actions = [f"cases.actions.{name}" for name in ("Transactions", "Barrier", "Interruptions")]
+    run_cases(project, *actions, "cases.messages.InTestCase", "cases.guard", "cases.views.Joining")
 
 
 @pytest.mark.full

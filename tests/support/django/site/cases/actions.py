@@ -1,13 +1,15 @@
 """Actions that use the ORM."""
 
+import signal
 from contextlib import suppress
+from itertools import product
 from secrets import token_hex
 from unittest import mock, skipIf, skipUnless
 
 from django.db import DatabaseError, OperationalError, connection, transaction
 from django.test import TestCase, TransactionTestCase
 from msgpack import packb
-from shop.actions import book, debit, hooks, reserve
+from shop.actions import book, debit, hold, hooks, reserve
 from shop.models import Entry, entries
 
 from quorate.clock import unix_ms
@@ -195,6 +197,55 @@ class Barrier(ActionCase):
         self.attempt()
         with transaction.atomic(), self.assertRaisesMessage(BadRequest, "inside an atomic block"):
             self.finish(commit=False)
+
+
+class TimeLimit(Exception):
+    pass
+
+
+class Interruptions(ActionCase):
+    def setUp(self):
+        super().setUp()
+        self.addCleanup(signal.signal, signal.SIGALRM, signal.getsignal(signal.SIGALRM))
+
+    def interrupt(self, method: str, kind: type[BaseException] = TimeLimit, *, is_after: bool):
+        """Makes a signal handler raise an exception before or after the next call of a method of the connection."""
+        real = getattr(connection, method)
+
+        def on_signal(*_):
+            raise kind
+
+        def interrupted(*args, **kwargs):
+            delattr(connection, method)
+            if is_after:
+                real(*args, **kwargs)
+            signal.raise_signal(signal.SIGALRM)
+
+        connection.ensure_connection()
+        signal.signal(signal.SIGALRM, on_signal)
+        setattr(connection, method, interrupted)
+
+    def test_an_interrupted_try_phase_is_rolled_back_and_the_next_transaction_commits(self):
+        for method, kind, is_after in product(("set_autocommit", "commit"), (TimeLimit, KeyboardInterrupt), (False, True)):
+            Entry.objects.all().delete()
+            with self.assertRaises(kind), coordinator.begin() as tx:
+                self.interrupt(method, kind, is_after=is_after)
+                debit("a")
+            assert Outcome.ROLLED_BACK == tx.outcome
+            with coordinator.begin():
+                debit("b")
+            connection.close()
+
+            assert entries() in (["debit b"], ["debit a", "credit a", "debit b"]), (method, kind, is_after, entries())
+
+    def test_the_compensation_of_an_interrupted_step_is_committed(self):
+        hooks["hold"] = transaction.atomic(lambda: None)
+        with self.assertRaises(TimeLimit), coordinator.begin() as tx:
+            self.interrupt("set_autocommit", is_after=True)
+            hold()
+        connection.rollback()
+
+        assert (Outcome.ROLLED_BACK, ["release"]) == (tx.outcome, entries())
 
 
 @skipIf(connection.vendor == "sqlite", "SQLite has no connection to lose")
