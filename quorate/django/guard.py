@@ -16,7 +16,7 @@ from quorate.transactions.sql.routines import is_reading_call
 from quorate.transactions.sql.statements import has_changed_nothing, is_ordinary, is_write, writes_temporary_table
 
 DRIVER_METHODS = {
-    "postgresql": {"stream": "{}", "copy": "{}", "copy_expert": "{}", "copy_from": "COPY FROM STDIN"},
+    "postgresql": {"stream": "{}", "copy": "{}", "copy_expert": "{}", "copy_from": "COPY FROM STDIN", "callproc": "DO $$ {} $$"},
     "mysql": {"callproc": "CALL {}"},
     "sqlite": {"executescript": "{}"},
 }
@@ -40,6 +40,9 @@ def _guard(execute: Callable[..., object], sql: Any, parameters: object, many: b
     connection = context["connection"]
     text = _text(sql, connection)
     step = _admit(transaction, connection, text)
+    if step is not None and (many or not is_ordinary(text)):  # A part of the work can remain even if the statement fails.
+        _record(step, connection, text)
+        step = None
     result = execute(sql, parameters, many, context)
     if step is not None and not has_changed_nothing(text, context["cursor"]):
         _record(step, connection, text)

@@ -27,12 +27,16 @@ _DEFINITIONS = {
             WHEN lanname = 'plpgsql' OR lanname = 'sql' AND prosrc <> '' AND prosrc !~* 'into' THEN prosrc
             WHEN lanname = 'sql' AND prosrc = '' THEN regexp_replace(pg_get_functiondef(p.oid), 'CREATE OR REPLACE', '')
             WHEN provolatile <> 'v' THEN ' ' END
+            || concat(' ', pg_get_expr(proargdefaults, 0), ' ', replace(array_to_string(proconfig, ' '), 'search_path', ''))
         FROM pg_proc p JOIN pg_language l ON l.oid = prolang WHERE proname IN ({0}) AND pronamespace <> 'pg_catalog'::regnamespace
         UNION ALL SELECT name, CASE WHEN statement !~* 'into' THEN statement END FROM pg_prepared_statements WHERE name IN ({0})""",
     "mariadb": _MYSQL,
     "mysql": _MYSQL,
 }
-"""The query for routines by name. A definition is NULL if it is hidden, is in another language or might create a table with INTO."""
+"""The query for routines by name. A definition is NULL if it is hidden, is in another language or might create a table with INTO.
+
+On PostgreSQL, a definition includes the defaults of the routine's parameters and the schemas of its own search path.
+"""
 
 
 def called_routines(sql: str, backend: str, query: Query) -> list[tuple[str, str | None]]:

@@ -63,7 +63,8 @@ _QUERY = re.compile(
 """Matches the start of a statement that changes no persistent row, unless the rest of it contains a write."""
 _MYSQL_EVALUATION = re.compile(r"\s*(?:SET|(?P<do>DO))\b(?!\s*\$)", _FLAGS)
 _PREVIOUS_RESULT = re.compile(r"\b(?:ROW_COUNT|FOUND_ROWS)\b", _FLAGS)
-_COUNTED = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b(?!.*;)", _FLAGS)
+_COUNTED = re.compile(r"\s*(?:INSERT(?=.*\b(?:SELECT|IGNORE|CONFLICT|DUPLICATE)\b)|UPDATE|DELETE)\b(?!.*;)", _FLAGS)
+"""The writes that can find nothing to do. Any other INSERT reports no row only if a trigger has redirected it."""
 _INERT_CLAUSE = re.compile(
     r"\b(?:FOR\s+(?:NO\s+KEY\s+)?UPDATE | ON\s+(?:UPDATE|(?:COMMIT\s+)?DELETE) | (?<!INSERT\s)INTO\s+TEMP(?:ORARY)?\s+TABLE)\b", _FLAGS
 )

@@ -236,6 +236,9 @@ def test_a_procedure_of_another_schema_is_refused_only_if_it_names_the_declared_
     assert_refused(coordinator, partial(run, store.engine, use, "CALL wipe()"))
     with coordinator.begin():
         run(store.engine, use, "CALL tidy()")
+    if store.kind == "postgresql":
+        run(store.engine, use, "ALTER PROCEDURE tidy SET search_path = public")
+        assert_refused(coordinator, partial(run, store.engine, use, "CALL tidy()"))
 
 
 @pytest.mark.parametrize("store", [*SERVERS, *only_with_all("postgresql+psycopg2")], indirect=True)
@@ -274,6 +277,9 @@ def test_a_call_is_refused_only_if_its_routines_can_write(coordinator: Coordinat
     }
     run(store.engine, function.format("wiped", "DELETE FROM account;"), function.format("counted", ""))
     run(store.engine, *(procedure(store, name, body) for name, body in (writers | readers).items()))
+    if store.kind == "postgresql":
+        run(store.engine, "CREATE PROCEDURE defaulted(a INT = wiped('')) LANGUAGE sql AS 'SELECT 1'")
+        writes.append("CALL defaulted()")
 
     for engine in bank.engine, store.engine:
         with coordinator.begin():

@@ -12,7 +12,7 @@ from asgiref.sync import async_to_sync
 from django.core.cache import cache
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import connection, connections, transaction
+from django.db import IntegrityError, connection, connections, transaction
 from django.test import override_settings
 from shop.actions import announce, book, hold, hooks, reserve
 from shop.models import Entry, entries
@@ -225,6 +225,33 @@ class Guard(ActionCase):
             if is_mysql:
                 cursor.callproc("report")
                 assert (1,) == cursor.fetchone()
+
+    @skipUnless(connection.vendor == "postgresql", "elsewhere, callproc calls a procedure")
+    def test_a_function_can_be_called_with_callproc_unless_it_writes(self):
+        connection.cursor().execute("CREATE FUNCTION wipe() RETURNS void LANGUAGE sql AS 'DELETE FROM shop_entry'")
+        self.addCleanup(lambda: connection.cursor().execute("DROP FUNCTION wipe"))
+        with coordinator.begin():
+            connection.cursor().callproc("now")
+        with self.assertRaises(WriteOutsideAction), coordinator.begin():
+            connection.cursor().callproc("wipe")
+
+    @skipUnless(connection.vendor == "sqlite", "the trigger has SQLite's syntax")
+    def test_a_refused_step_is_compensated_after_a_write_that_the_driver_does_not_report(self):
+        def insert_twice():
+            with suppress(IntegrityError):
+                cursor.executemany("INSERT INTO shop_entry (id, text) VALUES (%s, 'stray')", [(1,), (1,)])
+
+        cursor = connection.cursor()
+        cursor.execute("CREATE VIEW front AS SELECT text FROM shop_entry")
+        self.addCleanup(cursor.execute, "DROP VIEW front")
+        cursor.execute("CREATE TRIGGER redirect INSTEAD OF INSERT ON front BEGIN INSERT INTO shop_entry (text) VALUES (new.text); END")
+        for write in insert_twice, lambda: cursor.execute("INSERT INTO front VALUES ('stray')"):
+            Entry.objects.all().delete()
+            hooks["hold"] = lambda write=write: (write(), decline())
+            with self.assertRaises(Refused), coordinator.begin():
+                hold()
+
+            assert ["stray", "release"] == entries()
 
     def test_a_temporary_table_can_be_written(self):
         with coordinator.begin(), connection.cursor() as cursor:
