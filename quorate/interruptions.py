@@ -82,7 +82,8 @@ class _WatchedHandler:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         try:
             self._handler(number, frame)
-        except Exception:
+        except Exception as error:
+            vars(error)[_MARK] = True
             self.raise_count += 1
             raise
 

@@ -17,7 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from quorate.django.configuration import InvalidSetting, configuration_or_problem
 from quorate.django.durability import exists_durably, flushing
 from quorate.django.engines import adopt, engine_for, is_in_memory
-from quorate.django.interruptions import discard, discarding_if_interrupted
+from quorate.django.interruptions import discard, discarding_if_interrupted, skipping_rollback_if_interrupted
 from quorate.django.project import atomic_block_error, is_in_transaction, lifetime
 from quorate.django.statements import insert_unless_present
 from quorate.errors import Refused, Uncertain
@@ -151,7 +151,12 @@ def _run_phase(function: Callable[..., T], phase: _Phase, /, *args: object, **kw
     turn: AbstractContextManager[object] = _in_memory_lock if is_in_memory(phase.alias) else nullcontext()
     with turn, WritePermission(connection):  # Another thread's connection would be outside the atomic block.
         try:
-            with discarding_if_interrupted(connection), flushing(connection), transaction.atomic(phase.alias):
+            with (
+                discarding_if_interrupted(connection),
+                flushing(connection),
+                transaction.atomic(phase.alias),
+                skipping_rollback_if_interrupted(connection),
+            ):
                 transaction.on_commit(lambda: progress.append("committed"), phase.alias)
                 barrier.limit_waits()
                 if admit(barrier.insert, barrier.written_by, phase.branch, phase.operation):

@@ -48,3 +48,14 @@ def discarding_if_interrupted(connection: BaseDatabaseWrapper) -> Iterator[None]
             if not isinstance(original, wrappers):
                 raise original from original.__cause__
         raise
+
+
+@contextmanager
+def skipping_rollback_if_interrupted(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Closes an interrupted MySQL connection inside an atomic block. PyMySQL could wait forever for the reply to that block's ROLLBACK."""
+    try:
+        yield
+    except BaseException as error:
+        if connection.vendor == "mysql" and may_break_connections(error):
+            connection.close()
+        raise

@@ -294,7 +294,9 @@ async def cancel(trip):
 """
 
 
-@pytest.mark.parametrize(("step", "handler"), [("flight", "seat"), ("seat", "flight"), ("seat", "seat")])
+@pytest.mark.parametrize(
+    ("step", "handler"), [("flight", "seat"), pytest.param("seat", "flight", marks=pytest.mark.full), ("seat", "seat")]
+)
 async def test_services_that_have_only_a_path_in_common_leave_each_others_steps_alone(
     cluster, tmp_path, monkeypatch, step, handler
 ) -> None:

@@ -238,6 +238,15 @@ class Interruptions(ActionCase):
 
             assert entries() in (["debit b"], ["debit a", "credit a", "debit b"]), (method, kind, is_after, entries())
 
+    @skipUnless(connection.vendor == "mysql", "only PyMySQL parses replies in Python")
+    def test_no_rollback_is_sent_on_a_connection_whose_reply_may_be_half_read(self):
+        with mock.patch.object(connection, "rollback") as rollback, self.assertRaises(TimeLimit), coordinator.begin():
+            self.interrupt("is_usable", is_after=True)
+            hooks["debit"] = connection.is_usable
+            debit("a")
+
+        assert (0, []) == (rollback.call_count, entries())
+
     def test_the_compensation_of_an_interrupted_step_is_committed(self):
         hooks["hold"] = transaction.atomic(lambda: None)
         with self.assertRaises(TimeLimit), coordinator.begin() as tx:
