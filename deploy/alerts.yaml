@@ -178,3 +178,57 @@ groups:
           summary: "{{ $labels.job }}: transactions have been decided but are not finishing"
           action: "Run `quorate transactions` to see which participants they are waiting for."
           runbook: docs/operations/runbooks.md#transactions-do-not-finish
+
+      - alert: QuorateDiskStalled
+        expr: quorate_alarm{kind="disk_stalled"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }}: its disk does not respond"
+          action: "Run `quorate status` to see the details."
+          runbook: docs/operations/runbooks.md#a-disk-is-stalled
+
+      - alert: QuorateFileDamaged
+        expr: quorate_alarm{kind="file_damaged"} > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }}: a file in its data directory is damaged or was replaced"
+          action: "Run `quorate status` to see the details."
+          runbook: docs/operations/runbooks.md#a-file-is-damaged
+
+      - alert: QuorateLogIncomplete
+        expr: quorate_alarm{kind="log_incomplete"} > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }}: it has lost writes and does not vote until it has caught up"
+          action: "Run `quorate status` to see the details."
+          runbook: docs/operations/runbooks.md#a-node-has-lost-writes
+
+      - alert: QuorateNodeCloned
+        expr: quorate_alarm{kind="node_cloned"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }}: two processes use the identity of one node"
+          action: "Run `quorate status` to see the details."
+          runbook: docs/operations/runbooks.md#a-node-is-cloned
+
+      - alert: QuorateReplicaDiverged
+        expr: quorate_alarm{kind="replica_diverged"} > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }}: the replicas of a group differ"
+          action: "Run `quorate status` to see the details."
+          runbook: docs/operations/runbooks.md#a-replica-has-diverged
+
+      - alert: QuorateClockSkew
+        expr: quorate_alarm{kind="clock_skew"} > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }}: its clock differs from a peer's"
+          action: "Run `quorate status` to see the details."
+          runbook: docs/operations/runbooks.md#clocks-disagree

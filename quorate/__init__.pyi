@@ -15,6 +15,7 @@ from .cluster.client import (
 from .cluster.client.status import (
     GroupStatus as GroupStatus,
     MemberStatus as MemberStatus,
+    NodeAlarm as NodeAlarm,
     NodeFact as NodeFact,
     NodeIdentity as NodeIdentity,
     NodeStatus as NodeStatus,

@@ -85,6 +85,9 @@ def _lines(view: View) -> Iterator[str]:
         yield "An upgrade is not finished, so the cluster still behaves like the earlier release. See `quorate upgrade status`."
     if view.last_backup_unix_ms:
         yield f"Last backup: {format_duration(max(0, unix_ms() - view.last_backup_unix_ms))} ago."
+    for node in view.nodes:
+        for alarm in node.reported.alarms if node.reported else ():
+            yield f"Alarm on {node.name}: {alarm.text}"
 
 
 @common_options(timeout=None)

@@ -97,6 +97,16 @@ class NodeFact:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeAlarm:
+    """A fault that the queried node has detected."""
+
+    kind: str = ""
+    """The kind of fault, such as `"disk_stalled"`. It is also the `kind` label of the metric `quorate_alarm`."""
+    text: str = ""
+    """A description of the fault and its remedy."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeStatus:
     """The status of one node, returned by `Client.status`."""
 
@@ -160,6 +170,8 @@ class NodeStatus:
     """The newest protocol version that the node supports."""
     upgrade_finished: bool = True
     """False while the node can still be downgraded to an earlier release."""
+    alarms: tuple[NodeAlarm, ...] = ()
+    """The node's active alarms."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.client.status import NodeStatus
 from quorate.cluster.dashboard.layout import RUNBOOKS
 from quorate.cluster.node.monitoring.activity import LEADER_CHANGES_COUNT, SLOT_MS, Activity, Totals
@@ -40,6 +41,12 @@ class Runbook(Enum):
     TRANSACTIONS = "transactions-do-not-finish"
     UNPROTECTED = "the-cluster-is-not-protected"
     MIXED_RELEASES = "nodes-run-different-releases"
+    DISK_STALLED = AlarmKind.DISK_STALLED.value
+    FILE_DAMAGED = AlarmKind.FILE_DAMAGED.value
+    LOG_INCOMPLETE = AlarmKind.LOG_INCOMPLETE.value
+    NODE_CLONED = AlarmKind.NODE_CLONED.value
+    REPLICA_DIVERGED = AlarmKind.REPLICA_DIVERGED.value
+    CLOCK_SKEW = AlarmKind.CLOCK_SKEW.value
     OTHER = "alarms"
 
     @property
@@ -142,6 +149,8 @@ def node_alarms(statuses: Sequence[NodeStatus], unreachable: Mapping[str, str]) 
 
 def _single_node_alarms(status: NodeStatus) -> Iterator[Alarm]:
     name, free_bytes = status.node, status.disk_free_bytes
+    for alarm in status.alarms:
+        yield Alarm(Runbook.__members__.get(alarm.kind.upper(), Runbook.OTHER), f"{name}: {alarm.text}")
     if detail := status.ready_detail:
         runbook = next((runbook for words, runbook in RUNBOOKS_BY_UNREADY_REASON.items() if words in detail), Runbook.NODE_DOWN)
         yield Alarm(runbook, f"{name} is not ready: {detail}")

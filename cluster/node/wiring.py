@@ -12,6 +12,7 @@ from functools import partial
 
 from quorate import logs
 from quorate.clock import SkewedClock
+from quorate.cluster.alarms import Alarms
 from quorate.cluster.config.settings import UNSAFE, GroupConfig, NodeConfig
 from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.node.capacity.disk_reserve import DiskReserve
@@ -73,6 +74,7 @@ class WiredNode(ServingNode):
         self._clock = SkewedClock(environment.clock)
         self.groups: dict[str, Replica] = {}
         self._log = logs.logger()
+        self.alarms = Alarms()
         self.started_ms = environment.clock.now_ms()
         self.stopping = asyncio.Event()
         self._outbox = Outbox()

@@ -92,6 +92,7 @@ from quorate import (
     MembershipChange as MembershipChange,
     MoveMember as MoveMember,
     NameTaken as NameTaken,
+    NodeAlarm as NodeAlarm,
     NodeFact as NodeFact,
     NodeIdentity as NodeIdentity,
     NodeStatus as NodeStatus,

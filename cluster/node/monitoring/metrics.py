@@ -24,6 +24,7 @@ RECENT_MS = 60_000
 
 METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "up": ("gauge", "1 while the process is running; the labels identify the node and its version"),
+    "alarm": ("gauge", "active alarms of each kind that this node has raised"),
     "client_connections": ("gauge", "open client connections"),
     "connections_refused": ("counter", "connections refused because too few file descriptors were left"),
     "requests": ("counter", "client requests by kind (write, read, other), excluding pings, logins and status requests"),

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from quorate.cluster.alarms import AlarmKind
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.monitoring import metrics
 from quorate.cluster.node.monitoring.health import is_ignored, ready, unready_reason
@@ -39,6 +40,7 @@ def status(node: WiredNode) -> dict[str, object]:
         "disk_free_bytes": node.environment.free_bytes(node.config.data),
         "disk_size_bytes": metrics.disk_size_bytes(node.config.data),
         "facts": [{"what": fact.label, "how": fact.value, "is_alarming": fact.is_alarming} for fact in node.security.facts()],
+        "alarms": [{"kind": kind.label, "text": text} for kind, text in node.alarms],
         "data_directory": node.opened.directory.path,
         "is_low_on_disk": node.reserve.is_low,
         "last_backup_unix_ms": node.opened.directory.last_backup_unix_ms,
@@ -120,6 +122,8 @@ def samples(node: WiredNode) -> Iterator[Sample]:
 
 def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     yield "up", {"node": node.config.node, "version": VERSION}, 1
+    for kind in AlarmKind:
+        yield "alarm", {"kind": kind.label}, node.alarms.count(kind)
     yield "client_connections", {}, len(node.ports.connections)
     yield "connections_refused", {}, node.ports.limit.refused_count
     yield from metrics.request_readings(node.ports.meters)

@@ -50,6 +50,12 @@ tests:
       - {series: 'quorate_log_sync_duration_seconds_bucket{job="q", instance="n1", le="1"}', values: "0+10x400"}
       - {series: 'quorate_log_sync_duration_seconds_bucket{job="q", instance="n1", le="+Inf"}', values: "0+10x400"}
       - {series: 'quorate_disk_low{job="q", instance="n1"}', values: "1x400"}
+      - {series: 'quorate_alarm{job="q", instance="n1", kind="disk_stalled"}', values: "1x400"}
+      - {series: 'quorate_alarm{job="q", instance="n1", kind="file_damaged"}', values: "1x400"}
+      - {series: 'quorate_alarm{job="q", instance="n1", kind="log_incomplete"}', values: "1x400"}
+      - {series: 'quorate_alarm{job="q", instance="n1", kind="node_cloned"}', values: "1x400"}
+      - {series: 'quorate_alarm{job="q", instance="n1", kind="replica_diverged"}', values: "1x400"}
+      - {series: 'quorate_alarm{job="q", instance="n1", kind="clock_skew"}', values: "1x400"}
       - {series: 'quorate_store_bytes{job="q", instance="n1"}', values: "100x400"}
       - {series: 'quorate_store_quota_bytes{job="q", instance="n1"}', values: "100x400"}
       - {series: 'quorate_store_quota_exceeded{job="q", instance="n1"}', values: "1x400"}
@@ -69,6 +75,12 @@ tests:
         eval_time: 1h
         exp_samples:
           - {labels: '{alertname="QuorateAllNodesDown", job="quorate"}', value: 10}
+          - {labels: '{alertname="QuorateDiskStalled", job="q"}', value: 60}
+          - {labels: '{alertname="QuorateFileDamaged", job="q"}', value: 60}
+          - {labels: '{alertname="QuorateLogIncomplete", job="q"}', value: 300}
+          - {labels: '{alertname="QuorateNodeCloned", job="q"}', value: 60}
+          - {labels: '{alertname="QuorateReplicaDiverged", job="q"}', value: 60}
+          - {labels: '{alertname="QuorateClockSkew", job="q"}', value: 600}
           - {labels: '{alertname="QuorateBehind", job="q"}', value: 120}  # the offset of 1m, then 1m
           - {labels: '{alertname="QuorateBranchesHaveNoOwner", job="q"}', value: 300}
           - {labels: '{alertname="QuorateCertificateEnds", job="q"}', value: 0}
