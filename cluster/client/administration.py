@@ -211,3 +211,5 @@ def _encode_change(change: MembershipChange) -> list[object]:
             return ["move", name, peer_address, client_address]
         case ForcePrimary(name):
             return ["promote_by_hand", name]
+        case _:
+            raise BadRequest(f"change must be a membership change that a client can request, got {change!r}")

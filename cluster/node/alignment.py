@@ -17,6 +17,7 @@ from dataclasses import replace
 from quorate.cluster.node.services import Service
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.storage.storage_ids import supersedes
 from quorate.errors import ChangeRefused, QuorateError
 from quorate.logs import logger
 from quorate.protocols.core import AddLearner, Configuration, MembershipChange, PromoteLearner, RemoveMember
@@ -102,17 +103,19 @@ async def _align(replica: Replica, default: Configuration) -> None:
 def next_change(members: Configuration, default: Configuration) -> MembershipChange | None:
     """Returns the next change that brings `members` closer to the default group's membership, or None if the memberships match.
 
-    Differences in addresses are handled in addresses.py.
+    Differences in addresses are handled in addresses.py, and members that have lost writes in repair.py.
     """
     assert default.members, "the default group has no members after a successful barrier"
     for wanted in default.members:
         known = members.get(wanted.name)
+        if known is not None and supersedes(wanted.storage, known.storage):
+            continue
         if known is None:
             number = wanted.number if wanted.number not in _used_numbers(members) else members.free_number
             if number is None:
                 continue
             return AddLearner(replace(wanted, number=number, voter=False, promote=wanted.voter or wanted.promote))
-        if known.storage != wanted.storage or (known.voter and not wanted.voter):
+        if known.storage != wanted.storage or (known.voter and not wanted.voter and not wanted.promote):
             return RemoveMember(known.name)  # A later change adds the member again with the correct disk and role.
         if wanted.voter and not known.voter and not known.promote:
             return PromoteLearner(known.name)

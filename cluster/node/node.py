@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
 from quorate.cluster.http.samples import Sample
-from quorate.cluster.node import engines
+from quorate.cluster.node import engines, repair
 from quorate.cluster.node.alignment import MemberAlignment
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.leader_tasks import LeaderTask
@@ -27,8 +27,10 @@ from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.errors import RolledBack, StorageError
 from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.journal import JournalOptions
+from quorate.cluster.storage.storage_ids import descent_of
 from quorate.cluster.wire.rpc import Method
 from quorate.protocols.core import Configuration, Recovered
 
@@ -38,6 +40,8 @@ class Node(WiredNode):
 
     def __init__(self, config: NodeConfig, environment: Environment | None = None) -> None:
         super().__init__(config, environment or Environment())
+        self.starts_again = False
+        """True if `run` has returned because the node has lost writes. The caller then runs a new `Node`, which is rebuilt (repair.py)."""
         self.faulty_files: Files | None = None
         self._fault_methods: Mapping[str, Method] = {}
         if config.faults.files or config.faults.admin:
@@ -85,8 +89,13 @@ class Node(WiredNode):
             rng=self.environment.rng,
             unix_ms=self.environment.unix_ms(),
         ) as directory:
-            async with self._tasks:
-                await self._serve(directory)
+            try:
+                async with self._tasks:
+                    await self._serve(directory)
+            except ExceptionGroup as group:
+                self.starts_again = repair.quarantine(directory, group.exceptions[0])
+                if not self.starts_again:
+                    raise
         return 0
 
     def stop(self) -> None:
@@ -106,6 +115,11 @@ class Node(WiredNode):
         on_put = self.environment.steps_journal
         options = JournalOptions(segment_bytes=self.config.log.segment_mib << 20, threads=on_put is None, on_put=on_put)
         journal = directory.open_journal(asyncio.get_running_loop(), options)
+        try:
+            directory.begin_run(journal)
+        except Exception:
+            journal.close()
+            raise
         self._log.info("log opened", batches=journal.recovery.batch_count, syncs_with=directory.sync_method)
         if (torn := journal.recovery.torn) is not None:
             self._log.warning(
@@ -113,9 +127,22 @@ class Node(WiredNode):
             )
         try:
             self.connect_parts(directory, journal, self._on_hosted, self._on_members)
+            self.opened.network.on_disqualified = self._on_disqualified
             await self._listen_and_host()
         finally:
             directory.close_journal(journal)
+            if self._opened is not None:
+                self._opened.witness.close()
+
+    def _on_disqualified(self, reason: StorageError) -> None:
+        if isinstance(reason, RolledBack) and self.is_serving:
+            reason = RolledBack(f"{reason.what}. {repair.NOTICED_LATE}")
+
+        async def fail() -> None:
+            raise reason
+
+        self.opened.network.on_disqualified = lambda reason: None
+        self._tasks.create_task(fail())
 
     async def _listen_and_host(self) -> None:
         self.ports.methods = self.method_table(self._fault_methods)
@@ -152,6 +179,10 @@ class Node(WiredNode):
         await self.opened.hosting.host(initial, recovered)
         self._on_bootstrap_done()
         self.start(self.readiness.run())
+        self.start(self.opened.witness.run(self.environment.in_background, network.exchange_marks))
+        if directory.repair_reason:
+            self._detail = "this node has lost writes, and is waiting for a majority of the other nodes to rebuild it"
+            self.start(repair.await_repair(directory, self.alarms, lambda: self.is_serving))
         if self.config.discover.is_on:
             self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_discovering(network))
         if self.config.disk.reserve_mib:
@@ -164,6 +195,7 @@ class Node(WiredNode):
         self.quota.add(replica, self.service_of(replica.group))
         self.security.on_hosted(replica)
         self.opened.addresses.watch(replica)
+        self.opened.repair.watch(replica)
         self.readiness.add(replica)
         for service in self.services:
             service.on_hosted(replica)
@@ -176,7 +208,7 @@ class Node(WiredNode):
         directory, identity = self.opened.directory, self.opened.network.identity
         if directory.bootstrap is not None:
             return directory.bootstrap
-        if recovered.snapshot is not None or recovered.entries or self.config.join:
+        if recovered.snapshot is not None or recovered.entries or self.config.join or descent_of(directory.storage).generation:
             return Configuration()
         self._bootstrapper = Bootstrapper(self.config, identity, self.environment.resolve)
         initial = await self._bootstrapper.run()
@@ -197,6 +229,8 @@ class Node(WiredNode):
         """Updates this node's membership state from the default group's configuration."""
         identity, mine = self.opened.network.identity, configuration.get(self.config.node)
         identity.member = mine is not None and mine.storage == self.opened.directory.storage
+        is_replaceable = identity.member and self.config.engine not in UNSAFE and repair.is_replaceable(self.name, configuration)
+        self.opened.directory.high_water.is_replaceable = is_replaceable
         if identity.member:
             self._bootstrapper = None
             node = self.config.node

@@ -19,9 +19,10 @@ from typing import Protocol, runtime_checkable
 from quorate.cluster.node.services import make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.storage.backups import BackupReader, GroupHeader
-from quorate.cluster.storage.directory import DataDirectory, first_start_unix_ms
+from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.snapshots import SnapshotStore
+from quorate.cluster.storage.storage_ids import first_start_unix_ms
 from quorate.logs import logger
 from quorate.protocols.core import Configuration, Snapshot, StateMachine
 

@@ -23,6 +23,7 @@ from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
 from quorate.cluster.node.monitoring.metrics import RecentSyncs
 from quorate.cluster.node.monitoring.readiness import Readiness
 from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
+from quorate.cluster.node.repair import MemberRepair
 from quorate.cluster.node.rpc.backup import BackupService
 from quorate.cluster.node.rpc.client import ClientService, ServingNode, respond_with
 from quorate.cluster.node.security import NodeSecurity
@@ -31,6 +32,7 @@ from quorate.cluster.node.upgrade import Upgrade
 from quorate.cluster.peers.bootstrap import Bootstrapper
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.peers.witness import Witness
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.turns import TurnScheduler
@@ -57,6 +59,8 @@ class OpenParts:
     network: PeerNetwork
     addresses: AddressRecorder
     upgrade: Upgrade
+    witness: Witness
+    repair: MemberRepair
 
 
 class WiredNode(ServingNode):
@@ -101,7 +105,13 @@ class WiredNode(ServingNode):
     ) -> None:
         """Creates the components that need the data directory. This does not open any ports or start any tasks."""
         config, environment = self.config, self.environment
-        journal.on_synced = self._outbox.flush
+        witness = Witness(config.node, directory, journal, self.alarms)
+
+        def on_synced() -> None:
+            self._outbox.flush()
+            witness.changed.set()
+
+        journal.on_synced = on_synced
         scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
         start = self._tasks.create_task  # An exception in one of these tasks stops the node, unlike in tasks from `self.start`.
         hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
@@ -133,11 +143,13 @@ class WiredNode(ServingNode):
             coalesces=config.timing.coalesced,
             refusal=partial(self.ports.limit.refusal, "peer"),
         )
+        network.witness, network.log_sequence = witness, lambda: journal.sequence
         network.set_listed({name: member.peer for name, member in config.members.items()})
         hosting.connect(network)
         addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
         hosting.on_version = upgrade.on_version
-        self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
+        repair = MemberRepair(self, network)
+        self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade, witness, repair)
 
     def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
         """Returns the RPC methods of the node's components and services.

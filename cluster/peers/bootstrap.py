@@ -22,7 +22,7 @@ from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import PROTOCOL_VERSION, Welcome
 from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
-from quorate.cluster.storage.directory import BACKUP_SEPARATOR
+from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR
 from quorate.cluster.wire.tcp import Resolve, resolve
 from quorate.errors import QuorateError
 from quorate.logs import logger

@@ -4,11 +4,12 @@ The dialing node sends `Hello`, and the peer responds with `Welcome`. After this
 """
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import Welcome, from_row, to_row
-from quorate.cluster.wire.rpc import PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
+from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, REQUEST, Outbox, Stream, pack
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Connect, Resolve, connect, resolve, set_keepalive, split_address
 from quorate.errors import ProtocolError, from_wire
 from quorate.protocols.core import NodeId
@@ -25,10 +26,11 @@ On a healthy connection, heartbeats are acknowledged several times per second.
 class PeerOutbound(Stream):
     """An outbound peer connection. It sends `Hello` and waits for `Welcome`, and from then on is used only for sending."""
 
-    def __init__(self, identity: PeerIdentity, destination: NodeId, outbox: Outbox | None) -> None:
+    def __init__(self, identity: PeerIdentity, destination: NodeId, outbox: Outbox | None, history: bytes = b"") -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX, outbox=outbox)
         self._identity = identity
         self._destination = destination
+        self._history = history
         loop = asyncio.get_running_loop()
         self.welcomed: asyncio.Future[Welcome] = loop.create_future()
         self.ended: asyncio.Future[None] = loop.create_future()
@@ -36,13 +38,15 @@ class PeerOutbound(Stream):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         set_keepalive(transport, PEER_TIMEOUT_S)
-        hello = self._identity.hello_to(self._destination)
+        hello = replace(self._identity.hello_to(self._destination), history=self._history)
         self.send(pack((REQUEST, 0, "hello", to_row(hello))))
 
     def _on_frame(self, frame: object) -> None:
-        if self.welcomed.done():
-            raise ProtocolError(f"received an unexpected frame on an outbound connection to a peer: {frame!r:.100}")
         match frame:
+            case [2, "ping", [int(number)]]:
+                self.send(pack((NOTIFICATION, "pong", (number,))))
+            case _ if self.welcomed.done():
+                raise ProtocolError(f"received an unexpected frame on an outbound connection to a peer: {frame!r:.100}")
             case [1, 0, None, list(row)]:
                 self.welcomed.set_result(from_row(Welcome, row))
             case [1, 0, error, None]:
@@ -64,7 +68,12 @@ class PeerOutbound(Stream):
 
 
 async def say_hello(
-    identity: PeerIdentity, destination: NodeId, address: str, outbox: Outbox | None = None, resolve: Resolve = resolve
+    identity: PeerIdentity,
+    destination: NodeId,
+    address: str,
+    outbox: Outbox | None = None,
+    resolve: Resolve = resolve,
+    history: bytes = b"",
 ) -> tuple[PeerOutbound, Welcome]:
     """Connects to a peer and performs the handshake. Returns a pair: the open connection and the peer's `Welcome` message.
 
@@ -74,7 +83,7 @@ async def say_hello(
     addresses = await resolve(*split_address(address))
     dial: Connect[PeerOutbound] = connect if identity.tls is None else partial(identity.tls.connect, destination)
     async with asyncio.timeout(HELLO_S_MAX + NEXT_ADDRESS_S * (len(addresses) - 1)):
-        _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox), addresses)
+        _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox, history), addresses)
         try:
             return stream, await stream.welcomed
         except BaseException:

@@ -51,9 +51,11 @@ class HeartbeatBatch:
                 self._send(pack_heartbeats(kind, part) if len(part) > 1 else pack_message(*part[0]))
 
 
-def pack_message(group: str, message: Message) -> bytes:
-    """Packs a single message into its own frame."""
+def pack_message(group: str, message: Message, sequence: int = 0) -> bytes:
+    """Packs a single message into its own frame. `sequence` is the position of the sender's log, or 0 to omit it (witness.py)."""
     payload = encode(message)
+    if sequence:
+        return pack((NOTIFICATION, "m", (group, zlib.crc32(payload) ^ sequence, payload, sequence)))
     return pack((NOTIFICATION, "m", (group, zlib.crc32(payload), payload)))
 
 

@@ -20,10 +20,13 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 - Version 4 added the term in which each of those configurations was proposed.
 - Version 5 added command versions to logs.
 - Version 6 added a range of versions, the cluster id and the client address to `Hello`.
-- Versions 7 and 8 have the same messages as version 6. The leader uses them to determine which commands a member can apply.
+- Version 7 has the same messages as version 6. The leader uses it to determine which commands a member can apply.
+- Version 8 added the history of the sender's log to `Hello`, the log's position to messages, and pings (witness.py).
 """
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""
+
+WITNESS_PROTOCOL_VERSION = 8
 
 ANY_NODE = ""
 """The `destination` of a `Hello` that is sent only to find out which node is at an address."""
@@ -66,6 +69,8 @@ class Hello:
     """The sender's own storage quota. The value is 0 if the sender has no quota, or if the sender runs a release that does not send this
     field.
     """
+    history: bytes = b""
+    """The encoded history of the sender's log (witness.py). It is empty in a query, which is not followed by messages."""
 
     @property
     def protocols(self) -> range:

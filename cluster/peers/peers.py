@@ -2,6 +2,7 @@
 
 A node sends on the connection that it opened, and receives on the connection that the peer opened. A link starts with a `Hello` message
 (hello.py). The link then carries notifications of the form ["m", [group, crc32, payload]], and coalesced heartbeats (heartbeats.py).
+Since protocol 8, a message has the position of the sender's log as a fourth element, which is XORed into its checksum (witness.py).
 Delivery is best effort. Sending on a full or closed link never blocks. Instead, the message is dropped and counted.
 
 A link tries the known addresses of its peer one after another. This is safe because the handshake verifies the peer's cluster, name and
@@ -18,9 +19,13 @@ from quorate.backoff import Backoff
 from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S, PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
-from quorate.cluster.peers.hello import ANY_NODE, Hello, from_row, to_row
+from quorate.cluster.peers.hello import ANY_NODE, WITNESS_PROTOCOL_VERSION, Hello, from_row, to_row
+from quorate.cluster.peers.witness import Witness
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
+from quorate.cluster.storage.errors import ClonedDirectory, RolledBack, StorageError
+from quorate.cluster.storage.high_water import Mark, decode_marks
+from quorate.cluster.storage.storage_ids import descent_of
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
 from quorate.cluster.wire.tcp import Resolve, descriptor, hosts_to_listen_on, resolve, set_keepalive, split_address
@@ -37,6 +42,8 @@ REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
 """The backoff between connection attempts. The backoff is skipped when the peer connects to this node."""
 REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
+PONG_TIMEOUT_S = HELLO_S_MAX / 2
+"""How long a connected process has to show that it is alive before another process with its identity takes its place."""
 FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
 NONMEMBERS_MAX = 64
@@ -53,6 +60,12 @@ class PeerInbound(Stream):
         self.unrecognized_in: set[str] = set()
         """The groups that do not recognize the peer's storage id. Messages for these groups are not delivered."""
         self._hello_timer: asyncio.TimerHandle | None = None
+        self._mark: Mark | None = None
+        self._sequence = 0
+        """The position of the peer's log in its latest message."""
+        self._ping_count = 0
+        self._pongs: dict[int, asyncio.Future[bool]] = {}
+        self._contest: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -71,17 +84,44 @@ class PeerInbound(Stream):
     def _on_closed(self, error: Exception | None) -> None:
         if self._hello_timer is not None:
             self._hello_timer.cancel()
+        if self._contest is not None:
+            self._contest.cancel()
+        while self._pongs:
+            self._pongs.popitem()[1].set_result(False)
+        self.report_position()
         self._network.on_inbound_closed(self)
+
+    def report_position(self) -> None:
+        if self.hello and self._mark and self._network.witness and self._sequence > self._mark.sequence:
+            self._mark = self._mark._replace(sequence=self._sequence)
+            self._network.witness.observe(self.hello.storage, self._mark)
+
+    async def is_alive(self) -> bool:
+        """Returns True if the process at the other end responds to a new ping."""
+        if not self.is_open:
+            return False
+        number = self._ping_count = self._ping_count + 1
+        pong = self._pongs[number] = asyncio.get_running_loop().create_future()
+        self.send(pack((NOTIFICATION, "ping", (number,))))
+        await asyncio.wait([pong], timeout=PONG_TIMEOUT_S)
+        return pong.done() and pong.result()
+
+    def _on_pong(self, number: int) -> None:
+        if (pong := self._pongs.pop(number, None)) is not None:
+            pong.set_result(True)
 
     def _on_frame(self, frame: object) -> None:
         if self.hello is None:
             self._on_hello(frame)
             return
         match frame:
-            case [2, "m", [str(group), int(crc), bytes(payload)]]:
-                if zlib.crc32(payload) != crc:
+            case [2, "m", [str(group), int(crc), bytes(payload), *rest]]:
+                sequence = rest[0] if rest else 0
+                if zlib.crc32(payload) ^ sequence != crc:
                     self._network.corrupt_count += 1
                     raise ProtocolError(f"a message of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
+                if sequence > self._sequence:
+                    self._sequence = sequence
                 self._receive(self.hello.source, group, decode(payload))
             case [2, "b", [int(tag), int(crc), bytes(payload)]]:
                 if zlib.crc32(payload) != crc:
@@ -89,6 +129,11 @@ class PeerInbound(Stream):
                     raise ProtocolError(f"a heartbeat frame of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
                 for group, message in unpack_heartbeats(tag, payload):
                     self._receive(self.hello.source, group, message)
+            case [2, "mark", [bytes(mark)]]:
+                self._sequence = max(self._sequence, decode_marks(mark, self.hello.storage)[0].sequence)
+                self.report_position()
+            case [2, "pong", [int(number)]]:
+                self._on_pong(number)
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
             case _:
@@ -102,12 +147,13 @@ class PeerInbound(Stream):
 
     def _on_hello(self, frame: object) -> None:
         match frame:
-            case [0, int(request_id), "hello", [int(version), *_] as row]:
+            case [0, int(request_id), "hello", [int(version), *_] as row] if self._contest is None:
                 try:
                     self._admit(request_id, self._read_hello(version, list(row)))
                 except BadRequest as refusal:
-                    self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
-                    self.close(refusal.message)
+                    self._refuse(request_id, refusal)
+            case [2, "pong", [int(number)]]:
+                self._on_pong(number)
             case _:
                 raise ProtocolError(f"a peer connection must start with a 'hello' request, got {frame!r:.100}")
 
@@ -122,15 +168,56 @@ class PeerInbound(Stream):
                 "the `claim` and `group_claims` fields of a Hello message must contain (term, index) pairs, got "
                 f"claim={hello.claim!r:.50} and group_claims={hello.group_claims!r:.100}"
             )
+        if hello.history:
+            decode_marks(hello.history, hello.storage)  # Nothing is concluded from a corrupt message.
         return hello
 
+    def _refuse(self, request_id: int, refusal: BadRequest) -> None:
+        self.send(pack((RESPONSE, request_id, to_wire(refusal), None)))
+        self.close(refusal.message)
+
+    def is_rival_of(self, newcomer: Hello) -> bool:
+        """Returns True if this is an open link from the newcomer's data directory or from a copy of it."""
+        hello = self.hello
+        if hello is None or not (hello.history and newcomer.history and self.is_open) or hello.destination != newcomer.destination:
+            return False
+        # A successor that the cluster has already accepted does not yield to a copy from before the repair.
+        is_related = not newcomer.claim and descent_of(hello.storage).original == descent_of(newcomer.storage).original
+        return hello.storage == newcomer.storage or is_related
+
+    async def _challenge(self, rival: "PeerInbound", witness: Witness, request_id: int, hello: Hello) -> None:
+        """Admits this connection in the place of a dead one, or refuses it as a clone.
+
+        A process has one link to each peer. If both connections respond after both were opened, they belong to two processes.
+        """
+        try:
+            if not await rival.is_alive():
+                rival.report_position()
+                rival.abort("the peer has connected again")
+                self._admit(request_id, hello)
+            elif await self.is_alive():
+                assert rival.hello is not None
+                raise witness.refuse_clone(hello.source, rival.place(rival.hello), self.place(hello))
+        except BadRequest as refusal:
+            self._refuse(request_id, refusal)
+
+    def place(self, hello: Hello) -> str:
+        return f"{hello.address} (connected from {self.peer_name})"
+
     def _admit(self, request_id: int, hello: Hello) -> None:
-        identity = self._network.identity
+        identity, witness = self._network.identity, self._network.witness if hello.history else None
         try:
             if identity.tls is not None:
                 identity.tls.check_peer(hello.source, self.transport)
+            if witness and (rival := next((other for other in self._network.inbound if other.is_rival_of(hello)), None)):
+                self._contest = asyncio.create_task(self._challenge(rival, witness, request_id, hello))
+                return
             welcome = identity.welcome(hello)
+            if witness:
+                self._mark = witness.admit(hello)
         except BadRequest as refusal:
+            if witness and "replaced" in refusal.details:
+                self._network.on_other_storage(hello)
             self._network.on_refused(hello.source, refusal.message)
             raise
         self.send(pack((RESPONSE, request_id, None, to_row(replace(welcome, connected=self._network.announced())))))
@@ -157,6 +244,9 @@ class PeerLink:
         self.heartbeats = HeartbeatBatch(network.outbox, self.send)
         self._dial_now = asyncio.Event()
         self.dropped_count = 0
+        self.protocol = 0
+        """The protocol version of the latest connection."""
+        self.announced_mark = b""
         self.refusal = ""
         """The reason why the last handshake was rejected by either side, or an empty string if it was not rejected."""
         self.task = asyncio.get_running_loop().create_task(self._keep_connected(), name=f"link to {peer}")
@@ -210,6 +300,8 @@ class PeerLink:
             except (QuorateError, ValueError) as error:
                 # ValueError means that the address is invalid. If it were not caught, it would end this task and the link permanently.
                 refusals.append(str(error))
+                if isinstance(error, BadRequest) and error.details.keys() & {"cloned", "rolled_back"}:
+                    self._network.on_disqualified((ClonedDirectory if "cloned" in error.details else RolledBack)(error.message))
         if not refusals:
             return REDIAL_BACKOFF_S.after(backoff)
         if self.refusal != (refusal := "; ".join(dict.fromkeys(refusals))):
@@ -218,11 +310,13 @@ class PeerLink:
         return REFUSED_BACKOFF_S
 
     async def _connect_once(self) -> None:
-        stream, welcome = await say_hello(self._network.identity, self.peer, self.address, self._network.outbox, self._network.resolve)
+        network = self._network
+        history = network.witness.history() if network.witness else b""
+        stream, welcome = await say_hello(network.identity, self.peer, self.address, network.outbox, network.resolve, history)
         try:
             self._network.identity.check_welcome(self.peer, welcome)
             self.refusal = ""
-            self._stream = stream
+            self._stream, self.protocol, self.announced_mark = stream, welcome.protocol, b""
             self._network.on_link(self.peer, True)
             self._network.on_reported_addresses(welcome.connected)
             await stream.ended
@@ -267,6 +361,13 @@ class PeerNetwork:
         self.on_message = on_message
         self._on_lost = on_lost
         self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
+        self.witness: Witness | None = None
+        self.log_sequence: Callable[[], int] = lambda: 0
+        """Returns the durable position of this node's log."""
+        self.on_disqualified: Callable[[StorageError], None] = lambda reason: None
+        """Called when a peer has evidence that this node is a clone or has gone back in time."""
+        self.on_other_storage: Callable[[Hello], None] = lambda hello: None
+        """Called when a member is refused because of its storage id."""
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
         """The connections that peers opened, oldest first."""
@@ -320,12 +421,19 @@ class PeerNetwork:
 
         A link to any other node is kept only while that node has an inbound connection to this node.
         """
+        if not peers and self._seeks_repair:
+            peers = {**self._listed, **self._wanted}
         self._wanted = {name: address for name, address in peers.items() if name != self.identity.node}
         connected = self.hellos()
         for name in [name for name in self.links if name not in self._wanted and name not in connected]:
             self._forget(name)
         for name in self._wanted:
             self._update_link(name)
+
+    @property
+    def _seeks_repair(self) -> bool:
+        """True if this node has lost its configuration with its log. It then dials every peer that it hears of (node/repair.py)."""
+        return descent_of(self.identity.storage).generation > 0 and not self.identity.configuration().members
 
     def set_listed(self, peers: Mapping[NodeId, str]) -> None:
         """Sets the peer addresses that come from this node's settings."""
@@ -436,10 +544,22 @@ class PeerNetwork:
         if message.is_heartbeat and self.coalesces:
             link.heartbeats.add(group, message)
             return
+        if link.protocol < WITNESS_PROTOCOL_VERSION:
+            link.send(pack_message(group, message))
+            return
         if message is not self._last_message or group != self._last_group:
-            self._last_frame = pack_message(group, message)
+            self._last_frame = pack_message(group, message, self.log_sequence())
             self._last_message, self._last_group = message, group
         link.send(self._last_frame)
+
+    def exchange_marks(self, own: bytes) -> None:
+        """Announces this node's high-water mark, and passes the latest positions of the peers to the witness."""
+        for link in self.links.values():
+            if link.is_up and link.protocol >= WITNESS_PROTOCOL_VERSION and link.announced_mark != own:
+                link.announced_mark = own
+                link.send(pack((NOTIFICATION, "mark", (own,))))
+        for connection in self.inbound:
+            connection.report_position()
 
     def notify_low_disk(self) -> None:
         """Notifies the peers that this node is low on disk (disk_reserve.py)."""
@@ -452,6 +572,8 @@ class PeerNetwork:
 
         The peer does not have to be a known member. For example, it can be a leader that is adding this node to the cluster.
         """
+        if self._seeks_repair and len(self._wanted) < NONMEMBERS_MAX:
+            self._wanted[hello.source] = hello.address
         if hello.source in self.links or len(self.links) < len(self._wanted) + NONMEMBERS_MAX:
             self._last_hellos[hello.source] = hello
             self._update_link(hello.source, has_connected=True)

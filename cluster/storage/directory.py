@@ -3,13 +3,17 @@
     lock              held by the one process that uses the directory
     identity.json     the format, cluster, engine, node and storage id, which is durable before it is sent to any peer; also the
                       original addresses and, on a node that joined later, the cluster id
-    state.json        the incarnation, which is incremented durably at each start, and whether the log has been created
+    state.json        the incarnation, which is incremented durably at each start, whether the log has been created, and where
+                      in the log the recent runs began
     bootstrap.json    the cluster's initial configuration; absent if the node has not bootstrapped a cluster
     groups.json       the groups that were created through the default group's log, and the initial members of each
     restored.backup   the state from a backup, kept until the restored cluster first starts. Until the node is started, identity.json
                       identifies the backup instead of a storage id
     last-backup.json  the time at which the last backup of the cluster completed
     clean.json        the end of the log at a clean shutdown; removed before anything is appended to the log
+    high-water        how far this node's log and those of its peers are known to have been durable (high_water.py)
+    quarantine.json   why the directory must not be used as it is, and the storage id with which it starts again, if it can
+    damaged/N/        the files of a node that has lost writes, as a data directory of their own, until the node has been rebuilt
     wal/              the write-ahead log
     snapshots/GROUP/  snapshots
 
@@ -30,9 +34,11 @@ from typing import NamedTuple
 from zlib import crc32
 
 from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERSION, FORMATS
-from quorate.cluster.storage.errors import DamagedDirectory, DirectoryInUse, NewerFormat, StorageError, WrongDirectory
+from quorate.cluster.storage.errors import DamagedDirectory, DamagedLog, DirectoryInUse, NewerFormat, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles, make_directory, read_file, replace_file
+from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
+from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEPARATOR, descent_of, new_storage_id, successor_of
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
@@ -44,16 +50,11 @@ FORMAT = FORMATS[COMMANDS_VERSION].directory
   commands therefore refuses to open the directory.
 """
 
-BACKUP_SEPARATOR = "@"
-"""In a storage id, this separator precedes the identifier of the backup that the disk was restored from."""
-START_TIME_SEPARATOR = "+"
-"""In the storage id of a restored disk, this separator precedes the Unix time of the node's first start, in milliseconds.
-
-The time comes before `BACKUP_SEPARATOR`.
-"""
-
 IGNORED_ENTRIES = ("lock", "lost+found", ".DS_Store")
 """The file names that are ignored when checking whether a directory is empty. The Finder of macOS creates .DS_Store."""
+
+DISCARDED_ENTRIES = ("wal", "snapshots", "state.json", "clean.json", "bootstrap.json", "groups.json", "restored.backup")
+"""The entries that belong to one storage id."""
 
 Fields = Mapping[str, str | int | bool]
 
@@ -79,6 +80,11 @@ class DataDirectory:
         """The storage id, which identifies this disk in cluster configurations and peer handshakes."""
         self.last_backup_unix_ms = 0
         self.incarnation = 0
+        self.runs: list[Mark] = []
+        """The position in the log at which each recent run began, oldest first."""
+        self.high_water: HighWaterFile
+        self.repair_reason = ""
+        """The reason why the files in `damaged_path` were given up, or an empty string if there were none at the start."""
         self.bootstrap: Configuration | None = None
         self.created_groups: dict[str, Configuration] = {}
         """The initial members of each service group that this node knows of."""
@@ -127,6 +133,7 @@ class DataDirectory:
         directory = DataDirectory(where, files, rng or SystemRandom(), _lock(files, where))
         try:
             directory._identify(cluster, node, engine, unix_ms)
+            directory._leave_quarantine()
             directory._begin()
         except BaseException:
             directory.close()
@@ -177,6 +184,10 @@ class DataDirectory:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    @property
+    def is_open(self) -> bool:
+        return self._release is not None
 
     def close(self) -> None:
         """Releases the lock, so that another process can open the directory."""
@@ -279,6 +290,50 @@ class DataDirectory:
             self._write_state(self.incarnation)
         return journal
 
+    def begin_run(self, journal: Journal) -> None:
+        """Durably records where this run begins in the log. Raises DamagedLog if the end of the log is missing."""
+        end, mark = journal.recovery.position, self.high_water.marks.get(self.storage)
+        if journal.recovery.cut_off is not None:
+            raise journal.recovery.cut_off
+        runs = [*self.runs, Mark(self.incarnation, self._rng.getrandbits(64), end.sequence)]
+        if mark is not None and not includes(runs, mark):
+            what = f"the log ends with batch {end.sequence}, but it had reached batch {mark.sequence} in incarnation {mark.incarnation}"
+            raise DamagedLog(self._path("wal"), end.offset, what)
+        self.runs = runs[-RUNS_MAX:]
+        self._write_state(self.incarnation)
+
+    def quarantine(self, reason: str, *, starts_again: bool) -> None:
+        """Durably ends the use of this storage id. The next `open` starts empty with a successor id, or raises WrongDirectory."""
+        successor = successor_of(self.storage, self._rng) if starts_again else ""
+        self._write("quarantine.json", {"reason": reason, "successor": successor, "cluster_id": self.cluster_id})
+
+    def _leave_quarantine(self) -> None:
+        """Sets the files of a quarantined directory aside. After a crash, the next start repeats the remaining steps."""
+        if (order := self._read("quarantine.json")) is None:
+            return
+        path = self._path("quarantine.json")
+        reason, successor, cluster_id = (_text(order, name, path) for name in ("reason", "successor", "cluster_id"))
+        if not successor:
+            raise WrongDirectory(f"{self.path}: {reason}", path=self.path)
+        if successor != self.storage:
+            aside = os.path.join(self.damaged_path, str(descent_of(successor).generation))
+            make_directory(self.files, aside)
+            replace_file(self.files, os.path.join(aside, "identity.json"), read_file(self.files, self._path("identity.json")))
+            for name in DISCARDED_ENTRIES:
+                if self.files.exists(self._path(name)):
+                    self.files.move(self._path(name), os.path.join(aside, name))
+            self._amend_identity(storage=successor, cluster_id=cluster_id, repair=reason)
+            self.storage = successor
+        self.files.remove(path)
+
+    @property
+    def damaged_path(self) -> str:
+        return self._path("damaged")
+
+    def remove_damaged(self) -> None:
+        with suppress(FileNotFoundError):
+            self.files.remove_tree(self.damaged_path)
+
     def _remove_clean_mark(self) -> None:
         self.files.remove(self._path("clean.json"))
         self.files.sync_directory(self.path)
@@ -318,7 +373,7 @@ class DataDirectory:
                     f"{self.path}: `quorate restore` was interrupted; empty the directory and run the command again", path=self.path
                 )
             self._sync_parent()
-            self.storage = self._rng.randbytes(16).hex()
+            self.storage = new_storage_id(self._rng)
             first_format = FORMATS[FIRST_COMMANDS_VERSION].directory
             self._amend_identity(format=first_format, cluster=cluster, engine=engine, node=node, storage=self.storage)
             return
@@ -333,7 +388,7 @@ class DataDirectory:
         self._identity = identity
         if "backup" in identity and "storage" not in identity:
             self._amend_identity(
-                storage=f"{self._rng.randbytes(16).hex()}{START_TIME_SEPARATOR}{unix_ms}{BACKUP_SEPARATOR}{identity['backup']}"
+                storage=f"{new_storage_id(self._rng)}{START_TIME_SEPARATOR}{unix_ms}{BACKUP_SEPARATOR}{identity['backup']}"
             )
         self.storage = _text(self._identity, "storage", path)
         self.record_commands_version(FIRST_COMMANDS_VERSION)
@@ -354,8 +409,13 @@ class DataDirectory:
         if state is not None:
             self.incarnation = _integer(state, "incarnation", path)
             self._has_journal = bool(_integer(state, "journal", path))
+            if "runs" in state:
+                self.runs = decode_marks(bytes.fromhex(_text(state, "runs", path)), "")
         elif self.files.exists(self._path("wal")):
             raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
+        self.high_water = HighWaterFile(self.files, self._path("high-water"))
+        if self.files.exists(self.damaged_path):
+            self.repair_reason = str(self._identity.get("repair", ""))
         self._read_bootstrap()
         created_groups, where = self._read("groups.json") or {}, self._path("groups.json")
         self.created_groups = {group: _configuration(created_groups, group, where) for group in created_groups}
@@ -372,7 +432,8 @@ class DataDirectory:
             self.bootstrap = _configuration(bootstrap, "members", where, _integer(bootstrap, "index", where))
 
     def _write_state(self, incarnation: int) -> None:
-        self._write("state.json", {"incarnation": incarnation, "journal": int(self._has_journal)})
+        runs = {"runs": encode_marks(self.runs, "").hex()} if self.runs else {}
+        self._write("state.json", {"incarnation": incarnation, "journal": int(self._has_journal), **runs})
         self.incarnation = incarnation
 
     def _path(self, name: str) -> str:
@@ -399,14 +460,6 @@ class DataDirectory:
         if fields.pop("crc32", None) != _checksum(fields):
             raise DamagedDirectory(path, "invalid checksum; the file is corrupt or was edited manually")
         return fields
-
-
-def first_start_unix_ms(storage: str) -> int | None:
-    """Returns the time at which a restored node was first started, as recorded in its storage id. Returns None if the id
-    contains no time.
-    """
-    unix_ms = storage.partition(BACKUP_SEPARATOR)[0].partition(START_TIME_SEPARATOR)[2]
-    return int(unix_ms) if unix_ms.isdecimal() else None
 
 
 def cluster_id_of(first: Configuration) -> str:

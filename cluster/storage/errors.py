@@ -4,6 +4,8 @@ QuorateError
 └── StorageError
     ├── DamagedLog          a batch or segment is missing or corrupt, and a torn write cannot explain it
     ├── DamagedSnapshot     a snapshot file is corrupt
+    ├── RolledBack          a peer has seen writes that the data directory no longer has
+    ├── ClonedDirectory     another process runs on a copy of the data directory
     ├── DamagedBackup       a backup is incomplete or corrupt
     ├── DamagedDirectory    the identity, bootstrap or incarnation file cannot be read
     ├── LogFailed           a write or sync failed, and the log accepts no more writes until a restart
@@ -38,6 +40,25 @@ class DamagedSnapshot(StorageError):
     def __init__(self, path: str, what: str) -> None:
         super().__init__(f"{path}: damaged snapshot: {what}. {REPLACE_ADVICE}", path=path)
         self.path = path
+
+
+class RolledBack(StorageError):
+    """A peer has seen writes that the data directory no longer has."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(f"{what}. {REPLACE_ADVICE}")
+        self.what = what
+
+
+class ClonedDirectory(StorageError):
+    """Another process runs on a copy of the data directory."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(
+            f"{what}, so this data directory is a copy and must not be used again. To add a node, give it a new name and an empty data "
+            "directory, and run `quorate member add`. To take the other process's place, stop it, empty this directory, and run "
+            "`quorate member replace`."
+        )
 
 
 class DamagedBackup(StorageError):

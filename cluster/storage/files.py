@@ -5,6 +5,7 @@ directory. Paths are absolute, and errors are raised as OSError.
 """
 
 import os
+import shutil
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -92,6 +93,14 @@ class Files(ABC):
 
     @abstractmethod
     def remove(self, path: str) -> None: ...
+
+    @abstractmethod
+    def move(self, old: str, new: str) -> None:
+        """Atomically and durably moves a file or a directory that is not in use into another directory."""
+
+    @abstractmethod
+    def remove_tree(self, directory: str) -> None:
+        """Removes a directory and everything in it."""
 
     @abstractmethod
     def sync_directory(self, directory: str) -> None:
@@ -247,6 +256,14 @@ class RealFiles(Files):
 
     def remove(self, path: str) -> None:
         os.unlink(path)
+
+    def move(self, old: str, new: str) -> None:
+        self.rename(old, new)
+        for path in (new, old):
+            self.sync_directory(os.path.dirname(path))
+
+    def remove_tree(self, directory: str) -> None:
+        shutil.rmtree(directory)
 
     def sync_directory(self, directory: str) -> None:
         system_calls.sync_directory(directory)

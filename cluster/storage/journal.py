@@ -244,6 +244,11 @@ class Journal:
         """The end of the log."""
         return self._commit.wal.position
 
+    @property
+    def sequence(self) -> int:
+        """The sequence number of the last durable batch."""
+        return self._commit.wal.sequence
+
     def step(self) -> bool:
         """Writes one batch and runs all pending background work. Returns False if there was nothing to do.
 

@@ -7,6 +7,10 @@ from errno import ENOENT
 from quorate.cluster.storage.files import Buffer, File, Files
 
 
+def is_within(path: str, root: str) -> bool:
+    return f"{path}/".startswith(f"{root}/")
+
+
 class MemoryFile(File):
     """An open file in MemoryFiles. Every write is immediately durable."""
 
@@ -73,6 +77,17 @@ class MemoryFiles(Files):
 
     def remove(self, path: str) -> None:
         del self._files[path]
+
+    def move(self, old: str, new: str) -> None:
+        def moved(path: str) -> str:
+            return new + path.removeprefix(old) if is_within(path, old) else path
+
+        self._files = {moved(path): data for path, data in self._files.items()}
+        self._directories = dict.fromkeys(map(moved, self._directories))
+
+    def remove_tree(self, directory: str) -> None:
+        self._files = {path: data for path, data in self._files.items() if not is_within(path, directory)}
+        self._directories = {path: None for path in self._directories if not is_within(path, directory)}
 
     def sync_directory(self, directory: str) -> None: ...
 

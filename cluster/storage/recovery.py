@@ -1,10 +1,10 @@
 """Recovers the log by following the chain of batches from the oldest segment, and checks that the chain ends at a valid point.
 
 A crash can leave the last batch partly written. Such a torn batch is truncated and reported. Any other defect is treated as damage, and the
-node refuses to start, because a node that forgets what it acknowledged breaks the guarantees that other nodes rely on. The following
-defects count as damage: a bad batch followed by a valid batch, a missing segment, a gap in the sequence numbers, and an end position that
-differs from the position recorded at a clean shutdown. A flipped bit in the very last batch cannot be distinguished from a torn write,
-except after a clean shutdown.
+node does not use the log, because a node that forgets what it acknowledged breaks the guarantees that other nodes rely on. The following
+defects count as damage: a bad batch followed by a valid batch, a missing segment, a shortened file, a gap in the sequence numbers, and an
+end position that differs from the position recorded at a clean shutdown. Other damage to the end of the log looks like a crash here, and is
+found by the high-water marks (high_water.py).
 
 Data that can be read back is not necessarily durable. After a failed sync, Linux marks the pages clean and might keep their contents. A
 restarted process then reads data from the page cache that is not on the disk, and no later sync writes that data (Rebello et al., "Can
@@ -13,7 +13,7 @@ as durable. Rewriting one batch is enough, because each batch is synced before t
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from quorate.cluster.storage.errors import DamagedLog, LogFailed
 from quorate.cluster.storage.segments import HEADER_BYTES, SegmentHeader, Segments
@@ -37,6 +37,8 @@ class Recovery:
     oldest: int
     batch_count: int
     torn: TornTail | None
+    cut_off: DamagedLog | None = None
+    """The damage if the newest file was shortened into its batches. A node must not use such a log, but a backup of the rest is useful."""
 
 
 @dataclass(slots=True)
@@ -75,7 +77,8 @@ def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: L
         if number != numbers[0] + position:
             raise DamagedLog(segments.path(numbers[0] + position), 0, f"this segment is missing, but the later segment {path} exists")
         data = _read(segments, number)
-        chain = _check_header(SegmentHeader.decode(data[:HEADER_BYTES], path), number, path, chain)
+        header = SegmentHeader.decode(data[:HEADER_BYTES], path)
+        chain = _check_header(header, number, path, chain)
         end = _read_batches(data, number, chain, replay)
         if number == numbers[-1]:
             torn = _check_tail(data, path, end, chain, clean)
@@ -84,8 +87,19 @@ def recover_log(segments: Segments, numbers: list[int], replay: Replay, clean: L
                 path, end, f"batch {chain.sequence + 1} is missing or corrupt, but the later segment {segments.path(number + 1)} exists"
             )
     assert chain is not None, "no segments"
+    found = Recovery(LogPosition(chain.salt, numbers[-1], end, chain.sequence, chain.checksum), numbers[0], chain.batch_count, torn)
+    if clean is None and _is_cut_off(data, end, header, is_torn=torn is not None):
+        return replace(found, cut_off=DamagedLog(path, end, f"the file was shortened to {len(data)} bytes, so batches may be missing"))
     _make_durable(segments, numbers, data, chain.last_offset, end, is_torn=torn is not None)
-    return Recovery(LogPosition(chain.salt, numbers[-1], end, chain.sequence, chain.checksum), numbers[0], chain.batch_count, torn)
+    return found
+
+
+def _is_cut_off(data: bytes, end: int, header: SegmentHeader, *, is_torn: bool) -> bool:
+    """Returns True if the batches run into the end of a shortened file. A crash cannot cause this, because a file never grows."""
+    if is_torn:
+        _, length, *_ = BATCH_HEADER.unpack_from(data, end)
+        return len(data) < (header.size or end + BATCH_HEADER.size + length)
+    return len(data) < min(header.size, end + BATCH_HEADER.size)
 
 
 def read_bodies(segments: Segments, number: int) -> list[memoryview]:

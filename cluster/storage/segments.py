@@ -27,7 +27,7 @@ ZERO_BYTES = 1 << 20
 # The maximum number of spare files: one for the next segment, and one that has just been recycled. Any further files are deleted.
 SPARES_MAX = 2
 
-# The segment header: magic bytes, format version, reserved, salt, segment number, first sequence number and checksum of the previous batch.
+# The segment header: magic bytes, format version, size, salt, segment number, first sequence number and checksum of the previous batch.
 # A CRC of these fields follows.
 HEADER = Struct("<8sIIQQQI")
 CHECKSUM = Struct("<I")
@@ -42,28 +42,29 @@ class SegmentHeader(NamedTuple):
     """The header of a segment.
 
     `salt` is a random value that identifies the log. `first` is the sequence number of the segment's first batch, and `seed` is the
-    checksum of the preceding batch.
+    checksum of the preceding batch. `size` is the size of the file when it was created, or 0 if an earlier release created it.
     """
 
     salt: int
     number: int
     first: int
     seed: int
+    size: int = 0
 
     def encode(self) -> bytes:
-        head = HEADER.pack(MAGIC, FORMAT, 0, self.salt, self.number, self.first, self.seed)
+        head = HEADER.pack(MAGIC, FORMAT, min(self.size, 0xFFFFFFFF), self.salt, self.number, self.first, self.seed)
         return (head + CHECKSUM.pack(crc32(head))).ljust(HEADER_BYTES, b"\0")
 
     @staticmethod
     def decode(data: bytes, path: str) -> "SegmentHeader":
         if len(data) < HEADER_BYTES:
             raise DamagedLog(path, 0, f"the file has only {len(data)} bytes, which is too short for a segment header")
-        magic, version, _, salt, number, first, seed = HEADER.unpack_from(data)
+        magic, version, size, salt, number, first, seed = HEADER.unpack_from(data)
         if magic == MAGIC and version > FORMAT:
             raise NewerFormat(path, version, FORMAT)
         if magic != MAGIC or CHECKSUM.unpack_from(data, HEADER.size)[0] != crc32(data[: HEADER.size]):
             raise DamagedLog(path, 0, "the segment header is corrupt")
-        return SegmentHeader(salt, number, first, seed)
+        return SegmentHeader(salt, number, first, seed, size)
 
 
 class Segments:
@@ -117,7 +118,7 @@ class Segments:
             # zero-filled, which makes its syncs slower.
             path = self._make(f"{NEXT_PREFIX}{header.number:010d}{SUFFIX}", size, zeros=header.number == 1)
         file = self.files.open(path)
-        file.write_synced((header.encode(),), 0)
+        file.write_synced((header._replace(size=size).encode(),), 0)
         file.path = self.path(header.number)
         self.files.rename(path, file.path)
         self.files.sync_directory(self.directory)

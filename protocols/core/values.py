@@ -336,6 +336,20 @@ class MoveMember:
     """The new client address as "host:port", or an empty string to keep the current one."""
 
 
+RETIRED = "!"
+"""The suffix of a retired storage ID. No process has such an ID."""
+
+
+@dataclass(frozen=True, slots=True)
+class RetireStorage:
+    """A membership change that takes the vote of a member that has lost writes. The member waits as a learner for `AddLearner` to give it
+    a new storage ID, and `Member.promote` records whether it should then vote again.
+    """
+
+    name: NodeId
+    """The name of the member."""
+
+
 @dataclass(frozen=True, slots=True)
 class ForcePrimary:
     """A change that makes a node the primary, even if acknowledged writes are lost as a result. Only log shipping supports it."""
@@ -344,7 +358,7 @@ class ForcePrimary:
     """The name of the node to promote. Only that node can carry out the change."""
 
 
-MembershipChange = AddLearner | PromoteLearner | RemoveMember | MoveMember | ForcePrimary
+MembershipChange = AddLearner | PromoteLearner | RemoveMember | MoveMember | RetireStorage | ForcePrimary
 """Any change to the membership of a group."""
 
 

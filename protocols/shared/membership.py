@@ -24,6 +24,7 @@ from quorate.protocols.core import (
     RemoveMember,
     Token,
 )
+from quorate.protocols.core.values import RETIRED, RetireStorage
 from quorate.protocols.shared.state import LeaderRole, LogState, NodeState
 
 Role = TypeVar("Role", bound=LeaderRole)
@@ -124,16 +125,20 @@ class Membership(ABC, Generic[Role]):
                 known = current.get(name)
                 if known is None or known.voter:
                     return None, Reason.BAD_CHANGE, f"{name} is not a learner"
-                lag_reason = self.followers.lag_reason(me, name)
+                lag_reason = self._lag_reason(me, known)
                 if lag_reason:
                     return None, Reason.NOT_CAUGHT_UP, lag_reason
                 return current.with_member(replace(known, voter=True, promote=False)), None, ""
-            case RemoveMember(name):
-                if current.get(name) is None:
+            case RemoveMember(name) | RetireStorage(name):
+                known = current.get(name)
+                if known is None:
                     return None, Reason.BAD_CHANGE, f"{name} is not a member"
                 if current.voters == {name}:
                     return None, Reason.BAD_CHANGE, f"{name} is the last voter"
-                return current.without(name), None, ""
+                if isinstance(change, RemoveMember):
+                    return current.without(name), None, ""
+                retired = replace(known, storage=known.storage + RETIRED, voter=False, promote=known.voter or known.promote)
+                return current.with_member(retired), None, ""
             case MoveMember(name, peer, client):
                 known = current.get(name)
                 if known is None:
@@ -142,6 +147,9 @@ class Membership(ABC, Generic[Role]):
                 return current.with_member(moved), None, ""
             case _:
                 return None, Reason.BAD_CHANGE, f"this engine does not support {type(change).__name__}"
+
+    def _lag_reason(self, me: Role, learner: Member) -> str:
+        return f"{learner.name} has lost writes" if learner.storage.endswith(RETIRED) else self.followers.lag_reason(me, learner.name)
 
     def _append(self, me: Role, changed: Configuration, token: Token | None) -> None:
         state = self.state
@@ -159,7 +167,7 @@ class Membership(ABC, Generic[Role]):
         if len(configuration.voters) == len(configuration.members) or self._obstacle(me)[0] is not None:
             return
         for member in configuration.members:
-            if member.promote and not member.voter and not self.followers.lag_reason(me, member.name):
+            if member.promote and not member.voter and not self._lag_reason(me, member):
                 self._append(me, configuration.with_member(replace(member, voter=True, promote=False)), None)
                 return
 

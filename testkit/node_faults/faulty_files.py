@@ -15,6 +15,7 @@ from threading import RLock
 
 from quorate.clock import sleep_blocking
 from quorate.cluster.storage.files import Buffer, File, Files
+from quorate.cluster.storage.memory_files import is_within
 
 # The unit that a disk writes atomically.
 SECTOR_BYTES = 512
@@ -426,6 +427,24 @@ class FaultyFiles(Files):
             self._live[path] = None
             self._change(path, _Remove(path, file._node))
             file.close()
+
+    def move(self, old: str, new: str) -> None:
+        self.step(f"move {old} to {new}")
+        self._evict(old)
+        self._below.move(old, new)
+
+    def remove_tree(self, directory: str) -> None:
+        self.step(f"remove {directory}")
+        self._evict(directory)
+        self._below.remove_tree(directory)
+
+    def _evict(self, root: str) -> None:
+        """Drops the cached state of a file or a directory. Changes that were not synced are lost."""
+        with self.lock:
+            for change in self._unsynced.pop(os.path.dirname(root), ()):
+                self._persist_name(change)
+            self._live = {path: node for path, node in self._live.items() if not is_within(path, root)}
+            self._unsynced = {path: changes for path, changes in self._unsynced.items() if not is_within(path, root)}
 
     def sync_directory(self, directory: str) -> None:
         self.step(f"sync directory {directory}")

@@ -7,6 +7,7 @@ reach the disk.
 
 from collections.abc import Callable
 from contextlib import suppress
+from copy import deepcopy
 from random import Random
 
 from quorate.cluster.storage.journal import Journal
@@ -25,7 +26,8 @@ class SimulatedDisk(FaultyFiles):
     """
 
     def __init__(self, rng: Random, on_crash: Callable[[], None]) -> None:
-        super().__init__(MemoryFiles(), sync_below=False, sleep=lambda seconds: None)
+        self.durable = MemoryFiles()
+        super().__init__(self.durable, sync_below=False, sleep=lambda seconds: None)
         self._rng = rng
         self._on_crash = on_crash
 
@@ -47,6 +49,16 @@ class SimulatedDisk(FaultyFiles):
     def restart(self) -> None:
         """Prepares the disk for the next process."""
         self.crash(self._rng)
+
+    def image(self) -> MemoryFiles:
+        """Returns a copy of the synced contents, like the snapshot of a volume."""
+        return deepcopy(self.durable)
+
+    def restore(self, image: MemoryFiles) -> None:
+        """Replaces the contents of a stopped machine's disk."""
+        self.crash()
+        self.freeze()
+        self._below = self.durable = image
 
 
 class JournalSteps:
@@ -71,9 +83,12 @@ class JournalSteps:
 
     def _step(self) -> None:
         journal, self._writing = self._writing, None
-        assert journal is not None
-        while journal.step():
+        while journal is not None and journal.step():
             pass
+
+    def forget(self) -> None:
+        """Drops the pending write of a journal that has been closed."""
+        self._writing = None
 
     def interrupt(self, disk: SimulatedDisk, rng: Random) -> None:
         """If a write is in progress, crashes in the middle of that write with a probability of 50%."""

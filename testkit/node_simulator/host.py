@@ -71,6 +71,8 @@ class Host:
         self.process: Process | None = None
         self.failure = ""
         """The reason why the node exited unexpectedly, or an empty string if it did not."""
+        self.may_start_again = True
+        """True if a node that has lost writes starts again to be rebuilt, as it does in a real process."""
         self.has_slow_disk = False
         self.free_bytes = 1 << 40
         self.memory_limits: list[MemoryLimit] = []
@@ -148,6 +150,10 @@ class Host:
         self.node = Node(self.config, environment)
         try:
             await self.node.run()
+            while self.node is not None and self.node.starts_again and self.may_start_again and process.alive:
+                self._steps.forget()
+                self.node = Node(self.config, environment)
+                await self.node.run()
         except Crash:
             raise
         except BaseException as error:

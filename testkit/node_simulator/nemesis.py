@@ -17,12 +17,13 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.fault_names import NODE_FAULTS, recorded, resolve
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
+from quorate.testkit.node_simulator.lost_writes import LostWrites
 
 PAUSE_NS_MAX = 1_500 * MILLISECOND
 FLAP_NS_MAX = 200 * MILLISECOND
 SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
-HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk")
+HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk", "shorten-log", "roll-back-disk", "clone")
 """The faults that target one running host. The `Nemesis` method for each of these faults takes that host as an argument."""
 
 
@@ -38,6 +39,7 @@ class Nemesis:
         target node.
         """
         self.on = True
+        self._lost_writes = LostWrites(cluster, self._kill, lambda: self.on)
         self.injection_count = 0
         self.counts: dict[str, int] = {}
         """The number of times that each fault was injected."""
@@ -231,6 +233,15 @@ class Nemesis:
     def _replace_process(self, host: Host, life: int) -> None:
         if host.life == life and host.is_up:
             self._kill(host)
+
+    def _shorten_log(self, host: Host) -> bool:
+        return self._lost_writes.shorten_log(host, self._rng)
+
+    def _roll_back_disk(self, host: Host) -> bool:
+        return self._lost_writes.copy_disk(host, clones=False)
+
+    def _clone(self, host: Host) -> bool:
+        return self._lost_writes.copy_disk(host, clones=True)
 
     # Operator requests
 

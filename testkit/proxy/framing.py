@@ -123,7 +123,7 @@ class PeerFramer(RpcFramer):
 
     def _describe(self, data: bytes, value: object) -> Frame:
         match value:
-            case [2, "m", [_, _, bytes(payload)]]:
+            case [2, "m", [_, _, bytes(payload), *_]]:
                 kind, term = describe(payload)
                 return Frame(data, kind, term, len(payload))
             case [2, "b", [int(tag), _, bytes(payload)]]:

@@ -61,15 +61,15 @@ def _stop_on_signal(stop: Callable[[], object], within_s: float) -> None:
     Thread(target=wait, name="signals", daemon=True).start()
 
 
-def _reload_on_signal(node: Node, loop: asyncio.AbstractEventLoop) -> None:
+def _reload_on_signal(node: Callable[[], Node], loop: asyncio.AbstractEventLoop) -> None:
     """Reopens the log and reloads the certificates on each SIGHUP.
 
     A dedicated thread handles the signal, because opening a file can block.
     """
-    log = logs.logger().bind(node=node.name)
+    log = logs.logger().bind(node=node().name)
 
     def reload(log_file: str) -> None:
-        log.info("reloaded", signal="SIGHUP", certificates=node.security.reload_certificates(), log=log_file)
+        log.info("reloaded", signal="SIGHUP", certificates=node().security.reload_certificates(), log=log_file)
 
     def wait() -> None:
         while True:
@@ -123,11 +123,14 @@ def run(
 async def _run(config: NodeConfig, environment: Environment | None, stop_within_s: float) -> int:
     try:
         node, loop = Node(config, environment), asyncio.get_running_loop()
-        _stop_on_signal(lambda: loop.call_soon_threadsafe(node.stop), stop_within_s)
-        _reload_on_signal(node, loop)
+        _stop_on_signal(lambda: loop.call_soon_threadsafe(lambda: node.stop()), stop_within_s)
+        _reload_on_signal(lambda: node, loop)
         notifying = asyncio.create_task(systemd.notify_when_ready(lambda: node.is_serving))
         try:
-            return await node.run()
+            while (code := await node.run()) == 0 and node.starts_again and not node.stopping.is_set():
+                node = Node(config, environment)
+                gc.unfreeze()  # The state of the previous node is garbage now.
+            return code
         finally:
             notifying.cancel()
     except ExceptionGroup as group:

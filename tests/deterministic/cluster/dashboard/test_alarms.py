@@ -6,7 +6,8 @@ from dataclasses import replace
 import pytest
 import yaml
 
-from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeFact, NodeStatus
+from quorate.cluster.alarms import AlarmKind
+from quorate.cluster.client.status import GroupStatus, MemberStatus, NodeAlarm, NodeFact, NodeStatus
 from quorate.cluster.dashboard import page, runbooks
 from quorate.cluster.dashboard.alarms import Runbook, node_alarms
 from quorate.cluster.dashboard.charts import Histories
@@ -65,6 +66,10 @@ CASES = {
     "QuorateRequestsRefused": (cluster(), counted(refusal_count=31), "31 requests were denied"),
     "QuorateBranchesHaveNoOwner": (alarming("Transactions"), {}, "Transactions"),
     "QuorateTransactionsStuck": (alarming("Transactions"), {}, "Transactions"),
+    **{
+        f"Quorate{kind.name.title().replace('_', '')}": (cluster(alarms=(NodeAlarm(kind.label, "A fault."),)), {}, "n2: A fault.")
+        for kind in AlarmKind
+    },
 }
 
 

@@ -1,0 +1,297 @@
+"""A node whose log was shortened, whose disk was rolled back or whose machine was cloned does not make the cluster lose a write."""
+
+import asyncio
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from quorate.cluster.alarms import AlarmKind
+from quorate.cluster.node.repair import MemberRepair
+from quorate.cluster.peers import witness
+from quorate.cluster.peers.peers import PeerInbound
+from quorate.cluster.storage import directory, recovery
+from quorate.errors import QuorateError
+from quorate.protocols.core import AddLearner
+from quorate.testkit.engine_simulator.faults.shapes import isolate
+from quorate.testkit.engine_simulator.world.schedule import SECOND
+from quorate.testkit.node_simulator.cluster import quiet_cluster
+from quorate.testkit.node_simulator.lost_writes import clone, shorten_log
+from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
+from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet, removed, restart
+
+PAYMENT_COUNT = 3
+SAVED_NS = SECOND // 3
+"""The time after which every node has saved its high-water marks."""
+
+
+@contextmanager
+def running(**settings):
+    with quiet_cluster(1, RunSettings(**settings)) as cluster:
+        cluster.client("c1")
+        assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
+        cluster.run_for(SAVED_NS)
+        yield cluster
+
+
+def pay(cluster):
+    for number in range(PAYMENT_COUNT):
+        do(cluster, cluster.clients["c1"].put(f"payment/{number}", "1", timeout=20))
+
+
+def payments(cluster):
+    return len(do(cluster, cluster.clients["c1"].range(prefix="payment/", timeout=20)).items)
+
+
+def try_to_write(cluster):
+    with suppress(QuorateError):
+        do(cluster, cluster.clients["c1"].put("later", "1", timeout=2))
+
+
+def alarms(host):
+    return dict(iter(host.node.alarms))
+
+
+def storage(host):
+    return host.node.opened.directory.storage
+
+
+def is_whole(cluster):
+    """Returns True if every node is ready and votes in every group."""
+    if not all(host.node is not None and host.node.is_serving for host in cluster.hosts.values()):
+        return False
+    voters = {replica.core.configuration.voters for group in cluster.groups for replica in cluster.replicas(group)}
+    return {frozenset(cluster.hosts)} == voters and not any(host.disk.exists("/data/damaged") for host in cluster.hosts.values())
+
+
+def cut_power(*hosts):
+    for host in hosts:
+        host.crash(power_loss=True)
+
+
+def damage(cluster, host):
+    position = host.node.opened.journal.position
+    pay(cluster)
+    cut_power(host)
+    shorten_log(host, position)
+
+
+# In each story, only n1 and n2 have the payments. The other n2 and n3 then have time to elect a leader before n1 returns.
+
+
+def shortened(cluster, keeps_size=False):
+    n1, n2, n3 = cluster.hosts.values()
+    cut_power(n3)
+    try_to_write(cluster)
+    cluster.run_for(SAVED_NS)
+    position, marks = n2.node.opened.journal.position, n2.disk.open("/data/high-water").read(0, 1 << 20)
+    pay(cluster)
+    cluster.run_for(SAVED_NS)
+    cut_power(n1, n2)
+    shorten_log(n2, position, keeps_size=keeps_size)
+    if not keeps_size:
+        n2.disk.durable.open("/data/high-water").write([marks], 0)  # The power failed before the marks were saved.
+    n2.start()
+
+
+def zeroed(cluster):
+    shortened(cluster, keeps_size=True)
+
+
+def rolled_back(cluster, is_witnessed=True):
+    n1, n2, n3 = cluster.hosts.values()
+    image = n2.disk.image()
+    if is_witnessed:
+        try_to_write(cluster)
+        cluster.run_for(SAVED_NS)
+    cut_power(n3)
+    pay(cluster)
+    cluster.run_for(SAVED_NS)
+    cut_power(n1, n2)
+    n2.disk.restore(image)
+    n2.start()
+
+
+def cloned(cluster):
+    n1, n2, n3 = cluster.hosts.values()
+    cut_power(n3)
+    try_to_write(cluster)
+    cluster.run_for(SAVED_NS)
+    copy = clone(cluster, n2, n2.disk.image())
+    copy.start()
+    cluster.run_for(SAVED_NS)
+    spare, active = (n2, copy) if copy.is_up else (copy, n2)
+    cut_power(spare)
+    pay(cluster)
+    cut_power(n1, active)
+    spare.start()
+
+
+SAFEGUARDS = {
+    shortened: (recovery, "_is_cut_off", lambda *_, **__: False),
+    zeroed: (directory, "includes", lambda *_: True),
+    rolled_back: (witness, "includes", lambda *_: True),
+    cloned: (PeerInbound, "is_rival_of", lambda *_: False),
+}
+STORIES = [
+    pytest.param(story, engine, marks=() if engine in ("raft", CONSENSUS[1 + number]) else pytest.mark.full)
+    for number, story in enumerate(SAFEGUARDS)
+    for engine in CONSENSUS
+]
+
+
+def return_last(cluster):
+    cluster.hosts["n3"].start()
+    try_to_write(cluster)
+    cluster.heal()
+
+
+@pytest.mark.parametrize(("story", "engine"), STORIES)
+def test_no_write_is_lost_and_the_cluster_becomes_whole_without_an_operator(story, engine):
+    with running(engine=engine) as cluster:
+        story(cluster)
+        return_last(cluster)
+
+        assert PAYMENT_COUNT == payments(cluster)
+        assert cluster.run_until(lambda: is_whole(cluster) and cluster.has_converged() and not alarms(cluster.hosts["n2"]), LIMIT)
+        assert 1 == len(set(cluster.states().values()))
+        assert not cluster.loop.problems
+
+
+@pytest.mark.parametrize(("story", "engine"), STORIES)
+def test_writes_are_lost_without_the_safeguard(story, engine, monkeypatch):
+    monkeypatch.setattr(*SAFEGUARDS[story])
+    with running(engine=engine) as cluster:
+        story(cluster)
+        cluster.hosts["n3"].start()
+
+        assert 0 == payments(cluster)
+
+
+def test_a_node_keeps_its_old_files_and_its_alarm_until_it_is_rebuilt():
+    with running() as cluster:
+        n2 = cluster.hosts["n2"]
+        shortened(cluster)
+        cluster.run_for(SAVED_NS)
+        restart(cluster, but="n1")
+        cluster.run_for(2 * SECOND)
+
+        assert "the file was shortened" in alarms(n2)[AlarmKind.LOG_INCOMPLETE]
+        assert n2.disk.list("/data/damaged/1/wal")
+        assert (None, False) == (cluster.leader(), n2.node.is_serving)
+
+
+def test_a_rollback_that_is_noticed_after_the_node_has_voted_leaves_an_alarm():
+    with running() as cluster:
+        n1, n2, n3 = cluster.hosts.values()
+        rolled_back(cluster, is_witnessed=False)
+        n3.start()
+        assert cluster.run_until(lambda: n2.node is not None and n2.node.is_serving, LIMIT)
+        n1.start()
+
+        assert cluster.run_until(lambda: "has been rebuilt" in alarms(n2).get(AlarmKind.LOG_INCOMPLETE, ""), LIMIT)
+        assert "may have lost acknowledged writes" in alarms(n2)[AlarmKind.LOG_INCOMPLETE]
+
+
+def test_the_leader_notices_that_a_disk_has_dropped_its_very_last_write():
+    with running() as cluster:
+        follower = next(host for host in cluster.hosts.values() if host.name != cluster.leader())
+        pay(cluster)
+        before, image = storage(follower), follower.disk.image()
+        try_to_write(cluster)
+        cut_power(follower)
+        follower.disk.restore(image)
+        follower.start()
+
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+        assert before != storage(follower)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_clone_exits_for_good_and_the_original_stays(is_damaged):
+    with running() as cluster:
+        n1, n2, n3 = cluster.hosts.values()
+        before, copy = storage(n2), clone(cluster, n2, n2.disk.image())
+        if is_damaged:
+            shorten_log(copy, n2.node.opened.journal.position._replace(offset=100))
+        copy.start()
+        cluster.run_for(SECOND)
+        assert "another process with the identity of n2" in copy.failure
+        assert "n99:7000" in (alarms(n1) | alarms(n3))[AlarmKind.NODE_CLONED]
+        assert (True, before) == (is_whole(cluster), storage(n2))
+
+        cut_power(n2)
+        copy.start()
+        cluster.run_for(SAVED_NS)
+        assert not copy.is_up
+
+
+@pytest.mark.parametrize("is_old_address_silent", [False, True])
+def test_a_node_that_moves_after_a_power_failure_is_not_a_clone(is_old_address_silent):
+    with running() as cluster:
+        n1, n2, _ = cluster.hosts.values()
+        before = storage(n2)
+        cut_power(n2)
+        moved = clone(cluster, n2, n2.disk.image()) if is_old_address_silent else n2
+        moved.start()
+
+        assert cluster.run_until(lambda: moved.node is not None and moved.node.is_serving, LIMIT)
+        assert (before, {}) == (storage(moved), alarms(n1))
+
+
+def test_a_repair_survives_a_restart_of_all_nodes_and_can_be_repeated(monkeypatch):
+    make = MemberRepair._make
+    with running(groups=1) as cluster:
+        n1, n2, _ = cluster.hosts.values()
+        damage(cluster, n2)
+        n2.start()
+        monkeypatch.setattr(MemberRepair, "_make", lambda *given: asyncio.sleep(0) if isinstance(given[2], AddLearner) else make(*given))
+        assert cluster.run_until(lambda: "n2" not in n1.node.groups["g1"].applier.configuration.voters, LIMIT)
+        monkeypatch.undo()
+        restart(cluster)
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+
+        cluster.run_for(SAVED_NS)
+        damage(cluster, n2)
+        n2.start()
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+        assert "~2~" in storage(n2)
+
+
+def test_a_repair_does_not_bring_back_a_removed_member():
+    with running() as cluster:
+        n1, n2, _ = cluster.hosts.values()
+        damage(cluster, n2)
+        pay(cluster)
+        do(cluster, removed(cluster.clients["c1"], "n2"))
+        n2.start()
+        cluster.run_for(4 * SECOND)
+
+        assert ("n1", "n3") == n1.node.groups["default"].core.configuration.names
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("engine", CONSENSUS)
+def test_two_of_five_nodes_are_rebuilt_at_once(engine):
+    with running(engine=engine, nodes=5, groups=2) as cluster:
+        for name in ("n1", "n4"):
+            damage(cluster, cluster.hosts[name])
+        cluster.cut(isolate(list(cluster.hosts), "n5"))
+        cluster.run_for(SECOND)
+        cluster.heal()
+
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+        assert PAYMENT_COUNT == payments(cluster)
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_a_node_that_nobody_can_rebuild_refuses_every_start_and_keeps_its_files(nodes):
+    with running(nodes=nodes) as cluster:
+        n1 = cluster.hosts["n1"]
+        damage(cluster, n1)
+        for _ in range(2):
+            n1.start()
+            cluster.run_for(SAVED_NS)
+            assert not n1.is_up
+
+        assert "the file was shortened" in n1.failure
+        assert not n1.disk.exists("/data/damaged")
