@@ -9,7 +9,7 @@ VERBS = (
     *("cut", "delay", "jitter", "drop", "duplicate", "reorder", "corrupt", "bandwidth"),
     *("refuse", "black-hole", "reset", "half-open", "tear", "slicer", "slow-close", "limit-data"),
     *("kill", "stop", "restart", "pause", "clock"),
-    *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "wipe-disk"),
+    *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "shorten-log", "roll-back-disk", "clone", "wipe-disk"),
     *("remove", "learner", "transfer", "promote-by-hand"),
 )
 """The faults of `quorate chaos`."""

@@ -27,7 +27,7 @@ from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.errors import RolledBack, StorageError
+from quorate.cluster.storage.errors import OutdatedDirectory, StorageError
 from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.storage_ids import descent_of
@@ -135,8 +135,8 @@ class Node(WiredNode):
                 self._opened.witness.close()
 
     def _on_disqualified(self, reason: StorageError) -> None:
-        if isinstance(reason, RolledBack) and self.is_serving:
-            reason = RolledBack(f"{reason.what}. {repair.NOTICED_LATE}")
+        if isinstance(reason, OutdatedDirectory) and self.is_serving:
+            reason = OutdatedDirectory(f"{reason.what}. {repair.NOTICED_LATE}")
 
         async def fail() -> None:
             raise reason
@@ -196,6 +196,8 @@ class Node(WiredNode):
         self.security.on_hosted(replica)
         self.opened.addresses.watch(replica)
         self.opened.repair.watch(replica)
+        if replica.group == DEFAULT_GROUP:
+            self.opened.upgrade.watch(replica)
         self.readiness.add(replica)
         for service in self.services:
             service.on_hosted(replica)

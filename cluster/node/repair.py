@@ -24,7 +24,7 @@ from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.errors import REPLACE_ADVICE, ClonedDirectory, DamagedLog, DamagedSnapshot, RolledBack
+from quorate.cluster.storage.errors import REPLACE_ADVICE, ClonedDirectory, DamagedLog, DamagedSnapshot, OutdatedDirectory
 from quorate.cluster.storage.storage_ids import descent_of, supersedes
 from quorate.errors import QuorateError
 from quorate.logs import logger
@@ -99,10 +99,14 @@ def next_repair(members: Configuration, successors: dict[NodeId, str]) -> Member
 
 def quarantine(directory: DataDirectory, error: Exception) -> bool:
     """Takes the directory out of use if the error that stopped its node calls for it. Returns True if the node should start again."""
-    if isinstance(error, DamagedLog | DamagedSnapshot | RolledBack) and directory.high_water.is_replaceable and directory.is_upgraded:
+    if (
+        isinstance(error, DamagedLog | DamagedSnapshot | OutdatedDirectory)
+        and directory.high_water.is_replaceable
+        and directory.is_upgraded
+    ):
         directory.quarantine(error.message.removesuffix(f". {REPLACE_ADVICE}"), starts_again=True)
         return True
-    if isinstance(error, RolledBack | ClonedDirectory):
+    if isinstance(error, OutdatedDirectory | ClonedDirectory):
         # Only a peer has the evidence, and that peer might be down at the next start.
         directory.quarantine(error.message, starts_again=False)
     return False

@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Iterator
 
 from quorate.cluster.node.services import HostingNode, StatusLine
+from quorate.cluster.peers.bootstrap import commands_version_of
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
@@ -58,6 +59,18 @@ class Upgrade:
             self._network.configuration_changed()
             if self._directory.is_upgraded:
                 self._log.info("upgrade finished")
+
+    def watch(self, default: Replica) -> None:
+        default.on_leadership.append(lambda: self._learn_version(default))
+
+    def _learn_version(self, default: Replica) -> None:
+        """Takes the version of a log that has no marker yet from the other members.
+
+        A node that joined a new cluster has not seen the bootstrap, and as the leader it would mark the log with the oldest version.
+        """
+        if default.is_leader and self._directory.bootstrap is None and not _machine_of(default).version:
+            members = [hello for name, hello in self._network.hellos().items() if default.core.configuration.get(name)]
+            self.on_version(commands_version_of(max((hello.oldest_protocol for hello in members), default=0)))
 
     async def _finish(self) -> None:
         replica = self._node.replica(DEFAULT_GROUP)

@@ -113,7 +113,7 @@ class Bootstrapper:
             return None, [
                 f"{name} ({reason}: run `quorate restore` with the same file, groups and release on every node)" for name in differing
             ]
-        self.commands_version = _commands_version_of(min((welcome.protocol for welcome in welcomes.values()), default=PROTOCOL_VERSION))
+        self.commands_version = commands_version_of(min((welcome.protocol for welcome in welcomes.values()), default=PROTOCOL_VERSION))
         return self._config.configuration(storages), []
 
     async def _query(self, name: str) -> tuple[str, Configuration | Welcome | str]:
@@ -140,7 +140,7 @@ class Bootstrapper:
         initial = Configuration.decode(welcome.bootstrap, 0)
         mine = initial.get(self._config.node)
         if mine is not None and mine.storage == self._identity.storage:
-            self.commands_version = _commands_version_of(welcome.oldest_protocol)
+            self.commands_version = commands_version_of(welcome.oldest_protocol)
             return initial
         return self._wait_to_be_added(peer)
 
@@ -160,7 +160,7 @@ class Bootstrapper:
         return Configuration()
 
 
-def _commands_version_of(protocol: int) -> int:
+def commands_version_of(protocol: int) -> int:
     """Returns the command version that every node with this peer protocol version supports."""
     return max((version for version, formats in FORMATS.items() if formats.protocol <= protocol), default=FIRST_COMMANDS_VERSION)
 

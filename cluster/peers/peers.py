@@ -23,7 +23,7 @@ from quorate.cluster.peers.hello import ANY_NODE, WITNESS_PROTOCOL_VERSION, Hell
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
-from quorate.cluster.storage.errors import ClonedDirectory, RolledBack, StorageError
+from quorate.cluster.storage.errors import StorageError
 from quorate.cluster.storage.high_water import Mark, decode_marks
 from quorate.cluster.storage.storage_ids import descent_of
 from quorate.cluster.wire.codec import decode
@@ -300,8 +300,6 @@ class PeerLink:
             except (QuorateError, ValueError) as error:
                 # ValueError means that the address is invalid. If it were not caught, it would end this task and the link permanently.
                 refusals.append(str(error))
-                if isinstance(error, BadRequest) and error.details.keys() & {"cloned", "rolled_back"}:
-                    self._network.on_disqualified((ClonedDirectory if "cloned" in error.details else RolledBack)(error.message))
         if not refusals:
             return REDIAL_BACKOFF_S.after(backoff)
         if self.refusal != (refusal := "; ".join(dict.fromkeys(refusals))):
@@ -312,7 +310,12 @@ class PeerLink:
     async def _connect_once(self) -> None:
         network = self._network
         history = network.witness.history() if network.witness else b""
-        stream, welcome = await say_hello(network.identity, self.peer, self.address, network.outbox, network.resolve, history)
+        try:
+            stream, welcome = await say_hello(network.identity, self.peer, self.address, network.outbox, network.resolve, history)
+        except BadRequest as refusal:
+            if network.witness and (verdict := network.witness.verdict_in(self.peer, refusal)):
+                network.on_disqualified(verdict)
+            raise
         try:
             self._network.identity.check_welcome(self.peer, welcome)
             self.refusal = ""

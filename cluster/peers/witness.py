@@ -17,6 +17,7 @@ from quorate.clock import NS_PER_S
 from quorate.cluster.alarms import AlarmKind, Alarms
 from quorate.cluster.peers.hello import Hello
 from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.errors import ClonedDirectory, OutdatedDirectory, StorageError
 from quorate.cluster.storage.high_water import Mark, decode_marks, encode_marks, includes
 from quorate.cluster.storage.journal import Journal
 from quorate.errors import BadRequest
@@ -60,7 +61,8 @@ class Witness:
             raise BadRequest(
                 f"{self._node} saw the log of {hello.source} reach batch {seen.sequence} in incarnation {seen.incarnation}, which that log "
                 "no longer includes, so the data directory is an older copy or its disk has dropped synced writes",
-                rolled_back=True,
+                witness=self._directory.storage,
+                history=self.history().hex(),
             )
         self.observe(hello.storage, history[-1])
         return history[-1]
@@ -72,13 +74,32 @@ class Witness:
     def refuse_clone(self, name: str, original: str, clone: str) -> BadRequest:
         """Raises the alarm about two live processes with one identity, and returns the refusal for the second."""
         text = f"Two processes have the identity of {name}. The one at {original} stays, and the one at {clone} was refused."
-        self._alarms.set(AlarmKind.NODE_CLONED, f"{text} Delete the data directory of the copy.", subject=name)
+        self._raise_clone_alarm(name, f"{text} Delete the data directory of the copy.")
+        return BadRequest(f"{self._node} found another process with the identity of {name} at {original}", cloned=True)
+
+    def verdict_in(self, peer: str, refusal: BadRequest) -> StorageError | None:
+        """Returns the reason why this node must stop using its data directory, if a peer's refusal gives one."""
+        match refusal.details:
+            case {"cloned": True}:
+                return ClonedDirectory(refusal.message)
+            case {"witness": str(storage), "history": str(history)}:
+                *runs, end = decode_marks(bytes.fromhex(history), storage)
+                seen = self._file.marks.get(storage)
+                if seen is None or seen.run == end.run or includes([*runs, end], seen):
+                    return OutdatedDirectory(refusal.message)
+                # If each node believed the other, one disk from a copy of the cluster would disqualify all the sound nodes.
+                self._raise_clone_alarm(
+                    peer, f"{self._node} and {peer} refuse each other, because one has run in a copy of the cluster. Replace that node."
+                )
+        return None
+
+    def _raise_clone_alarm(self, name: str, text: str) -> None:
+        self._alarms.set(AlarmKind.NODE_CLONED, text, subject=name)
         if name in self._alarm_timers:
             self._alarm_timers[name].cancel()
         self._alarm_timers[name] = asyncio.get_running_loop().call_later(
             CLONE_ALARM_S, lambda: self._alarms.clear(AlarmKind.NODE_CLONED, subject=name)
         )
-        return BadRequest(f"{self._node} found another process with the identity of {name} at {original}", cloned=True)
 
     async def run(self, in_background: Callable[[Callable[[], None]], None], exchange: Callable[[bytes], None]) -> None:
         """Saves the marks whenever they have changed. `exchange` announces this node's mark, and collects those of the peers."""

@@ -4,7 +4,7 @@ QuorateError
 └── StorageError
     ├── DamagedLog          a batch or segment is missing or corrupt, and a torn write cannot explain it
     ├── DamagedSnapshot     a snapshot file is corrupt
-    ├── RolledBack          a peer has seen writes that the data directory no longer has
+    ├── OutdatedDirectory   a peer has seen writes that the data directory no longer has
     ├── ClonedDirectory     another process runs on a copy of the data directory
     ├── DamagedBackup       a backup is incomplete or corrupt
     ├── DamagedDirectory    the identity, bootstrap or incarnation file cannot be read
@@ -42,7 +42,7 @@ class DamagedSnapshot(StorageError):
         self.path = path
 
 
-class RolledBack(StorageError):
+class OutdatedDirectory(StorageError):
     """A peer has seen writes that the data directory no longer has."""
 
     def __init__(self, what: str) -> None:

@@ -9,11 +9,11 @@ from collections.abc import Iterable
 
 from quorate.cluster.local.exits import UnexpectedExit
 from quorate.testkit.chaos.faults.injection import Injection
-from quorate.testkit.chaos.faults.kinds import FailDisk, FlipBit, FullDisk, LyingDisk
+from quorate.testkit.chaos.faults.kinds import FailDisk, FullDisk, LostWrites, LyingDisk
 
 STOPPING_FAULTS = (FullDisk, FailDisk)
 """The faults that keep a replica stopped for as long as the fault is active."""
-CORRUPTING_FAULTS = (FlipBit, LyingDisk)
+CORRUPTING_FAULTS = (LostWrites, LyingDisk)
 """The faults that permanently damage the log. A node might not detect the damage until it restarts much later."""
 DETECTION_NS = 1_000_000_000
 """The longest time it takes to notice that a replica has stopped. Nodes are polled ten times a second, and a node whose replica has stopped

@@ -204,6 +204,15 @@ def flip_bit(data: Path, rng: Random) -> str:
     return f"{path} at byte {position}"
 
 
+def shorten_log(data: Path, rng: Random) -> str:
+    """Truncates the newest log file of a stopped node inside its written part, and returns the location as "FILE at byte N"."""
+    path = max((data / "wal").glob(f"{PREFIX}*{SUFFIX}"))
+    size = rng.randrange(max((start + length for start, length in _batch_bodies(path)), default=HEADER_BYTES))
+    with path.open("r+b") as file:
+        file.truncate(size)
+    return f"{path} at byte {size}"
+
+
 def _batch_bodies(path: Path) -> list[tuple[int, int]]:
     """Returns the (start, length) of each batch body in a segment."""
     content = path.read_bytes()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from quorate.clock import monotonic
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.injection import Injection, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import FlipBit, Kill, Restart, Stop, WipeDisk
+from quorate.testkit.chaos.faults.kinds import Kill, LostWrites, Restart, Stop, WipeDisk
 from quorate.testkit.chaos.faults.pause_watchdog import spawn
 from quorate.testkit.chaos.faults.vocabulary import parse
 
@@ -66,7 +66,7 @@ async def _end_fault(directory: Path, injection: Injection) -> None:
 
     await asyncio.sleep(SETTLE_S)
     cluster = LocalCluster.open(directory, attached=False)
-    if isinstance(injection.fault, Kill | Stop | FlipBit | WipeDisk):
+    if isinstance(injection.fault, Kill | Stop | LostWrites | WipeDisk):
         # A node that was signalled just before the parent command died might still be running. Stop it, or it would not be restarted.
         await finish_in_thread(cluster.stop, *injection.nodes)
     deadline = monotonic() + END_TIMEOUT_S

@@ -14,6 +14,7 @@ from quorate.clock import monotonic
 from quorate.cluster.client.status import GroupStatus, NodeStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.cluster.storage.storage_ids import supersedes
 from quorate.errors import QuorateError
 from quorate.testkit.chaos.faults.devices import FaultsDisabled, NodeFaults, restart_if_stopped
 from quorate.testkit.chaos.faults.injection import finish_in_thread
@@ -160,6 +161,8 @@ class Healer:
         member = next((member for member in leader.members if member.name == name), None)
         if member is None:
             return "is not a member"
+        if supersedes(status.storage, member.storage):
+            return "is being rebuilt"
         if member.storage != status.storage:
             return "has a disk that the cluster does not recognize"
         if not member.voter:

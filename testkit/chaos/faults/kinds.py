@@ -653,12 +653,36 @@ class MemberFault(NodeFault):
 
 
 @dataclass(frozen=True, slots=True)
-class FlipBit(MemberFault):
-    """Kill the node, flip a bit in the middle of its log, and restart it. The node refuses to start with the corrupt log. Its disk is
-    replaced when the fault ends.
-    """
+class LostWrites(MemberFault):
+    """The base class of the faults that leave a process with fewer writes than its node has acknowledged."""
+
+
+@dataclass(frozen=True, slots=True)
+class FlipBit(LostWrites):
+    """Kill the node, flip a bit in the middle of its log, and restart it. The node must not vote until the others have rebuilt it."""
 
     verb: ClassVar[str] = "flip-bit"
+
+
+@dataclass(frozen=True, slots=True)
+class ShortenLog(LostWrites):
+    """Kill the node, truncate its newest log file, and restart it. The node must not vote until the others have rebuilt it."""
+
+    verb: ClassVar[str] = "shorten-log"
+
+
+@dataclass(frozen=True, slots=True)
+class RollBackDisk(LostWrites):
+    """Restart the node with an older copy of its data directory. The node must not vote until the others have rebuilt it."""
+
+    verb: ClassVar[str] = "roll-back-disk"
+
+
+@dataclass(frozen=True, slots=True)
+class Clone(LostWrites):
+    """Restart the node, and start a second process on a copy of its data directory. The other nodes must refuse that process."""
+
+    verb: ClassVar[str] = "clone"
 
 
 @dataclass(frozen=True, slots=True)

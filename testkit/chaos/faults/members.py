@@ -14,20 +14,33 @@ from random import Random
 from quorate.clock import monotonic
 from quorate.cluster.client import Client, connect
 from quorate.cluster.local import LocalCluster
-from quorate.cluster.local.logs import readable, tail
+from quorate.cluster.local.logs import tail
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import ForcePrimary as Promotion
-from quorate.testkit.chaos.faults.devices import flip_bit
+from quorate.testkit.chaos.faults.copies import roll_back_disk, run_clone
+from quorate.testkit.chaos.faults.devices import flip_bit, shorten_log
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import FlipBit, ForcePromotion, Learner, NotAFault, Remove, Transfer, WipeDisk
+from quorate.testkit.chaos.faults.kinds import (
+    Clone,
+    FlipBit,
+    ForcePromotion,
+    Learner,
+    LostWrites,
+    NotAFault,
+    Remove,
+    RollBackDisk,
+    ShortenLog,
+    Transfer,
+    WipeDisk,
+)
 
 CHANGE_S = 30.0
 """The timeout of a membership change. A change waits for a majority, and a promotion also waits for the learner to catch up."""
 REQUEST_S = 5.0
 RETRY_S = 0.2
 REJECT_TIMEOUT_S = 20.0
-"""How long to wait for a node to read its corrupt log and refuse to start."""
+"""How long to wait for a node with a damaged log to be rebuilt or to exit."""
 REFUSED = "quorate member replace"
 """Text that appears in a node's last log lines if the node refused to start because its disk is corrupt."""
 LAST_LINES = 3
@@ -49,7 +62,7 @@ class MemberInjector(Injector):
                 await self._promote_by_hand(injection)
             case Remove() | Learner():
                 await self._remove(injection, is_learner=isinstance(injection.fault, Learner))
-            case WipeDisk() | FlipBit():
+            case WipeDisk() | LostWrites():
                 await self._lose_disks(injection)
 
     async def _promote_by_hand(self, injection: Injection) -> None:
@@ -82,24 +95,28 @@ class MemberInjector(Injector):
         await self._check_quorum_without(injection.nodes)
         for name in injection.nodes:
             injection.restore.append(name)
-            await finish_in_thread(self._cluster.kill, name)
-            if isinstance(injection.fault, WipeDisk):
-                await finish_in_thread(self._cluster.wipe, name)
-                injection.add("disks lost", 1)
-                await finish_in_thread(self._cluster.start, name)
-            else:
-                await self._flip_bit(injection, name)
+            await finish_in_thread(self._damage, injection, name)
+            await finish_in_thread(self._cluster.start, name)
 
-    async def _flip_bit(self, injection: Injection, name: str) -> None:
-        where = await finish_in_thread(flip_bit, self._cluster.data_path(name), Random(injection.seed))
-        injection.add("bits flipped", 1)
-        injection.notes.append(f"{name}: flipped a bit in {where}")
-        await finish_in_thread(self._cluster.start, name)
-        if not await self._exits_on_startup(name):
-            injection.notes.append(f"{name} is running although its log is corrupt")
-            return
-        last = " ".join(readable(name, line) for line in tail(self._cluster.log_path(name), 1))
-        injection.notes.append(f"{name} refuses to start: {last}")
+    def _damage(self, injection: Injection, name: str) -> None:
+        cluster, rng = self._cluster, Random(injection.seed)
+        cluster.kill(name)
+        match injection.fault:
+            case WipeDisk():
+                cluster.wipe(name)
+                injection.add("disks lost", 1)
+            case FlipBit():
+                injection.notes.append(f"{name}: flipped a bit in {flip_bit(cluster.data_path(name), rng)}")
+                injection.add("bits flipped", 1)
+            case ShortenLog():
+                injection.notes.append(f"{name}: truncated {shorten_log(cluster.data_path(name), rng)}")
+                injection.add("logs shortened", 1)
+            case RollBackDisk():
+                roll_back_disk(cluster, name)
+                injection.add("disks rolled back", 1)
+            case Clone():
+                injection.notes.append(f"The clone's last log line: {run_clone(cluster, name)}")
+                injection.add("clones started", 1)
 
     async def _exits_on_startup(self, name: str) -> bool:
         """Returns True if a newly started node exits without becoming ready."""
@@ -116,8 +133,8 @@ class MemberInjector(Injector):
             match injection.fault:
                 case Remove() | WipeDisk():
                     await self.make_member(name)
-                case FlipBit():
-                    # If `begin` was interrupted, the node has not yet been started with the corrupt log and must reject it first.
+                case LostWrites():
+                    # The others normally rebuild the node. Where they cannot, as with log shipping, it exits and needs an empty disk.
                     if not await self.start(name) and await self._exits_on_startup(name):
                         await self.start(name)
                 case Learner():

@@ -49,6 +49,7 @@ random:
     - full-disk random
     - fail-disk leader
     - flip-bit random
+    - shorten-log random
     - wipe-disk random
     - remove one-follower
     - learner one-follower

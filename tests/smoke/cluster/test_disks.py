@@ -10,10 +10,14 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
+from quorate.cluster.storage.files import ReadOnlyFiles
+from quorate.cluster.storage.recovery import recover_log
+from quorate.cluster.storage.segments import Segments
+from quorate.cluster.storage.wal import BATCH_HEADER, MARKER
 from tests.support.cluster.failing_disk import disk_fails_under_load
 from tests.support.cluster.processes import FAULTY, running_cluster
 from tests.support.cluster.small_logs import settled
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S
 
 
 @pytest.fixture
@@ -47,11 +51,11 @@ async def test_a_torn_tail_is_cut_and_reported(cluster: LocalCluster) -> None:
     await fill(cluster)
     cluster.kill("n2")
     segment = last_segment(cluster, "n2")
-    end = written_end(segment)
+    end = recover_log(Segments(ReadOnlyFiles(), str(segment.parent)), [1], lambda *_: None, None).position
     with segment.open("r+b") as file:
-        # The last write, but only the first half of it: what a power cut leaves.
-        file.seek(end - 40)
-        file.write(b"\0" * 40)
+        # A power cut leaves the first half of a write that was never acknowledged.
+        file.seek(end.offset)
+        file.write(BATCH_HEADER.pack(MARKER, 80, end.sequence + 1, end.checksum, 0) + b"x" * 40)
     cluster.start("n2")
     await asyncio.to_thread(cluster.wait_ready, "n2")
 
@@ -60,7 +64,7 @@ async def test_a_torn_tail_is_cut_and_reported(cluster: LocalCluster) -> None:
     )
 
 
-async def test_a_flipped_bit_in_the_middle_refuses_to_start_and_says_what_to_do(cluster: LocalCluster) -> None:
+async def test_a_node_with_a_flipped_bit_in_its_log_reports_it_and_is_rebuilt(cluster: LocalCluster) -> None:
     await fill(cluster)
     cluster.kill("n2")
     segment = last_segment(cluster, "n2")
@@ -71,11 +75,11 @@ async def test_a_flipped_bit_in_the_middle_refuses_to_start_and_says_what_to_do(
         file.seek(middle)
         file.write(bytes([byte ^ 0x10]))
     cluster.start("n2")
-    await until(lambda: cluster.exit_code("n2") is not None, "n2 ends", blocking=True)
-    said = str(logged(cluster, "n2")[-1]["reason"])
+    await asyncio.to_thread(cluster.wait_ready, "n2")
+    [said] = [line["detail"] for line in logged(cluster, "n2") if line["event"] == "alarm raised"]
 
-    assert 1 == cluster.exit_code("n2")
-    assert str(segment) in said and "offset" in said and "quorate member replace" in said, said
+    assert f"{segment}: damaged at offset" in said
+    assert 200 == cluster.status("n2", timeout_s=PATIENCE_S).groups["default"].keys
 
 
 @pytest.mark.failover

@@ -225,6 +225,26 @@ def test_a_clone_exits_for_good_and_the_original_stays(is_damaged):
         assert not copy.is_up
 
 
+def test_one_disk_from_a_copy_of_the_cluster_does_not_disqualify_the_other_nodes():
+    with running() as cluster:
+        hosts = n1, n2, n3 = list(cluster.hosts.values())
+        before, images = [storage(n2), storage(n3)], [host.disk.image() for host in hosts]
+        restart(cluster)
+        cluster.run_for(SAVED_NS)
+        from_staging = n1.disk.image()
+        cut_power(*hosts)
+        for host, image in zip(hosts, images):
+            host.disk.restore(image)
+        cluster.start()
+        pay(cluster)
+        cut_power(n1)
+        n1.disk.restore(from_staging)
+        n1.start()
+
+        assert cluster.run_until(lambda: "refuse each other" in alarms(n2).get(AlarmKind.NODE_CLONED, ""), LIMIT)
+        assert (PAYMENT_COUNT, before, False) == (payments(cluster), [storage(n2), storage(n3)], n1.node.is_serving)
+
+
 @pytest.mark.parametrize("is_old_address_silent", [False, True])
 def test_a_node_that_moves_after_a_power_failure_is_not_a_clone(is_old_address_silent):
     with running() as cluster:

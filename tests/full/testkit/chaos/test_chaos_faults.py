@@ -8,6 +8,7 @@ import pytest
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
+from quorate.cluster.storage.storage_ids import supersedes
 from quorate.errors import BadRequest
 from quorate.testkit.chaos.faults.injector import FaultInjector
 from quorate.testkit.chaos.faults.kinds import NotAFault
@@ -273,14 +274,34 @@ async def test_the_newer_of_two_faults_of_a_device_rules_and_the_end_of_the_olde
     assert after.is_healthy and not between.is_healthy
 
 
-async def test_a_flipped_bit_is_refused_and_the_member_is_replaced_by_heal(cluster: LocalCluster, injector: FaultInjector) -> None:
+@pytest.mark.parametrize("verb", ["flip-bit", "shorten-log", "roll-back-disk"])
+async def test_a_node_that_has_lost_writes_is_rebuilt_before_the_fault_ends(cluster: LocalCluster, injector: FaultInjector, verb) -> None:
+    await write(cluster)
+    before = cluster.status("n2", timeout_s=PATIENCE_S).storage
+    injection = await injector.begin(parse(f"{verb} n2"))
+    await asyncio.to_thread(cluster.wait_ready, "n2")
+
+    assert supersedes(cluster.status("n2", timeout_s=PATIENCE_S).storage, before)
+    await injector.end(injection)
+
+
+async def test_a_clone_is_refused(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("clone n2"))
+    await injector.end(injection)
+
+    assert "another process with the identity of n2" in injection.notes[-1]
+    assert "node_cloned" in {alarm.kind for status in cluster.statuses(timeout_s=PATIENCE_S).values() for alarm in status.alarms}
+
+
+async def test_a_node_that_refuses_its_directory_is_replaced_by_heal(cluster: LocalCluster, injector: FaultInjector) -> None:
     """Whose disk is set aside beside those that were damaged before."""
     await write(cluster)
-    injection = await injector.begin(parse("flip-bit one-follower"))
+    injection = await injector.begin(parse("kill one-follower"))
     [name] = injection.nodes
+    (cluster.data_path(name) / "identity.json").write_text("damaged")
+    cluster.start(name)
     (cluster.directory.node_path(name) / "data.damaged.1").mkdir()
-    assert not cluster.is_running(name)
-    assert "refuses to start" in injection.notes[-1] and "quorate member replace" in injection.notes[-1], injection.notes
+    await until(lambda: not cluster.is_running(name), f"{name} exits", blocking=True)
     async with FaultInjector(cluster) as others:
         healed = await others.heal()
 

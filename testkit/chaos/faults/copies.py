@@ -1,0 +1,58 @@
+"""Copies the data directory of a node, and then uses the copy as an operator should not: as a clone, or in place of the original.
+
+These functions block, and leave no copy and no extra process behind.
+"""
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import tomli_w
+
+from quorate.cluster.local import LocalCluster
+from quorate.cluster.local.directory import give_etcd_port, new_node, node_settings
+from quorate.cluster.local.logs import readable, tail
+from quorate.cluster.local.ports import free_ports
+from quorate.cluster.local.process import node_command, spawn
+
+CLONE_S_MAX = 20.0
+"""How long a clone that no peer refuses may run."""
+
+
+@contextmanager
+def _copy_of(cluster: LocalCluster, name: str) -> Iterator[Path]:
+    """Copies the directory of a stopped node, and starts the node, so that its peers know the copy to be outdated."""
+    with TemporaryDirectory(dir=cluster.directory.node_path(name)) as folder:
+        copy = shutil.copytree(cluster.data_path(name), Path(folder, "data"))
+        cluster.start(name)
+        cluster.wait_ready(name)
+        yield copy
+
+
+def roll_back_disk(cluster: LocalCluster, name: str) -> None:
+    """Leaves the node stopped, with an older copy of its data directory."""
+    with _copy_of(cluster, name) as copy:
+        cluster.kill(name)
+        cluster.wipe(name)
+        copy.rename(cluster.data_path(name))
+
+
+def run_clone(cluster: LocalCluster, name: str) -> str:
+    """Runs a second process with the node's identity at other addresses until it exits, and returns the last line of its log."""
+    with _copy_of(cluster, name) as copy:
+        record, ports = cluster.record, iter(free_ports(4, copy))
+        original = record.nodes[name]
+        clone = record.nodes[name] = new_node(original.number, ports, join=original.join)
+        clone.settings = original.settings
+        if cluster.etcd_endpoints:
+            give_etcd_port(clone, next(ports))
+        config, log = copy.with_name("clone.toml"), copy.with_name("clone.log")
+        config.write_text(tomli_w.dumps(node_settings(record, name, copy)), "utf-8")
+        with spawn(node_command(config, attached=True), log=log, directory=copy.parent, attached=True, environment={}) as process:
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(CLONE_S_MAX)
+            process.kill()
+        return " ".join(readable(name, line) for line in tail(log, 1))
