@@ -116,7 +116,7 @@ class PeerInbound(Stream):
             return
         match frame:
             case [2, "m", [str(group), int(crc), bytes(payload), *rest]]:
-                sequence = rest[0] if rest else 0
+                sequence = rest[0] if rest and isinstance(rest[0], int) else 0
                 if zlib.crc32(payload) ^ sequence != crc:
                     self._network.corrupt_count += 1
                     raise ProtocolError(f"a message of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
