@@ -78,29 +78,38 @@ WITH_MYSQL = [*KINDS, *(pytest.param(name, marks=pytest.mark.full) for name in (
 DRIVERS_WITH_MYSQL = [*DRIVERS, *(pytest.param(name, marks=pytest.mark.full) for name in ("mysql-asyncmy", "mysql8-aiomysql"))]
 
 RUN = os.environ.get("PYTEST_XDIST_TESTRUNUID") or uuid.uuid4().hex
+MEMORY = Path("/dev/shm")
+MEMORY_BYTES_MIN = 16 << 30
+"""Several times the size of the databases that the gate creates."""
+
+
+def folder_for(config: pytest.Config) -> Path | None:
+    """Keeps the gate's hundreds of databases in memory if there is plenty of it, because deleting them from a disk is slow."""
+    fits = not config.getoption("--all", True) and MEMORY.is_dir() and shutil.disk_usage(MEMORY).total >= MEMORY_BYTES_MIN
+    return MEMORY if fits else None
 
 
 @contextmanager
-def running(kind: type[Server], name: str) -> Iterator[Server]:
+def running(kind: type[Server], name: str, inside: Path | None = None) -> Iterator[Server]:
     """See servers.running; the test is skipped where the server is not installed."""
     if kind.program(kind.binary) is None:
         install = f"apt-get install {kind.package}"
         if issubclass(kind, MySQL):
             install = f"micromamba create -p {kind.prefix()} -c conda-forge mysql-server={kind.version}"
         pytest.skip(f"{kind.binary} is not installed: {install}")
-    with servers.running(kind, name) as server:
+    with servers.running(kind, name, inside=inside) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
-def postgresql() -> Iterator[Server]:
-    with running(PostgreSQL, RUN) as server:
+def postgresql(pytestconfig: pytest.Config) -> Iterator[Server]:
+    with running(PostgreSQL, RUN, folder_for(pytestconfig)) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
-def mariadb() -> Iterator[Server]:
-    with running(MariaDB, RUN) as server:
+def mariadb(pytestconfig: pytest.Config) -> Iterator[Server]:
+    with running(MariaDB, RUN, folder_for(pytestconfig)) as server:
         yield server
 
 

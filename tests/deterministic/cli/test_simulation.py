@@ -219,6 +219,7 @@ def test_many_seeds_with_shrink_make_the_first_failure_small(quorate: Command) -
     assert re.search(r"^shrunk in \d+ runs: .*; nothing more can be removed$", ran.out, re.MULTILINE)
 
 
+@pytest.mark.full
 def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None:
     """With one seed for each: those that it does not miss are told too, and make the answer no."""
     ran = quorate("sim", "--ablations", "--seeds", "1", "--json")

@@ -5,14 +5,13 @@ import pytest
 from quorate.protocols.engines import ENGINES
 from quorate.testkit.engine_simulator.engines import load
 from tests.support.protocols.fuzzing import fuzz
+from tests.support.seeds import first_in_gate
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_messages_that_make_no_sense_stop_no_node(engine: str) -> None:
-    for seed in range(4):
-        world = fuzz(load(engine), seed)
-
-        assert world.forged_count > 500
+@pytest.mark.parametrize("seed", first_in_gate(range(4)))
+def test_messages_that_make_no_sense_stop_no_node(engine: str, seed: int) -> None:
+    assert fuzz(load(engine), seed).forged_count > 500
 
 
 @pytest.mark.full

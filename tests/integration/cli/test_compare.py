@@ -8,6 +8,7 @@ import pytest
 from tests.support.cli.command import Command
 
 
+@pytest.mark.full
 def test_a_quick_run_prints_the_table_and_writes_page_and_figures(quorate: Command, tmp_path: Path) -> None:
     page, figures = tmp_path / "page.html", tmp_path / "figures.json"
     ran = quorate("compare", "--engines", "zab", "--quick", "--seeds", "1", "--workers", "1", "--html", page, "--json", figures)

@@ -16,7 +16,7 @@ from tests.deterministic.primitives.coordination.simulated_coordination import (
     run_queue,
     run_retries,
 )
-from tests.support.seeds import campaign_seeds
+from tests.support.seeds import campaign_seeds, first_in_gate
 
 RUNS: dict[str, Callable[[int, int], World]] = {
     "queue": run_queue,
@@ -44,12 +44,13 @@ def is_absence_of_claim(comparison: tuple[int, bytes, int, bytes | int]) -> bool
     return comparison[0] == Target.VERSION and comparison[1].endswith(CLAIM)
 
 
-def test_each_job_is_done_once_in_its_turn() -> None:
+@pytest.mark.parametrize("seed", first_in_gate([3, 5]))
+def test_each_job_is_done_once_in_its_turn(seed: int) -> None:
     """The linearizability checker may give up on a long run, so a short one is judged too. Every run has other checks as well."""
-    worlds = [run_queue(seed, faults=20) for seed in (3, 5)]
+    world = run_queue(seed, faults=20)
 
     assert Validity.VALID is run_queue(1, faults=6).verdict
-    assert all(world.done_count > 50 for world in worlds)
+    assert world.done_count > 50
 
 
 def test_each_job_is_done_once_or_becomes_a_dead_letter() -> None:

@@ -11,6 +11,7 @@ from quorate.testkit.engine_simulator.faults.shapes import Step
 from quorate.testkit.engine_simulator.gossip import LAN, GossipWorld, MakeNode
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
+from tests.support.seeds import first_in_gate
 
 HUNDRED = [f"n{number:02}" for number in range(100)]
 TEN = HUNDRED[:10]
@@ -55,7 +56,7 @@ def settled(names: list[str], seed: int = 1, **more: object) -> GossipWorld:
     return world
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", first_in_gate(range(3)))
 def test_a_hundred_nodes_see_a_death_in_ten_seconds_and_none_that_is_not(seed: int) -> None:
     world = settled(HUNDRED, seed)
     world.stall("n07", 5_000)

@@ -62,9 +62,9 @@ def test_a_sound_cluster_gives_a_history_that_is_accepted(model: str, seed: int)
 @pytest.mark.parametrize(
     ("model", "without"),
     [
-        ("register", "AnswersBeforeApplying"),
+        pytest.param("register", "AnswersBeforeApplying", marks=pytest.mark.full),
         ("cas", "AnswersBeforeApplying"),
-        ("list-append", "AnswersBeforeApplying"),
+        pytest.param("list-append", "AnswersBeforeApplying", marks=pytest.mark.full),
         ("cas", "AppliesEveryCopy"),
         ("list-append", "AppliesEveryCopy"),
     ],

@@ -160,7 +160,7 @@ STRIKES_MIN = 6
 LACKING = ("VotesTwice", "TermNotPersisted", "CommitsOldTermsByCounting", pytest.param("NoCheckQuorum", marks=pytest.mark.full))
 
 
-@pytest.mark.parametrize("name", LACKING)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.full if name == "VotesTwice" else ()) for name in LACKING])
 def test_a_failing_world_becomes_small_and_fails_in_the_same_way(name: str) -> None:
     [row] = [row for row in rows_of("raft") if row.name == name]
     subject = SystemUnderTest(row.engine, row.node_class, row.disk_class, row.sessions)

@@ -1,15 +1,16 @@
 """End to end: the whole runtime under seeded faults gives histories that the checkers accept; without a safeguard it does not.
 
-Every seed is an ordinary run: no schedule is written for any of them. A failing one prints the command that replays it.
+Except for `power_cut_before_the_sync`, every run draws its faults from a seed. A failing one prints the command that replays it.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from math import inf
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -17,7 +18,7 @@ from quorate.cluster.client.client import Client
 from quorate.cluster.config.settings import EngineName, NodeConfig
 from quorate.cluster.kv_api.commands import Text
 from quorate.cluster.kv_api.results import PutResult
-from quorate.cluster.node.engines import options_of
+from quorate.cluster.node.engines import make_core, options_of
 from quorate.cluster.node.environment import MakeCore
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import Uncertain
@@ -26,12 +27,15 @@ from quorate.protocols.raft import Raft, Rules
 from quorate.protocols.shared.sessions import Sessions, plain
 from quorate.testkit.checkers.checks import check
 from quorate.testkit.checkers.histories.history import History
+from quorate.testkit.checkers.histories.recorded_client import RecordedClient
+from quorate.testkit.checkers.histories.recorder import Recorder
 from quorate.testkit.checkers.verdict import Budget, Validity, Verdict
 from quorate.testkit.engine_simulator.ablations.raft import AcksBeforeSync, CountsItselfBeforeSync
 from quorate.testkit.engine_simulator.ablations.row import with_rules as engine_without
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.fault_names import NODE_FAULTS
+from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.run import Result, run
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings, swarm
 from quorate.testkit.node_simulator.workload import MODEL, ClientBehavior
@@ -41,8 +45,6 @@ SEEDS_OF_CAMPAIGN = 12
 """With --all: so many reach every fault and every branch of recovery."""
 SEEDS_OF_OTHERS = (0, pytest.param(1, marks=pytest.mark.full), pytest.param(2, marks=pytest.mark.full))
 """For each engine but Raft, on which the runtime itself is tested."""
-ABLATIONS = {AcksBeforeSync: 4, CountsItselfBeforeSync: 16}
-"""Each with a seed of `power_cuts` whose history was rejected when this was written."""
 ABLATED_SEEDS_MAX = 25
 """About one run in four breaks without a safeguard: so many runs miss it once in a thousand times."""
 
@@ -151,7 +153,7 @@ def test_the_runtime_keeps_its_word_on_every_engine(engine: EngineName, seed: in
 @pytest.mark.full
 def test_what_is_whole_passes_the_settings_that_ablations_fail_in() -> None:
     """The control: otherwise the rejections below would say nothing."""
-    cut = [run(seed, power_cuts(), check=judged) for seed in ABLATIONS.values()]
+    cut = [run(seed, power_cuts(), check=judged) for seed in range(2)]
     led = run(0, lost_leaders(), check=judged)
 
     assert [""] * 3 == [result.violation for result in (*cut, led)]
@@ -201,9 +203,44 @@ def rejected(one_run: Callable[[int], Result], first: int = 0) -> bool:
     return False
 
 
-@pytest.mark.parametrize(("rules", "first"), ABLATIONS.items())
-def test_an_acknowledgement_before_the_sync_is_found_in_the_history(rules: type[Rules], first: int) -> None:
-    assert rejected(lambda seed: run(seed, power_cuts(), check=judged, core=without(rules)), first)
+def power_cut_before_the_sync(core: MakeCore, slow_role: str) -> Validity:
+    """A write reaches the leader and one follower, of which only one syncs it. After a power cut, the other two nodes serve a read."""
+    with SimulatedCluster(0, RunSettings(), core=core) as cluster:
+        recorder = Recorder(now_ns=lambda: cluster.loop.now_ns, model=MODEL)
+        client, process = cluster.client("c1")
+        recorded = RecordedClient(client, recorder)
+
+        def finish(request: Coroutine[object, object, object]) -> None:
+            task = process.spawn(request)
+            assert cluster.run_until(task.done, 60 * SECOND)
+            task.result()
+
+        cluster.start()
+        finish(recorded.put("k", "old", timeout=30))
+        assert cluster.run_until(cluster.has_converged, 30 * SECOND)
+        leader, follower, absent = sorted(cluster.hosts.values(), key=lambda host: host.name != cluster.leader())
+        slow = leader if slow_role == "leader" else follower
+        absent.crash(power_loss=True)
+        with patch.object(slow._steps, "_latency", lambda: 60 * SECOND), suppress(Uncertain):
+            finish(recorded.put("k", "new", timeout=0.2))
+        with patch.object(slow._steps, "interrupt"):  # Otherwise, the pending write reaches the disk in some runs.
+            leader.crash(power_loss=True)
+            follower.crash(power_loss=True)
+        slow.start()
+        absent.start()
+        finish(recorded.get("k", timeout=30))
+        return judged(recorder.history()).answer
+
+
+@pytest.mark.parametrize(("rules", "slow_role"), [(AcksBeforeSync, "follower"), (CountsItselfBeforeSync, "leader")])
+def test_an_acknowledgement_before_the_sync_is_found_in_the_history(rules: type[Rules], slow_role: str) -> None:
+    assert Validity.VALID is power_cut_before_the_sync(make_core, slow_role)
+    assert Validity.INVALID is power_cut_before_the_sync(without(rules), slow_role)
+
+
+@pytest.mark.full
+def test_random_power_cuts_also_find_an_acknowledgement_before_the_sync() -> None:
+    assert rejected(lambda seed: run(seed, power_cuts(), check=judged, core=without(AcksBeforeSync)))
 
 
 def test_batched_writes_are_applied_once_although_leaders_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Outcome
 from tests.deterministic.transactions.simulated_bank import run_bank
-from tests.support.seeds import campaign_seeds
+from tests.support.seeds import campaign_seeds, first_in_gate
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 
@@ -118,7 +118,7 @@ def test_participants_are_closed_without_an_event_loop_too() -> None:
         participants.close().send(None)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", first_in_gate(range(3)))
 def test_money_is_neither_lost_nor_made_and_nothing_stays_open_whatever_fails(seed: int) -> None:
     bank = run_bank(seed)
 

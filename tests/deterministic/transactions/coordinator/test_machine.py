@@ -186,14 +186,10 @@ ABLATIONS = {
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*ABLATIONS[rule])
-    caught = 0
-    for seed in SEEDS:
-        try:
-            World(seed).run()
-        except AssertionError:
-            caught += 1
 
-    assert caught > 0
+    with pytest.raises(AssertionError):
+        for seed in SEEDS:
+            World(seed).run()
 
 
 def test_a_snapshot_holds_everything() -> None:

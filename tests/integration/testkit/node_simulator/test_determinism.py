@@ -9,13 +9,13 @@ import pytest
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.run import run
 from quorate.testkit.node_simulator.settings import RunSettings
+from tests.support.seeds import first_in_gate
 
 RUNS = """
 from quorate.testkit.node_simulator.run import run
-for seed in (0, 4):
-    result = run(seed)
-    print(result.trace_hash, result.calls, result.frames, result.operations, result.faults, result.events, result.violation)
-    print([repr(each) for each in result.history.operations[-20:]])
+result = run({seed})
+print(result.trace_hash, result.calls, result.frames, result.operations, result.faults, result.events, result.violation)
+print([repr(each) for each in result.history.operations[-20:]])
 """
 
 LEAKS = """
@@ -48,8 +48,9 @@ def told(program: str) -> set[str]:
     return found
 
 
-def test_a_seed_gives_the_same_trace_under_any_hash_seed() -> None:
-    assert 1 == len(told(RUNS))
+@pytest.mark.parametrize("seed", first_in_gate([0, 4]))
+def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
+    assert 1 == len(told(RUNS.format(seed=seed)))
 
 
 @pytest.mark.parametrize("leak", [OVER_A_SET, *(pytest.param(leak, marks=pytest.mark.full) for leak in (BY_THE_WALL_CLOCK, BY_ADDRESS))])
@@ -67,5 +68,6 @@ def test_tracing_changes_nothing_and_tells_something() -> None:
     assert any("became leader" in line for line in loud.lines)
 
 
+@pytest.mark.full
 def test_seeds_differ() -> None:
     assert 3 == len({run(seed, RunSettings(faults_ns=SECOND)).trace_hash for seed in range(3)})
