@@ -105,7 +105,7 @@ class Requests:
             if consistency not in list(Consistency):
                 raise BadRequest(f"consistency must be a member of quorate.Consistency, got {consistency!r:.40}")
             consistency = Consistency(0 if cast(object, consistency) is True else consistency)  # True must not select a weaker level.
-        attempt = 0
+        attempt = timeout_count = 0
         params = (self.group, int(consistency), query)
         while True:
             connection: Connection | None = None
@@ -115,13 +115,18 @@ class Requests:
                     reply = await self.send(connection, "query", params, deadline_ms)
                 else:
                     connection = await self._reader(deadline_ms, spread=spread or consistency is Consistency.LOCAL)
-                    reply = await self.send(connection, "query", params, min(deadline_ms, self.timing.now_ms() + ATTEMPT_MS_MAX))
+                    attempt_ms = deadline_ms
+                    # A repeated query adds to the load of a slow node, so the limit doubles whenever all nodes have exceeded it.
+                    if (node_count := len(self.network.endpoints)) > 1:
+                        attempt_ms = min(deadline_ms, self.timing.now_ms() + (ATTEMPT_MS_MAX << timeout_count // node_count))
+                    reply = await self.send(connection, "query", params, attempt_ms)
                 if type(reply) is bytes:
                     return reply
                 raise Unavailable(f"the response to a query must be bytes, got {reply!r:.100}")
             except QuorateError as error:
                 if isinstance(error, DeadlinePassed) and self.timing.now_ms() < deadline_ms:
                     error = Unavailable("a node did not respond in time")
+                    timeout_count += 1
                 if connection is not None and isinstance(error, Unavailable):
                     self.network.avoid(connection)
                 try:

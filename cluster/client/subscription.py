@@ -20,6 +20,8 @@ LEADER_CHECK_MS = 1_500
 """How long the client waits without a notification before it checks that the node is still the leader. The check is needed because a
 partitioned node sends nothing.
 """
+LEADER_CHECK_MS_MAX = 30_000
+"""The timeout of that check. It is long, because subscribing again would add to the load of a busy leader. Pings detect a dead one."""
 
 
 class Subscription:
@@ -104,7 +106,7 @@ class Subscription:
         connection = self._connection
         if connection is None:
             raise BadRequest("a subscription can only be iterated inside its `async with` block")
-        deadline_ms = self._requests.timing.now_ms() + LEADER_CHECK_MS
+        deadline_ms = self._requests.timing.now_ms() + LEADER_CHECK_MS_MAX
         try:
             reply = await self._requests.send(connection, "status_of", (self._requests.group,), deadline_ms)
             group = decode_status(reply).groups.get(self._requests.group)
