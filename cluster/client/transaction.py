@@ -126,7 +126,7 @@ class Subject:
             raise BadRequest(f"the {self._target.name.lower()} of a key must be compared with {wanted}, got {operand!r:.100}")
         operand = operand if isinstance(operand, int) else to_bytes(operand)
         if self._end is None:
-            return compare(self._key, self._target, relation, operand)
+            return commands.Condition(compare(self._key, self._target, relation, operand))
         return commands.compare_range(self._key, self._end, self._target, relation, operand)
 
 

@@ -18,6 +18,7 @@ from quorate.cluster.kv_api.codes import GET, PUT
 from quorate.cluster.replicated_log import COMMAND_BYTES_MAX
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.errors import BadRequest
+from quorate.logs import warn_once
 
 Operation = tuple[object, ...]
 """A command or query, consisting of an operation code and arguments. It is opaque except to `encode` and the state machine."""
@@ -36,6 +37,22 @@ class Extended(tuple[Any, ...]):
 
     __slots__ = ()
 
+
+class Condition(tuple[Any, ...]):
+    """A comparison that an application has built. Only the cluster can evaluate it."""
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        warn_once("a transaction's condition is always true in Python, so `a and b` and `a or b` drop one condition; write when(a, b)")
+        return True
+
+
+class RangeCondition(Condition, Extended):
+    __slots__ = ()
+
+
+_EXTENDED_TYPES = frozenset({Extended, RangeCondition})
 
 _pack: Callable[[object], bytes] = Packer(autoreset=True, use_bin_type=True).pack
 """The `pack` method of a shared msgpack Packer. Sharing is thread-safe, because the Packer never calls back into Python, so two calls can
@@ -265,7 +282,7 @@ def compare_range(start: bytes, end: bytes, target: Target, relation: Relation, 
 
     An empty range counts as one missing key, whose value fails every relation.
     """
-    return Extended((int(target), start, end, int(relation), operand))
+    return RangeCondition((int(target), start, end, int(relation), operand))
 
 
 def absent(key: Text) -> Comparison:
@@ -281,7 +298,7 @@ def transaction(comparisons: list[Comparison], then: list[Operation], otherwise:
     """
     otherwise = otherwise or []
     try:
-        is_extended = Extended in map(type, (*comparisons, *then, *otherwise))
+        is_extended = not _EXTENDED_TYPES.isdisjoint(map(type, (*comparisons, *then, *otherwise)))
     except TypeError:  # An argument is not a list, which the state machine reports.
         is_extended = False
     return codes.EXTENDED_TXN if is_extended else codes.TXN, comparisons, then, otherwise

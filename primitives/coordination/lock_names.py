@@ -28,12 +28,20 @@ def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[...,
     if not fields:
         return lock
     takes_any = any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values())
+    # A decorator that supplies the first argument shifts the others. If they have defaults, the call still fits the signature.
+    later = [each for each in signature.parameters.values() if each.name not in ("self", "cls")][1:]
+    shiftable = fields & {each.name for each in later if each.kind < each.KEYWORD_ONLY and hasattr(function, "__wrapped__")}
 
     def lock_for(*args: object, **kwargs: object) -> Policy:
         try:
             call = signature.bind(*args, **{name: value for name, value in kwargs.items() if takes_any or name in signature.parameters})
             call.apply_defaults()
             values: dict[str, object] = call.arguments
+            if (positional := shiftable - kwargs.keys()) and args and _accepts(signature, None, *args, **kwargs):
+                warn_once(
+                    f"the lock name of {name_of(function)} is wrong if a decorator below the lock supplies a positional argument; pass "
+                    f"`{min(positional)}` by keyword, or put the lock directly above the `def`"
+                )
         except TypeError as error:  # An inner decorator may supply arguments, so the positions mean nothing.
             if not fields <= (values := kwargs).keys():
                 raise BadRequest(
@@ -58,6 +66,14 @@ def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[...,
         return rename(*(PLACEHOLDER.sub(fill, name) for name in names))
 
     return PerCallPolicy(lock, lock_for)
+
+
+def _accepts(signature: inspect.Signature, /, *args: object, **kwargs: object) -> bool:
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 def _signature_of(function: Function) -> inspect.Signature:

@@ -137,3 +137,26 @@ async def test_a_name_is_never_computed_from_a_shifted_argument(on):
     assert 1 == await injecting(account=7, cents=100)
     with pytest.raises(BadRequest, match="directly above"):
         await injecting(7, 100)
+
+
+@pytest.mark.parametrize("condition", [exists("a"), exists(prefix="a")])
+async def test_conditions_that_are_joined_with_and_are_reported(on, condition, caplog):
+    assert not await on.store.transaction([condition, exists("b")], [])
+    assert [] == caplog.messages
+    await on.store.transaction([condition and exists("b")], [])
+    assert "when(a, b)" in caplog.text
+
+
+async def test_a_default_that_could_hide_a_shifted_argument_is_reported(on, caplog):
+    async def pay(session, account, cents=0): ...
+
+    @Lock("a/{account}", on=on)
+    @wraps(pay)
+    async def decorated(*args, **kwargs): ...
+
+    await decorated(None, 7, 100)
+    await decorated(account=7)
+    await Lock("a/{account}", on=on)(pay)(None, 7)
+    assert [] == caplog.messages
+    await decorated(7, 100)
+    assert "pass `account` by keyword" in caplog.text
