@@ -10,6 +10,7 @@ from django.core.cache.backends.db import BaseDatabaseCache
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
+from quorate.sync.atomic_blocks import note_write
 from quorate.transactions.actions.writes import StepWrites, admit_write, guarded_transaction
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.sql.routines import is_reading_call
@@ -54,6 +55,7 @@ def _guarded_cursor(wrap: Callable[[Any], CursorWrapper], cursor: object) -> Cur
 
     def call(name: str, template: str, /, *args: object, **kwargs: object) -> object:
         plain = wrap(cursor)  # A reference to the guarded wrapper would create a cycle.
+        note_write(plain.db)
         if (transaction := guarded_transaction()) is not None:
             text = template.format(_text(args[0] if args else next(filter(None, map(kwargs.get, FIRST_PARAMETERS)), ""), plain.db))
             if (step := _admit(transaction, plain.db, text)) is not None:

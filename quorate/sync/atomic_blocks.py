@@ -55,6 +55,12 @@ def atomic_transactions() -> list["_Transaction"]:
     ]
 
 
+def note_write(connection: Any) -> None:
+    """Records a possible write that bypasses the connection's execute wrappers."""
+    if transaction := vars(connection).get("_quorate_transaction"):
+        transaction._write_count += 1
+
+
 async def acquire_for(transactions: list["_Transaction"], acquisition: Awaitable[T]) -> T:
     """Awaits an acquisition, and ties its locks to the transactions."""
     if not transactions:

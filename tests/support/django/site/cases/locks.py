@@ -43,6 +43,13 @@ class InAtomicBlocks(TransactionTestCase):
                 assert is_held()
             assert not is_held()
 
+    @skipIf(connection.vendor == "mysql", "its callproc needs a stored procedure")
+    def test_a_driver_method_of_an_earlier_cursor_counts_as_a_write(self):
+        with transaction.atomic(), connection.cursor() as cursor:
+            with Lock("a", on=client):
+                cursor.executescript("SELECT 1") if connection.vendor == "sqlite" else cursor.callproc("now")
+            assert is_held()
+
     def test_a_rollback_releases_a_permit(self):
         with suppress(KeyError), transaction.atomic():
             Semaphore("a", permits=2, on=client)(write)()
