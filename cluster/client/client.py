@@ -290,11 +290,19 @@ class Client(AwaitableClient):
 
     def _reopen_if_loop_closed(self) -> None:
         """Replaces the client's connections if their event loop was closed while the client was still open. This happens, for example,
-        between two `asyncio.run` calls.
+        between two `asyncio.run` calls. Raises BadRequest if that loop is running, and the caller is on another one.
         """
         detect_fork()
         network = self._network
-        if network.loop is not None and network.loop.is_closed() and not network.is_closed:
+        try:
+            running = asyncio.get_running_loop()
+        except RuntimeError:
+            running = None
+        if network.loop is running or network.loop is None or network.is_closed:
+            return
+        if running is not None and network.loop.is_running():
+            raise BadRequest("this client belongs to the event loop of another thread; create a client in each loop, or use quorate.sync")
+        if network.loop.is_closed():
             network.leave_to_parent()  # Releases the sockets without using their loop.
             self._reopen_if_closed()
 

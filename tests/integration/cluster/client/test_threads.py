@@ -1,0 +1,24 @@
+"""An asyncio client refuses calls from the event loop of another thread, and remains usable in its own."""
+
+import asyncio
+
+import pytest
+
+from quorate import BadRequest, Lock, Queue
+from tests.support.cluster.client.fake import FakeCluster
+
+CALLS = {
+    "put": lambda client: client.put("a", "1"),
+    "get": lambda client: client.get("a"),
+    "lock": lambda client: Lock("a", on=client)(asyncio.sleep)(0),
+    "queue": lambda client: Queue("a", on=client).put("job"),
+}
+
+
+@pytest.mark.parametrize("name", CALLS)
+async def test_a_call_from_another_running_loop_is_refused(cluster: FakeCluster, name: str) -> None:
+    client = await cluster.connected()
+    await cluster.finish(CALLS[name](client))
+    with pytest.raises(BadRequest, match="another thread"):
+        await asyncio.to_thread(asyncio.run, asyncio.wait_for(CALLS[name](client), 30))
+    await cluster.finish(CALLS[name](client))
