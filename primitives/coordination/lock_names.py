@@ -14,10 +14,14 @@ from quorate.primitives.decorators import Function, PerCallPolicy, Policy, name_
 
 PLACEHOLDER = re.compile(r"\{([^\W\d]\w*|0?)(?:[.\[!:][^{}]*)?\}")
 ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+>")
+JOB_NAME = "_quorate_job_name"
+"""The attribute in which `OncePerPeriod` notes its name on a function. `functools.wraps` copies it to outer decorators."""
 
 
 def named_by_arguments(lock: Policy, names: Sequence[str], rename: Callable[..., Policy], function: Function) -> Policy:
     """Returns the policy that protects `function`. If the names refer to its parameters, each call uses `rename(*computed_names)`."""
+    if (job := getattr(function, JOB_NAME, None)) and job in names:
+        raise BadRequest(f"the OncePerPeriod of {name_of(function)} takes the lock {job} itself; remove or rename the decorator above it")
     fields = {field for name in names for field in PLACEHOLDER.findall(str(name))}
     if not fields:
         return lock

@@ -23,7 +23,7 @@ from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.blocks import BlockCancellation, Blocks
 from quorate.primitives.coordination.lock_names import named_by_arguments, warn_of_placeholders
 from quorate.primitives.decorators import AsyncBlockFactory, BlockPolicy, Function, Policy
-from quorate.primitives.errors import LockLost
+from quorate.primitives.errors import Busy, LockLost
 
 TTL_S = 10.0
 OnLoss = Literal["cancel", "event"]
@@ -135,6 +135,8 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
 
     :meta private:
     """
+    _expects_busy = False
+    """True if a timeout is a normal outcome, which does not mark the span as failed."""
 
     def __init__(self, wanted: LockRequest, on: Client | Backend, *, owner: Grant | None, on_loss: OnLoss) -> None:
         if owner is not None and not (isinstance(owner, Grant) and _may_reenter(owner.wanted, wanted)):
@@ -184,8 +186,13 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
         wanted, acquire = self._wanted, acquiring.get()
         warn_of_placeholders(str(wanted.name))
         attributes: tracing.Attributes = {"quorate.lock.name": wanted.name, "quorate.lock.shared": wanted.is_shared}
-        with tracing.span(f"acquire {wanted.kind}", attributes):
-            grant = await acquire(self._backend, wanted) if acquire else self.grant(wanted, await self._backend.acquire(wanted))
+        with tracing.span(f"acquire {wanted.kind}", attributes) as span:
+            try:
+                grant = await acquire(self._backend, wanted) if acquire else self.grant(wanted, await self._backend.acquire(wanted))
+            except Busy:
+                if self._expects_busy:
+                    span.end()
+                raise
         grant._span = tracing.span(f"hold {wanted.kind}", {**attributes, "quorate.lock.token": grant.hold.token})
         return grant
 

@@ -26,6 +26,7 @@ from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.recipe import KeyHandle
 from quorate.primitives.backends.keys.store import KeyStore, read_range
 from quorate.primitives.backends.waiter import this_process
+from quorate.primitives.coordination.lock_names import JOB_NAME
 from quorate.primitives.coordination.locks import TTL_S, Grant, Lock, OnLoss
 from quorate.primitives.coordination.periods import Duration, Periods
 from quorate.primitives.coordination.queue.layout import now_ms
@@ -106,8 +107,10 @@ class OncePerPeriod:
         ttl: float = TTL_S,
         timeout: float | None = 0,
     ) -> None:
-        if not isinstance(name, str) or re.search(r"\{.*\}", name):
-            raise BadRequest(f"name must be a string without placeholders, got {quoted(name)}; create one OncePerPeriod for each name")
+        if not isinstance(name, str) or not name or re.search(r"\{.*\}", name):
+            raise BadRequest(
+                f"name must be a non-empty string without placeholders, got {quoted(name)}; create one OncePerPeriod for each name"
+            )
         if not isinstance(at_most_once, bool):
             raise BadRequest(f"at_most_once must be True or False, got {quoted(at_most_once)}")
         for seconds in ttl, timeout or ttl:
@@ -137,6 +140,7 @@ class OncePerPeriod:
             async with self._attempt() as attempt:
                 return attempt if isinstance(attempt, Skipped) else await function(*args, **kwargs)
 
+        setattr(once, JOB_NAME, self._name)
         return once
 
     async def last_run(self) -> PeriodicRun | None:
@@ -161,6 +165,7 @@ class OncePerPeriod:
             if (skipped := self._skip_if_done(await self._read(), period)) is None:
                 try:
                     lock = Lock(self._name, on=self._backend, ttl=self._ttl, timeout=self._timeout, on_loss=on_loss)
+                    lock._expects_busy = True
                     grant = await held.enter_async_context(lock)
                 except Busy as busy:
                     skipped = Skipped("busy", busy.message)
@@ -178,15 +183,21 @@ class OncePerPeriod:
                 yield grant
             except GeneratorExit:
                 raise  # The event loop was closed without finishing this task, so nothing can be awaited.
-            except BaseException:
-                with suppress(QuorateError):  # The job's own error matters more, and "started" has the same effect as "failed".
-                    await self._write(grant, [run._replace(state="failed"), *others])
+            except BaseException as error:
+                if isinstance(error, SystemExit) and error.code in (0, None):
+                    await self._write_success(grant, run, others)
+                else:
+                    with suppress(QuorateError):  # The job's own error matters more, and "started" has the same effect as "failed".
+                        await self._write(grant, [run._replace(state="failed"), *others])
                 raise
-            try:
-                await self._write(grant, [run._replace(state="succeeded"), *others])
-            except QuorateError as error:
-                error.add_note(f"The job {self._name} has run, but its success may not have been recorded.")
-                raise
+            await self._write_success(grant, run, others)
+
+    async def _write_success(self, grant: Grant, run: PeriodicRun, others: Sequence[PeriodicRun]) -> None:
+        try:
+            await self._write(grant, [run._replace(state="succeeded"), *others])
+        except QuorateError as error:
+            error.add_note(f"The job {self._name} has run, but its success may not have been recorded.")
+            raise
 
     def _skip_if_done(self, runs: Sequence[PeriodicRun], period: datetime) -> Skipped | None:
         for run in runs:

@@ -8,6 +8,7 @@ from typing import ParamSpec, TypeVar
 
 from quorate.errors import BadRequest
 from quorate.primitives.coordination import once as aio
+from quorate.primitives.coordination.lock_names import JOB_NAME
 from quorate.primitives.coordination.locks import TTL_S
 from quorate.primitives.coordination.once import Skipped
 from quorate.primitives.coordination.periods import Duration
@@ -39,6 +40,7 @@ class OncePerPeriod(Wrapper[aio.OncePerPeriod]):
         ttl: float = TTL_S,
         timeout: float | None = 0,
     ) -> None:
+        self._name = name
         super().__init__(
             lambda: aio.OncePerPeriod(
                 name,
@@ -75,6 +77,7 @@ class OncePerPeriod(Wrapper[aio.OncePerPeriod]):
                     raise _deferred_work(function)
                 return result
 
+        setattr(once, JOB_NAME, self._name)
         return once
 
     last_run = blocking(aio.OncePerPeriod.last_run)

@@ -2,15 +2,17 @@
 
 import asyncio
 import json
+import sys
 import threading
 
 import pytest
 
 from quorate import ManualClock
-from quorate.sync import BadRequest, InMemoryBackend, LockLost, OncePerPeriod, ZooKeeperBackend, connect
+from quorate.sync import BadRequest, InMemoryBackend, Lock, LockLost, OncePerPeriod, ZooKeeperBackend, connect
 from quorate.sync.bridge.calls import run_on_loop
 from tests.support.cli.command import Command, Served, quorate, served, typed
 from tests.support.ports import reserved_address
+from tests.support.tracing import recording
 
 __all__ = ["quorate", "served", "typed"]
 
@@ -69,3 +71,28 @@ def test_the_command_shares_the_record_which_an_operator_can_see_and_reset(
     assert ["succeeded"] == [run["state"] for run in json.loads(typed("runs", "--json").out)["runs"]]
     assert [2] * 3 == [lock(option, "--", "true") for option in ("--shared", "--timezone=Nowhere", "--tolerance=2d")]
     assert [2] * 2 == [typed("lock", "report", "--at-most-once", "--", "true").code, typed("runs", "--reset").code]
+
+
+@pytest.mark.parametrize(("code", "state"), [(0, "succeeded"), (None, "succeeded"), (1, "failed"), ("", "failed")])
+def test_the_exit_code_of_a_job_is_its_outcome(code: object, state: str) -> None:
+    daily = OncePerPeriod("report", period="1d", on=InMemoryBackend())
+    with pytest.raises(SystemExit):
+        daily(sys.exit)(code)
+
+    assert state == daily.last_run().state
+
+
+def test_a_lock_that_would_always_skip_the_job_is_refused() -> None:
+    job = OncePerPeriod("report", period="1d", on=(backend := InMemoryBackend()))(divmod)
+    with pytest.raises(BadRequest, match="takes the lock report itself"):
+        Lock("report", on=backend)(job)
+
+    assert (3, 1) == Lock("other", on=backend)(job)(7, 2)
+
+
+def test_a_busy_job_is_not_an_error_in_a_trace() -> None:
+    daily = OncePerPeriod("report", period="1d", on=InMemoryBackend())
+    with recording() as spans:
+        assert "busy" == daily(daily(pytest.fail))().reason
+
+    assert spans.paths() and not any("!" in path for path in spans.paths())

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate import BadRequest, Barrier, Election, InMemoryBackend, Lock, LockLost, Queue, ReadWriteLock, Semaphore
+from quorate import BadRequest, Barrier, Election, InMemoryBackend, Lock, LockLost, OncePerPeriod, Queue, ReadWriteLock, Semaphore
 from quorate.cluster.client.transaction import exists, get
 from quorate.logs import warn_once
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -24,6 +24,8 @@ def on():
     ("declare", "message"),
     [
         (lambda on: Lock("\udcff", on=on), "UTF-8"),
+        (lambda on: OncePerPeriod("", period="1d", on=on), "^name must be a non-empty"),
+        (lambda on: Lock("a", on=on)(OncePerPeriod("a", period="1d", on=on)(asyncio.sleep)), "itself"),
         (lambda on: Lock(42, on=on), "name"),
         (lambda on: Lock("a", on=on, ttl="10"), "ttl"),
         (lambda on: Lock("a", on=on, timeout=-1), "timeout"),
