@@ -221,7 +221,7 @@ async def time_limit(timing: Timing, timeout: float | None, late: Callable[[], E
         yield
         return
     cancellation = BlockCancellation(may_yield=False)
-    timer = timing.call_later(to_ms(timeout), cancellation.interrupt)
+    timer = timing.call_later(to_ms(timeout, "timeout"), cancellation.interrupt)
     try:
         yield
     except BaseException as error:

@@ -313,11 +313,11 @@ async def sleep(timing: Timing, delay_ms: int) -> None:
         timer.cancel()
 
 
-def to_ms(seconds: float, *, seconds_max: float = TIMEOUT_S_MAX) -> int:
+def to_ms(seconds: float, argument: str = "a duration", *, seconds_max: float = TIMEOUT_S_MAX) -> int:
     """Converts seconds to whole milliseconds. Raises BadRequest unless `seconds` is a number above 0 and at most `seconds_max`."""
     try:
         if seconds is not True and 0 < seconds <= seconds_max:
             return max(1, round(seconds * 1000))
     except TypeError:
         pass
-    raise BadRequest(f"a duration must be a number of seconds above 0 and at most {seconds_max:.0f}, got {seconds!r:.40}")
+    raise BadRequest(f"{argument} must be a number of seconds above 0 and at most {seconds_max:.0f}, got {seconds!r:.40}")

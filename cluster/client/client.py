@@ -206,7 +206,10 @@ class Client(AwaitableClient):
         exactly_once, spread_reads = flag("exactly_once", exactly_once, safe=True), flag("spread_reads", spread_reads)
         self._groups: dict[str, Client] = {group: self}
         self._initialize(
-            SharedState(self._new_network(), to_ms(timeout), exactly_once, spread_reads, to_ms(session_ttl), make_nonce), group
+            SharedState(
+                self._new_network(), to_ms(timeout, "timeout"), exactly_once, spread_reads, to_ms(session_ttl, "session_ttl"), make_nonce
+            ),
+            group,
         )
         call_in_forked_child(self)
         track(self)
@@ -425,7 +428,7 @@ class Client(AwaitableClient):
                 key, value = to_bytes(key), _value(value)
             operation = (PUT, key, value)
         self._reopen_if_loop_closed()
-        deadline_ms = self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
+        deadline_ms = self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout, "timeout"))
         command = commands.encode(operation)
         result = await self._propose(command, deadline_ms)
         if result[1] == LOCKED:
@@ -713,10 +716,14 @@ class Client(AwaitableClient):
                 await client.put("workers/a", "ready", lease=lease)
             ```
         """
-        timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
+        timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout, "timeout")
         self._reopen_if_loop_closed()
         return LeaseRequest(
-            to_ms(ttl, seconds_max=LEASE_TTL_MS_MAX / 1000), id=id, requests=self._requests, writes=self._writes, timeout_ms=timeout_ms
+            to_ms(ttl, "ttl", seconds_max=LEASE_TTL_MS_MAX / 1000),
+            id=id,
+            requests=self._requests,
+            writes=self._writes,
+            timeout_ms=timeout_ms,
         )
 
     async def keep_alive(self, id: int, *, timeout: float | None = None) -> int:
@@ -830,7 +837,7 @@ class Client(AwaitableClient):
         low, high = bounds(start, end, prefix) if key is None else commands.single(to_bytes(key))
         if type(from_revision) is bool or not isinstance(from_revision, int) or from_revision > INTEGER_MAX:
             raise BadRequest(f"from_revision must be an integer from 0 to 2**63 - 1, got {from_revision!r:.40}")
-        timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout)
+        timeout_ms = self._timeout_ms if timeout is None else to_ms(timeout, "timeout")
         self._reopen_if_loop_closed()
         return Watch(
             self._watches, low, high, from_revision=from_revision, previous=previous, from_leader=from_leader, timeout_ms=timeout_ms
@@ -1052,7 +1059,7 @@ class Client(AwaitableClient):
         """
         check_size(params, "the request", CLIENT_FRAME_MAX)
         self._reopen_if_loop_closed()
-        return Subscription(self._requests, method, params, end, self._timeout_ms if timeout is None else to_ms(timeout))
+        return Subscription(self._requests, method, params, end, self._timeout_ms if timeout is None else to_ms(timeout, "timeout"))
 
     # The replicated log
 
@@ -1110,7 +1117,7 @@ class Client(AwaitableClient):
     # Helpers
 
     def _deadline_ms(self, timeout: float | None) -> int:
-        return self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout))
+        return self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout, "timeout"))
 
     async def _write(self, command: Operation, timeout: float | None) -> bytes:
         self._reopen_if_loop_closed()

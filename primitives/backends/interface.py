@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, cast
 
 from quorate._renamed import RenamedMembers
-from quorate.clock import TIMEOUT_S_MAX, to_ms
+from quorate.clock import to_ms
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, LEASE_TTL_MS_MAX
 from quorate.cluster.kv_api.loss import LossEvent
 from quorate.cluster.wire.request_limits import check_size
@@ -179,11 +179,11 @@ class Backend(RenamedMembers, ABC):
         """Raises BadRequest for a request that `acquire` would refuse, so that the mistake is reported where the lock is declared."""
         if not isinstance(cast(object, wanted.name), str):
             warn_once(f"the name of a {wanted.kind} should be a string, got a value of type {type(wanted.name).__name__}")
-        check_duration("ttl", wanted.ttl, TTL_S_MAX)
+        to_ms(wanted.ttl, "ttl", seconds_max=TTL_S_MAX)
         if wanted.timeout:
-            check_duration("timeout", wanted.timeout)
+            to_ms(wanted.timeout, "timeout")
         if wanted.delay:
-            check_duration("delay", wanted.delay)
+            to_ms(wanted.delay, "delay")
 
     @abstractmethod
     async def acquire(self, wanted: LockRequest) -> LockHandle:
@@ -249,14 +249,6 @@ def prefix_of(kind: str, name: str) -> bytes:
         return f"{PREFIX}{kind}/{name}\0".encode()
     except UnicodeEncodeError:
         raise BadRequest(f"the {kind} name must be valid UTF-8 text, got {name!r:.80}") from None
-
-
-def check_duration(argument: str, seconds: float, seconds_max: float = TIMEOUT_S_MAX) -> None:
-    """Raises BadRequest, with the name of the argument, unless `to_ms` accepts the duration."""
-    try:
-        to_ms(seconds, seconds_max=seconds_max)
-    except BadRequest as error:
-        raise BadRequest(f"{argument}: {error.message}") from None
 
 
 def checked_count(argument: str, count: float, *, is_limit: bool = False) -> int:

@@ -21,13 +21,14 @@ from types import TracebackType
 from typing import TypeVar
 
 from quorate._renamed import RenamedMembers
+from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import create_revision, version
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single
 from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
 from quorate.errors import NEEDS_ASYNC_WITH, Compacted, LeaseNotFound, QuorateError, SessionExpired, Uncertain
-from quorate.primitives.backends.interface import TTL_S_MAX, Backend, check_duration, checked_count, prefix_of
+from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_count, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession
 from quorate.primitives.backends.keys.store import final_range, wait_for_change
@@ -76,8 +77,8 @@ class Barrier(RenamedMembers):
     def __init__(self, name: str, *, parties: int, on: Client | Backend, ttl: float = TTL_S, timeout: float | None = None) -> None:
         parties = checked_count("parties", parties)
         if timeout is not None:
-            check_duration("timeout", timeout)
-        check_duration("ttl", ttl, TTL_S_MAX)
+            to_ms(timeout, "timeout")
+        to_ms(ttl, "ttl", seconds_max=TTL_S_MAX)
         self.name = name
         self.parties = parties
         self.ttl = ttl

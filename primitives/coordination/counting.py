@@ -213,6 +213,8 @@ class Counter:
         return self._prefix + f"{'-' if sign < 0 else '+'}{bit:02}".encode()
 
     def _puts(self, amount: int) -> list[Operation]:
+        if not hasattr(amount, "__index__"):
+            raise BadRequest(f"the amount by which a counter changes must be an integer, got {amount!r:.40}")
         if abs(amount) >> AMOUNT_BITS_MAX:
             raise BadRequest(f"amount must fit in {AMOUNT_BITS_MAX} bits, got a {amount.bit_length()}-bit number")
         return [commands.put(self._key(amount, bit), b"") for bit in range(AMOUNT_BITS_MAX) if abs(amount) >> bit & 1]

@@ -14,7 +14,6 @@ from datetime import UTC, datetime, tzinfo
 from functools import wraps
 from typing import Literal, NamedTuple, ParamSpec, TypeVar
 
-from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.client.transaction import exists
 from quorate.cluster.kv_api import commands
@@ -113,8 +112,7 @@ class OncePerPeriod:
             )
         if not isinstance(at_most_once, bool):
             raise BadRequest(f"at_most_once must be True or False, got {quoted(at_most_once)}")
-        for seconds in ttl, timeout or ttl:
-            to_ms(seconds)  # Otherwise an invalid duration would be detected only when the job is due.
+        Lock(name, on=on, ttl=ttl, timeout=timeout)  # Otherwise an invalid argument would be detected only when the job is due.
         self._name, self._key = name, prefix_of(KIND, name)
         self._periods = Periods(period, timezone, tolerance)
         self._backend = key_backend(on)

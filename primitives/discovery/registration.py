@@ -92,8 +92,8 @@ class Registration(RenamedMembers):
         self.is_healthy = check is None
         """The health status that is published to clients."""
         self._check = None if check is None else check_of(check)
-        self._check_every_ms = to_ms(check_every)
-        to_ms(ttl, seconds_max=LEASE_TTL_MS_MAX / 1000)
+        self._check_every_ms = to_ms(check_every, "check_every")
+        to_ms(ttl, "ttl", seconds_max=LEASE_TTL_MS_MAX / 1000)
         self._ttl = ttl
         self._backend = key_backend(on)
         self._store = self._backend.store

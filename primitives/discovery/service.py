@@ -92,7 +92,7 @@ class ServiceClient:
             raise BadRequest(f"`on` must be a client or a list of addresses, got a single string; write [{on!r}]")
         check_numbers(attempt_timeout=attempt_timeout)
         if attempt_timeout is not None:
-            to_ms(attempt_timeout)
+            to_ms(attempt_timeout, "attempt_timeout")
         check_instance("tag", tag, str | None, "one string")
         check_instance("balancer", balancer, Balancer | None, "a Balancer")
         if isinstance(breaker, CircuitBreaker):

@@ -53,8 +53,8 @@ class OutageMonitor:
         self.response_count = 0
         self._timing = timing
         self._timeout = timeout
-        self._step_ms = ceil(to_ms(timeout) / CHECK_COUNT)
-        self._backlog_ms = max(BACKLOG_MS, to_ms(timeout))
+        self._step_ms = ceil(to_ms(timeout, "timeout") / CHECK_COUNT)
+        self._backlog_ms = max(BACKLOG_MS, to_ms(timeout, "timeout"))
         self._internals = [internals_of(client) for client in clients]
         self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
         self._pending_count = 0

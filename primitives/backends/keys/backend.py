@@ -6,10 +6,11 @@ from secrets import token_hex
 
 from quorate.cluster.client.client import Client, internals_of
 from quorate.cluster.kv_api import commands
-from quorate.errors import BadRequest, Compacted
+from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
+from quorate.errors import BadRequest, Compacted, TooLarge
 from quorate.forks import call_in_forked_child
 from quorate.primitives.backends.interface import Backend, Contender, LockHandle, LockRequest, prefix_of
-from quorate.primitives.backends.keys.entry import QueueEntry
+from quorate.primitives.backends.keys.entry import ID_BYTES, QueueEntry
 from quorate.primitives.backends.keys.handover.shortcuts import NotifiedWaiter
 from quorate.primitives.backends.keys.lock_delay import DelayedWaiter, MarkedEntry
 from quorate.primitives.backends.keys.sessions import LeaseSessionPool
@@ -39,7 +40,9 @@ class KeyBackend(Backend):
         return repr(self.store)
 
     def _check(self, wanted: LockRequest) -> None:
-        prefix_of(wanted.kind, wanted.name)
+        if (excess := len(prefix_of(wanted.kind, wanted.name)) + ID_BYTES - KEY_BYTES_MAX) > 0:
+            size = len(str(wanted.name).encode())
+            raise TooLarge(f"the {wanted.kind} name must be at most {size - excess} bytes, got {size}")
         super()._check(wanted)
 
     async def acquire(self, wanted: LockRequest) -> LockHandle:

@@ -14,6 +14,9 @@ from quorate.primitives.backends.session_pool import Dependent
 from quorate.primitives.backends.waiter import Waiter
 from quorate.primitives.errors import LockLost
 
+ID_BYTES = 16
+"""The length of the hexadecimal ID that follows the prefix in a contender's key."""
+
 
 class QueueEntry:
     """The key of one lock contender, together with the session that owns the key's lease."""

@@ -94,7 +94,7 @@ class Producer:
         if timeout == 0 and self._room_wait is not None and self._waiting:
             raise self._full()
         put = Put(self._call_count, value, id, due_ms, timeout != 0, loop.create_future())
-        timer = self._store.timing.call_later(to_ms(timeout), lambda: self._on_timeout(put)) if timeout else None
+        timer = self._store.timing.call_later(to_ms(timeout, "timeout"), lambda: self._on_timeout(put)) if timeout else None
         self._call_count += 1
         self._waiting[put] = None
         if self._task is None or self._task.done():

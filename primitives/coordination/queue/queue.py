@@ -3,11 +3,12 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from quorate.clock import to_ms
 from quorate.cluster.client import Client
 from quorate.cluster.kv_api.commands import Text, to_bytes
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import BadRequest, TooLarge
-from quorate.primitives.backends.interface import TTL_S_MAX, Backend, check_duration, checked_count
+from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_count
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.blocks import time_limit
 from quorate.primitives.coordination.locks import TTL_S
@@ -87,7 +88,7 @@ class Queue:
         maxsize = checked_count("maxsize", maxsize, is_limit=True)
         if max_attempts is not None:
             max_attempts = checked_count("max_attempts", max_attempts, is_limit=True)
-        check_duration("ttl", ttl, TTL_S_MAX)
+        to_ms(ttl, "ttl", seconds_max=TTL_S_MAX)
         self.name = name
         self.maxsize = maxsize
         self.ttl = ttl

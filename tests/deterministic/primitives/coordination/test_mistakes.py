@@ -8,7 +8,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate import BadRequest, Barrier, Election, InMemoryBackend, Lock, LockLost, OncePerPeriod, Queue, ReadWriteLock, Semaphore
+from quorate import (
+    BadRequest,
+    Barrier,
+    Counter,
+    Election,
+    InMemoryBackend,
+    Lock,
+    LockLost,
+    OncePerPeriod,
+    Queue,
+    ReadWriteLock,
+    Semaphore,
+    TooLarge,
+    connect,
+)
 from quorate.cluster.client.transaction import exists, get
 from quorate.logs import warn_once
 from quorate.testkit.node_simulator.cluster import quiet_cluster
@@ -162,3 +176,24 @@ async def test_a_default_that_could_hide_a_shifted_argument_is_reported(on, capl
     assert [] == caplog.messages
     await decorated(7, 100)
     assert "pass `account` by keyword" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("call", "argument"),
+    [
+        (lambda on: connect("localhost:1", timeout="5"), "timeout"),
+        (lambda on: connect("localhost:1", session_ttl=0), "session_ttl"),
+        (lambda on: Queue("a", on=on).get(timeout=-1), "timeout"),
+        (lambda on: Queue("a", on=on).drop(0), "numbers"),
+        (lambda on: Counter("a", on=on).add(1.5), "the amount"),
+    ],
+)
+async def test_an_error_names_the_argument(on, call, argument):
+    with pytest.raises(BadRequest, match=f"^{argument} "):
+        await call(on)
+
+
+async def test_a_lock_name_that_is_too_long_is_refused_with_its_limit(on):
+    async with Lock("a" * 4065, on=on):
+        with pytest.raises(TooLarge, match="lock name must be at most 4065 bytes, got 4066"):
+            Lock("é" * 2033, on=on)
