@@ -154,11 +154,13 @@ class BlockCancellation:
         self._is_armed = True
 
     def interrupt(self, message: str | None = None) -> None:
-        """Cancels the `async with` block, at most once. Call this method from an event loop callback, never from inside the block.
+        """Cancels the `async with` block, at most once.
 
         `message` becomes the argument of the CancelledError.
         """
-        if self._is_armed:
+        if asyncio.current_task(loop := self._task.get_loop()) is self._task:
+            loop.call_soon(self.interrupt, message)  # A task that cancels itself gets the error at its next await, even after the block.
+        elif self._is_armed:
             self._is_armed = False
             self._message = message
             self._cancel_or_defer(POLL_BACKOFF_S.first)

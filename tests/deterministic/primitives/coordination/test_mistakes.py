@@ -197,3 +197,14 @@ async def test_a_lock_name_that_is_too_long_is_refused_with_its_limit(on):
     async with Lock("a" * 4065, on=on):
         with pytest.raises(TooLarge, match="lock name must be at most 4065 bytes, got 4066"):
             Lock("é" * 2033, on=on)
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_holder_that_marks_its_own_lock_as_lost_gets_only_lock_lost(on, waits):
+    with pytest.raises(LockLost, match="was given up"):
+        async with Lock("a", on=on) as grant:
+            grant.hold.lose("was given up")
+            if waits:
+                await asyncio.sleep(0)
+                pytest.fail("the block was not cancelled")
+    await asyncio.sleep(1)
