@@ -12,7 +12,8 @@ The declaration of a parameter selects its parser, so a new command needs no ext
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from enum import Enum
 from functools import partial
 from pathlib import Path
@@ -25,6 +26,7 @@ from typer.models import ParameterInfo
 
 from quorate.inputs import values
 from quorate.inputs.files import expand_path
+from quorate.text import escape_controls
 from quorate.units import parse_duration, parse_number, parse_size, parse_whole_duration, parse_whole_number
 
 Command = TypeVar("Command")
@@ -39,6 +41,25 @@ class RootGroup(TyperGroup):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         with_value_parsers(self)
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        with _escaping_usage_errors():
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        with _escaping_usage_errors():
+            return super().invoke(ctx)
+
+
+@contextmanager
+def _escaping_usage_errors() -> Iterator[None]:
+    """Escapes the arguments that Typer quotes in its errors. The class of those errors depends on Typer's version."""
+    try:
+        yield
+    except Exception as error:
+        if hasattr(error, "format_message") and hasattr(error, "message"):
+            error.message = escape_controls(error.message)
+        raise
 
 
 def with_value_parsers(command: Command) -> Command:

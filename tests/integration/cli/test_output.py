@@ -132,3 +132,10 @@ def test_a_backup_reports_a_closed_pipe_on_windows(typed: Command, monkeypatch: 
     ran = typed("backup", "-")
 
     assert (Exit.SYSTEM, True) == (ran.code, "closed before the backup was complete" in ran.err)
+
+
+@pytest.mark.parametrize("line", ["--x\u202e", "get --x\u202e", "get a b\u202e"])
+def test_a_usage_error_escapes_the_argument(quorate: Command, line: str) -> None:
+    ran = quorate(*line.split())
+
+    assert (Exit.USAGE, False, True) == (ran.code, "\u202e" in ran.err, r"\u202e" in ran.err)
