@@ -4,7 +4,6 @@ Invariant: an object whose event loop is running is changed only on that loop.
 """
 
 import asyncio
-import warnings
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -162,8 +161,7 @@ def reset() -> None:
             client._reopen_if_closed()
         elif network.loop is not None or (network.is_closed and type(client) is Client):
             call_on(network.loop, partial(disconnect, client))
-    with warnings.catch_warnings(action="ignore"):  # The constructors have already warned about their arguments.
-        isolation.reset_all()
+    isolation.reset_all()
     clock.restore_wall_clock()
     for log in isolation.tracked(CoordinatorLog):
         call_on(log._client._network.loop, partial(_forget_heartbeat, log))  # `log.loop` might be that of a parent process.
