@@ -46,6 +46,8 @@ class KeyBackend(Backend):
         super()._check(wanted)
 
     async def acquire(self, wanted: LockRequest) -> LockHandle:
+        if isinstance(self.store, ClientStore):
+            self.store.client._reopen_if_loop_closed()  # This refuses another thread's loop before the request joins a shared batch.
         if wanted.delay:
             return await DelayedWaiter(MarkedEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
         return await NotifiedWaiter(QueueEntry(self.store, self.sessions, wanted), self.id, self.settled_ms).acquire()
