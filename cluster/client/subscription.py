@@ -22,6 +22,8 @@ partitioned node sends nothing.
 """
 LEADER_CHECK_MS_MAX = 30_000
 """The timeout of that check. It is long, because subscribing again would add to the load of a busy leader. Pings detect a dead one."""
+PAUSE_FACTOR, PAUSE_MS_MAX = 20, 10_000
+"""After a slow check, the next one waits this many times as long, up to the limit, so that many subscribers cannot saturate the leader."""
 
 
 class Subscription:
@@ -43,6 +45,7 @@ class Subscription:
         self._timeout_ms = timeout_ms
         self._connection: Connection | None = None
         self._id = 0
+        self._pause_ms = LEADER_CHECK_MS
         self._buffer: deque[list[object]] = deque()
         self._failure: QuorateError | None = None
         self._arrived = asyncio.Event()
@@ -71,7 +74,7 @@ class Subscription:
             if self._failure is not None:
                 raise self._failure
             self._arrived.clear()
-            timer = self._requests.timing.call_later(LEADER_CHECK_MS, self._arrived.set)
+            timer = self._requests.timing.call_later(self._pause_ms, self._arrived.set)
             try:
                 await self._arrived.wait()
             finally:
@@ -106,9 +109,10 @@ class Subscription:
         connection = self._connection
         if connection is None:
             raise BadRequest("a subscription can only be iterated inside its `async with` block")
-        deadline_ms = self._requests.timing.now_ms() + LEADER_CHECK_MS_MAX
+        sent_ms = self._requests.timing.now_ms()
         try:
-            reply = await self._requests.send(connection, "status_of", (self._requests.group,), deadline_ms)
+            reply = await self._requests.send(connection, "status_of", (self._requests.group,), sent_ms + LEADER_CHECK_MS_MAX)
+            self._pause_ms = min(max(LEADER_CHECK_MS, PAUSE_FACTOR * (self._requests.timing.now_ms() - sent_ms)), PAUSE_MS_MAX)
             group = decode_status(reply).groups.get(self._requests.group)
             leads = group is not None and group.role == "leader"
         except QuorateError:

@@ -83,7 +83,8 @@ class NotifiedWaiter(KeyWaiter):
                 self.record_queue(first_of(state), min(self._ahead_count, state.contender_count - 1))
 
         timeout_ms = min(LONG_WAIT_MS, to_ms(self.wanted.timeout)) if self.wanted.timeout else LONG_WAIT_MS
-        timer = None if self._older else store.timing.call_later(timeout_ms // 2, lambda: store.background.start(find_holder()))
+        is_needless = self._older or self.wanted.is_idle  # An idle worker reports neither a timeout nor a long wait.
+        timer = None if is_needless else store.timing.call_later(timeout_ms // 2, lambda: store.background.start(find_holder()))
         try:
             return await self.entry.session.turns.wait_for_turn(self.entry.key, revision)
         finally:

@@ -9,13 +9,16 @@ from quorate.cluster.client.subscription import LEADER_CHECK_MS
 from tests.support.cluster.client.fake import FakeCluster
 
 
-async def test_a_subscription_outlasts_a_slow_check_of_the_leader(cluster: FakeCluster) -> None:
+async def test_a_subscription_outlasts_a_slow_check_of_the_leader_and_postpones_the_next(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with client.subscribe("follow", "news", end="unfollow") as news:
         cluster["n1"].holds.add("status")
         reading = asyncio.ensure_future(anext(news))
         await cluster.timing.run_ms(3 * LEADER_CHECK_MS)
         cluster["n1"].release()
+        cluster["n1"].requests.clear()
+        await cluster.timing.run_ms(2 * LEADER_CHECK_MS)
+        assert [] == cluster["n1"].asked("status")
         cluster["n1"].tell("news", 1)
 
         assert [1] == await cluster.finish(reading)
