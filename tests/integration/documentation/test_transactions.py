@@ -11,9 +11,10 @@ from tests.support.documentation.examples import EMBEDDED
 from tests.support.documentation.pages import page
 from tests.support.documentation.programs import play
 from tests.support.documentation.tours import Tour
+from tests.support.seeds import first_in_gate
 
 
-@pytest.mark.parametrize("name", EMBEDDED)
+@pytest.mark.parametrize("name", first_in_gate(EMBEDDED))
 def test_a_program_without_a_server_prints_what_the_page_shows(name: str, tmp_path: Path) -> None:
     play(Tour(tmp_path), page(name))
 
