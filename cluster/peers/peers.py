@@ -39,6 +39,8 @@ REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
 FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
+SLOW_DISK_PROTOCOL = 8
+"""The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
 NONMEMBERS_MAX = 64
 """The maximum number of links to non-members. A non-member is a node that has connected but is not listed in any known configuration."""
 
@@ -91,6 +93,8 @@ class PeerInbound(Stream):
                     self._receive(self.hello.source, group, message)
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
+            case [2, "slow_disk", [int(delay_ms)]]:
+                self._network.on_slow_disk(self.hello.source, delay_ms)
             case _:
                 raise ProtocolError(f"expected a peer message on this connection, got {frame!r:.100}")
 
@@ -267,6 +271,7 @@ class PeerNetwork:
         self.on_message = on_message
         self._on_lost = on_lost
         self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
+        self.on_slow_disk: Callable[[NodeId, int], None] = lambda peer, delay_ms: None
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
         """The connections that peers opened, oldest first."""
@@ -446,6 +451,12 @@ class PeerNetwork:
         for link in self.links.values():
             if link.is_up:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
+
+    def notify_slow_disk(self, delay_ms: int) -> None:
+        """Reports the delay of this node's disk to the peers that understand the report (stalls.py)."""
+        for peer, hello in self.hellos().items():
+            if hello.protocol >= SLOW_DISK_PROTOCOL and self.is_up(peer):
+                self.links[peer].send(pack((NOTIFICATION, "slow_disk", (delay_ms,))))
 
     def on_hello(self, hello: Hello) -> None:
         """Dials a peer that has just connected to this node, since the peer is evidently up.
