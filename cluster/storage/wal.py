@@ -82,7 +82,7 @@ class Wal:
         """Writes one batch of `size` bytes, and makes it durable before returning. Starts a new segment first if the batch does not fit."""
         assert 0 < size <= BATCH_BYTES_MAX, size
         if self._offset + BATCH_HEADER.size + size > self._file_size:
-            self._roll(BATCH_HEADER.size + size)
+            self.roll(BATCH_HEADER.size + size)
         head = HEAD.pack(MARKER, size, self.sequence + 1, self.checksum)
         checksum = _checksum(pieces, crc32(head, self._salt & 0xFFFFFFFF))
         header = BATCH_HEADER.pack(MARKER, size, self.sequence + 1, self.checksum, checksum)
@@ -94,7 +94,7 @@ class Wal:
     def close(self) -> None:
         self._file.close()
 
-    def _roll(self, needed: int) -> None:
+    def roll(self, needed: int) -> None:
         """Switches to the next segment. Everything in the current segment is already durable."""
         header = SegmentHeader(self._salt, self.segment + 1, self.sequence + 1, self.checksum)
         file = self._segments.activate(header, needed)
