@@ -10,6 +10,7 @@
                       identifies the backup instead of a storage id
     last-backup.json  the time at which the last backup of the cluster completed
     clean.json        the end of the log at a clean shutdown; removed before anything is appended to the log
+    probe             written by an idle node to detect a stalled disk; never read
     wal/              the write-ahead log
     snapshots/GROUP/  snapshots
 
@@ -26,6 +27,7 @@ from contextlib import suppress
 from errno import EACCES, EINVAL, EPERM
 from hashlib import blake2b
 from random import Random, SystemRandom
+from threading import RLock
 from typing import NamedTuple
 from zlib import crc32
 
@@ -33,6 +35,7 @@ from quorate.cluster.replicated_log import COMMANDS_VERSION, FIRST_COMMANDS_VERS
 from quorate.cluster.storage.errors import DamagedDirectory, DirectoryInUse, NewerFormat, StorageError, WrongDirectory
 from quorate.cluster.storage.files import Files, RealFiles, make_directory, read_file, replace_file
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
+from quorate.cluster.storage.verification import Steps
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
@@ -54,6 +57,9 @@ The time comes before `BACKUP_SEPARATOR`.
 
 IGNORED_ENTRIES = ("lock", "lost+found", ".DS_Store")
 """The file names that are ignored when checking whether a directory is empty. The Finder of macOS creates .DS_Store."""
+
+METADATA_NAMES = ("identity.json", "state.json", "bootstrap.json", "groups.json")
+"""The small files that a start depends on. A running node verifies them."""
 
 Fields = Mapping[str, str | int | bool]
 
@@ -86,6 +92,9 @@ class DataDirectory:
         self._has_journal = False
         self._identity: Fields = {}
         self._groups_by_lower_case: dict[str, str] = {}
+        self._stored: dict[str, Fields] = {}
+        """The fields that this process last wrote to each file, or read from it when it started."""
+        self._writing = RLock()
 
     @property
     def cluster_id(self) -> str:
@@ -380,7 +389,25 @@ class DataDirectory:
 
     def _write(self, name: str, fields: Fields) -> None:
         text = json.dumps({**fields, "crc32": _checksum(fields)}, indent=1)
-        replace_file(self.files, self._path(name), text.encode() + b"\n")
+        with self._writing:
+            replace_file(self.files, self._path(name), text.encode() + b"\n")
+            self._stored[name] = fields
+
+    @property
+    def metadata_names(self) -> list[str]:
+        return [name for name in METADATA_NAMES if name in self._stored]
+
+    def verify(self, name: str) -> Steps:
+        """Checks that a metadata file still contains what this process stored."""
+        with self._writing:
+            if self._read(name) != self._stored[name]:
+                raise DamagedDirectory(self._path(name), "the file was deleted or replaced")
+        yield from ()
+
+    def rewrite(self, name: str) -> None:
+        """Replaces a metadata file with what this process stored."""
+        with self._writing:
+            self._write(name, self._stored[name])
 
     def _read(self, name: str) -> Fields | None:
         """Returns the verified fields of a JSON file, or None if the file does not exist."""
@@ -398,6 +425,7 @@ class DataDirectory:
             raise NewerFormat(path, version, FORMAT)
         if fields.pop("crc32", None) != _checksum(fields):
             raise DamagedDirectory(path, "invalid checksum; the file is corrupt or was edited manually")
+        self._stored.setdefault(name, fields)
         return fields
 
 

@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from errno import EINVAL, ENOSYS, EOPNOTSUPP, EROFS
+from typing import NamedTuple
 
 from quorate.cluster.storage import system_calls
 from quorate.platforms import lock_file
@@ -21,6 +22,15 @@ PIECES_MAX = 512
 # The file systems on which pwritev is known to honour RWF_DSYNC. Others, including 9p and some network and FUSE file systems, silently
 # ignore it.
 DSYNC_FILE_SYSTEMS = frozenset({"btrfs", "ext2", "ext3", "ext4", "tmpfs", "xfs"})
+
+
+class Stamp(NamedTuple):
+    """The attributes that reveal whether a file has been replaced or modified."""
+
+    identity: tuple[int, int]
+    """The device and inode numbers."""
+    size: int
+    modified_ns: int
 
 
 class File(ABC):
@@ -36,6 +46,10 @@ class File(ABC):
     @abstractmethod
     def read(self, offset: int, size: int) -> bytes:
         """Reads `size` bytes, or fewer at the end of the file."""
+
+    def read_uncached(self, offset: int, size: int) -> bytes:
+        """Reads from the disk instead of the page cache, if the system allows it."""
+        return self.read(offset, size)
 
     @abstractmethod
     def write(self, pieces: Sequence[Buffer], offset: int) -> None:
@@ -77,6 +91,10 @@ class Files(ABC):
 
     @abstractmethod
     def exists(self, path: str) -> bool: ...
+
+    @abstractmethod
+    def stamp(self, path: str) -> Stamp | None:
+        """Returns the attributes of the file that the path currently leads to, or None if they are unknown."""
 
     @abstractmethod
     def list(self, directory: str) -> list[str]:
@@ -177,6 +195,10 @@ class RealFile(File):
             size -= len(part)
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
+    def read_uncached(self, offset: int, size: int) -> bytes:
+        system_calls.drop_cached(self._fd, offset, size)
+        return self.read(offset, size)
+
     def write(self, pieces: Sequence[Buffer], offset: int) -> None:
         self._write(pieces, offset, 0)
 
@@ -235,6 +257,10 @@ class RealFiles(Files):
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
+
+    def stamp(self, path: str) -> Stamp:
+        found = os.stat(path)
+        return Stamp((found.st_dev, found.st_ino), found.st_size, found.st_mtime_ns)
 
     def list(self, directory: str) -> list[str]:
         return sorted(os.listdir(directory))

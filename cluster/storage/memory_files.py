@@ -3,8 +3,9 @@
 import os
 from collections.abc import Callable, Sequence
 from errno import ENOENT
+from itertools import count
 
-from quorate.cluster.storage.files import Buffer, File, Files
+from quorate.cluster.storage.files import Buffer, File, Files, Stamp
 
 
 class MemoryFile(File):
@@ -46,6 +47,8 @@ class MemoryFiles(Files):
 
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
+        self._inodes: dict[str, int] = {}
+        self._numbers = count()
         self._directories = {"/": None}
 
     def open(self, path: str) -> MemoryFile:
@@ -56,11 +59,15 @@ class MemoryFiles(Files):
     def create(self, path: str) -> MemoryFile:
         if path in self._files:
             raise FileExistsError(path)
-        self._files[path] = bytearray()
+        self._files[path], self._inodes[path] = bytearray(), next(self._numbers)
         return self.open(path)
 
     def exists(self, path: str) -> bool:
         return path in self._files or path in self._directories
+
+    def stamp(self, path: str) -> Stamp:
+        size = self.open(path).size()
+        return Stamp((0, self._inodes[path]), size, 0)
 
     def list(self, directory: str) -> list[str]:
         return sorted(os.path.basename(path) for path in self._files if os.path.dirname(path) == directory)
@@ -69,10 +76,11 @@ class MemoryFiles(Files):
         self._directories[path] = None
 
     def rename(self, old: str, new: str) -> None:
-        self._files[new] = self._files.pop(old)
+        self._files[new], self._inodes[new] = self._files.pop(old), self._inodes.pop(old)
 
     def remove(self, path: str) -> None:
-        del self._files[path]
+        self.open(path)
+        del self._files[path], self._inodes[path]
 
     def sync_directory(self, directory: str) -> None: ...
 

@@ -8,6 +8,7 @@ Windows runs no node, but `quorate backup` writes its file there with `sync_file
 
 import os
 import sys
+from contextlib import suppress
 from errno import EINVAL, ENOTSUP, ENOTTY
 
 if sys.platform == "darwin":
@@ -51,6 +52,13 @@ def sync_directory(directory: str) -> None:
             sync_file(fd)
         finally:
             os.close(fd)
+
+
+def drop_cached(fd: int, offset: int, size: int) -> None:
+    """Advises the system to drop a part of a file from the page cache. macOS has no call for this purpose."""
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)
 
 
 def allocate(fd: int, size: int) -> None:

@@ -14,7 +14,7 @@ from random import Random
 from threading import RLock
 
 from quorate.clock import sleep_blocking
-from quorate.cluster.storage.files import Buffer, File, Files
+from quorate.cluster.storage.files import Buffer, File, Files, Stamp
 
 # The unit that a disk writes atomically.
 SECTOR_BYTES = 512
@@ -398,6 +398,11 @@ class FaultyFiles(Files):
     def exists(self, path: str) -> bool:
         with self.lock:
             return self._live[path] is not None if path in self._live else self._below.exists(path)
+
+    def stamp(self, path: str) -> Stamp | None:
+        with self.lock:
+            # The underlying file system does not know the names that have not been synced.
+            return None if self._unsynced.get(os.path.dirname(path)) else self._below.stamp(path)
 
     def list(self, directory: str) -> list[str]:
         with self.lock:
