@@ -158,6 +158,7 @@ class Node(WiredNode):
             network.on_low_disk = self.reserve.on_peer_low
             self.start(self.reserve.watch(network.notify_low_disk))
         self.start(self.quota.watch())
+        self.watch_disk()
         self.environment.on_hosting()
 
     def _on_hosted(self, replica: Replica) -> None:
@@ -165,6 +166,7 @@ class Node(WiredNode):
         self.security.on_hosted(replica)
         self.opened.addresses.watch(replica)
         self.readiness.add(replica)
+        self.opened.scrubber.add(replica)
         for service in self.services:
             service.on_hosted(replica)
             if type(service).lead is not Service.lead:

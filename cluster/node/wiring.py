@@ -15,8 +15,10 @@ from quorate.clock import SkewedClock
 from quorate.cluster.alarms import Alarms
 from quorate.cluster.config.settings import UNSAFE, GroupConfig, NodeConfig
 from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
-from quorate.cluster.node.capacity.disk_reserve import DiskReserve
+from quorate.cluster.node.capacity.disk_reserve import DiskReserve, DiskSpace
 from quorate.cluster.node.capacity.quota import Quota, own_limit, with_bounded_log
+from quorate.cluster.node.disk.scrubbing import Scrubber
+from quorate.cluster.node.disk.stalls import StallDetector
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.hosting import GroupHost
 from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
@@ -37,6 +39,7 @@ from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import version_of_group
 from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.security.tls.credentials import Credentials
+from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
@@ -57,6 +60,8 @@ class OpenParts:
     network: PeerNetwork
     addresses: AddressRecorder
     upgrade: Upgrade
+    stalls: StallDetector
+    scrubber: Scrubber
 
 
 class WiredNode(ServingNode):
@@ -84,7 +89,8 @@ class WiredNode(ServingNode):
         """The background tasks that services have started and that are still running."""
         self.ports = Ports(self, config, environment, self.security, self.services, self._outbox)
         self.activity = ActivityRecorder(self, self.ports.meters, self._activity_readings)
-        self.reserve = DiskReserve(self, config, partial(environment.free_bytes, config.data))
+        self.space = DiskSpace(config.data, environment.free_bytes)
+        self.reserve = DiskReserve(self, config, lambda: self.space.free_bytes)
         self.readiness = Readiness(environment.clock, config.timing)
         self._tasks = asyncio.TaskGroup()
         self._detail = "starting"
@@ -137,14 +143,33 @@ class WiredNode(ServingNode):
         hosting.connect(network)
         addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
         hosting.on_version = upgrade.on_version
-        self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
+        self.space.measure()
+        stalls = StallDetector(self, config, self.alarms, directory, journal, network)
+        scrubber = Scrubber(self, self.alarms, directory, journal, self._disk_queue())
+        self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade, stalls, scrubber)
+
+    def _disk_queue(self) -> DiskQueue:
+        return DiskQueue(self.environment.in_background)
+
+    def watch_disk(self) -> None:
+        """Starts the tasks that watch the disk and its files."""
+        stalls, scrubber = self.opened.stalls, self.opened.scrubber
+        self.start(self.space.keep_measuring(self._disk_queue()))
+        self.start(stalls.keep_probing(self._disk_queue()))
+        for work in (stalls.watch, scrubber.keep_scrubbing, scrubber.keep_watching_files, scrubber.keep_watching_tail):
+            self.start(work())
+
+    def _record_backup(self, unix_ms: int) -> None:
+        directory = self.opened.directory
+        directory.last_backup_unix_ms = unix_ms  # If the disk is full or stalled, the time is kept in memory until the next restart.
+        self._disk_queue().submit(partial(directory.record_backup, unix_ms), lambda _: None, lambda _: None)
 
     def method_table(self, faults: Mapping[str, Method]) -> Mapping[str, Method]:
         """Returns the RPC methods of the node's components and services.
 
         Raises `BadRequest` if two methods have the same name, or if a method does not declare its required permissions in `needs`.
         """
-        backups = BackupService(self, lambda group: self.config.for_group(group).machine, self.opened.directory.record_backup)
+        backups = BackupService(self, lambda group: self.config.for_group(group).machine, self._record_backup)
         methods = ClientService(self).methods() | backups.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
         methods |= faults

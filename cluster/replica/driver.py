@@ -19,6 +19,12 @@ from typing import NamedTuple, Protocol
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.protocols.core import Core, Effects, Idling, InvalidMessage, Message, NodeId, Resting, Send, Storage, Transport
 
+HELD_COUNT_MAX = 1_024
+"""The number of held batches above which the messages that wait for the same log write replace each other.
+
+Replies to heartbeats would otherwise pile up for as long as the disk is stalled. Engines tolerate lost messages.
+"""
+
 
 class EffectHandler(Protocol):
     """Handles the protocol core's effects on the state machine and on client requests."""
@@ -67,6 +73,8 @@ class Driver:
         self._resting = core if isinstance(core, Resting) else None
         self._storage = storage
         self._transport = transport
+        self._send: Callable[[NodeId, Message], None] = transport.send
+        self.is_withdrawn = False
         self._scheduler = scheduler
         self._handler = handler
         self._ticked = scheduler.ticks
@@ -103,6 +111,11 @@ class Driver:
     def stopped(self) -> bool:
         return self._stopped
 
+    def withdraw(self, is_withdrawn: bool) -> None:
+        """Cuts the core off from its peers, as a network partition would, or reconnects it."""
+        self.is_withdrawn = is_withdrawn
+        self._send = (lambda to, message: None) if is_withdrawn else self._transport.send
+
     def wake(self) -> None:
         """Schedules the driver to collect the core's effects in the next scheduler pass."""
         if not self.is_woken and not self._stopped:
@@ -113,7 +126,7 @@ class Driver:
 
         An `InvalidMessage` exception propagates to the caller, which then closes the sender's connection.
         """
-        if self._stopped:
+        if self._stopped or self.is_withdrawn:
             return
         try:
             if self._is_idle:
@@ -210,7 +223,7 @@ class Driver:
         self._is_idle = False
 
     def _execute(self, effects: Effects) -> None:
-        send = self._transport.send
+        send = self._send
         for item in effects.sends:
             send(item.to, item.message)
         if effects.writes:
@@ -218,6 +231,8 @@ class Driver:
             self._held.append(_HeldSends(effects.serial, effects.serial, effects.sends_after_sync))
             self._storage.write(effects, self._on_synced)
         elif effects.sends_after_sync or self._resting is None:
+            if len(self._held) > HELD_COUNT_MAX and self._held[-1].serial > self._written:
+                self._held.pop()
             self._held.append(_HeldSends(self._written, effects.serial, effects.sends_after_sync))
         self._handler.handle_effects(effects)
         if self._held and self._durable >= self._written:
@@ -236,7 +251,7 @@ class Driver:
     def _release(self) -> None:
         """Sends the held messages of each batch of effects once that batch's writes and all earlier writes are durable."""
         held, durable, released = self._held, self._durable, 0
-        send: Callable[[NodeId, Message], None] = self._transport.send
+        send = self._send
         while held and held[0].after <= durable:
             batch = held.popleft()
             released = batch.serial

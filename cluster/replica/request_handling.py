@@ -17,6 +17,7 @@ from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
+from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import ChangeRefused, NotLeader, Overloaded, QuorateError, Superseded, TooLarge, Unavailable, Uncertain
 from quorate.logs import logger
 from quorate.protocols.core import (
@@ -56,6 +57,9 @@ A change must wait until the previous change, or a new leader's first entry, has
 class Snapshots(Protocol):
     """The component that takes, installs and transfers the snapshots of a replica."""
 
+    store: SnapshotStore
+    newest: Snapshot | None
+
     @property
     def index(self) -> int: ...
 
@@ -85,6 +89,10 @@ class Snapshots(Protocol):
     async def take(self) -> Snapshot: ...
 
     async def free_space(self, free_bytes: int) -> None: ...
+
+    async def repair(self, snapshot: Snapshot) -> bool: ...
+
+    async def compact_to(self, index: int) -> None: ...
 
 
 class AdmissionControl:

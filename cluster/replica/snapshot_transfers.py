@@ -2,15 +2,21 @@
 
 The snapshot data never passes through a protocol core. Transfers are resumable: the receiver requests each chunk by its offset, repeats the
 request if the chunk is lost, and continues where it left off if the same snapshot is offered again.
+
+Both sides verify the checksum, and neither accesses its disk in the event loop. A transfer has at most one disk operation pending.
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
+
+from xxhash import xxh3_64
 
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.storage.errors import StorageError
-from quorate.cluster.storage.snapshots import SnapshotReceiver, SnapshotStore
+from quorate.cluster.storage.background import DiskQueue
+from quorate.cluster.storage.errors import REPLACE_ADVICE, DamagedSnapshot, StorageError
+from quorate.cluster.storage.snapshots import SnapshotReceiver, SnapshotStore, check_checksum
 from quorate.logs import logger
 from quorate.protocols.core import Message, NodeId, Snapshot, Transport, message
 
@@ -28,6 +34,8 @@ SENDER_TIMEOUT_MS = 2_000
 
 The receiver then accepts an offer from another sender, even if the offered snapshot is not newer.
 """
+REJECTED_DELAYS_MS = (0, 2_000, 4_000, 8_000, 15_000, 30_000, 60_000)
+"""The delay before the next offer after each consecutive transfer that a receiver has rejected, for example because its disk is full."""
 
 
 @message(900)
@@ -69,16 +77,21 @@ class _Outgoing:
     snapshot: Snapshot
     progress_ms: int
     offered_ms: int
+    is_reading: bool = False
+    checksum: xxh3_64 = field(default_factory=xxh3_64)
+    verified_bytes: int = 0
+    """The length of the prefix in `checksum`. Only the receiver verifies a resumed transfer, and it starts over if that fails."""
 
 
 @dataclass(slots=True)
 class _Incoming:
     sender: NodeId
     snapshot: Snapshot
-    receiver: SnapshotReceiver
     progress_ms: int
     requested_ms: int
-    finishing: bool = False
+    receiver: SnapshotReceiver | None = None
+    is_busy: bool = True
+    """True while the file is being opened, written or finished."""
 
 
 class SnapshotTransfers:
@@ -95,6 +108,9 @@ class SnapshotTransfers:
         newest: Callable[[], Snapshot | None],
     ) -> None:
         self._store = store
+        self._disk = DiskQueue(store.in_background)
+        self._rejections: dict[NodeId, tuple[int, int]] = {}
+        """The number of consecutive transfers that each peer has rejected, and the earliest time of the next offer."""
         self._transport = transport
         self._start = start
         self._newest = newest
@@ -122,8 +138,10 @@ class SnapshotTransfers:
         self._received_id = ""
 
     def send(self, to: NodeId, snapshot: Snapshot) -> None:
-        self._outgoing[to] = _Outgoing(snapshot, self._now_ms, self._now_ms)
-        self._transport.send(to, Offer(snapshot))
+        _, start_ms = self._rejections.get(to, (0, 0))
+        self._outgoing[to] = _Outgoing(snapshot, max(start_ms, self._now_ms), self._now_ms)
+        if start_ms <= self._now_ms:  # Otherwise `check_deadlines` makes the offer later.
+            self._transport.send(to, Offer(snapshot))
 
     def receive(self, sender: NodeId, message: Message) -> bool:
         """Handles the message and returns True if it is part of a snapshot transfer. Returns False for any other message."""
@@ -158,87 +176,103 @@ class SnapshotTransfers:
             return
         if incoming is None or self._should_switch(incoming, snapshot):
             self._stop_receiving()
-            try:
-                receiver = self._store.receive(snapshot)
-            except (StorageError, OSError) as error:
-                self._log.warning("cannot receive snapshot", sender=sender, reason=str(error))
-                self._transport.send(sender, Taken(snapshot.id, False))
-                return
-            self._incoming = incoming = _Incoming(sender, snapshot, receiver, self._now_ms, self._now_ms)
-            self._continue(incoming)
+            self._incoming = incoming = _Incoming(sender, snapshot, self._now_ms, self._now_ms)
+            self._disk.submit(
+                partial(self._store.receive, snapshot),
+                partial(self._on_stored, incoming),
+                partial(self._reject, incoming, "cannot receive snapshot"),
+            )
         elif incoming.snapshot.id == snapshot.id and incoming.sender != sender:
             incoming.sender = sender
             self._continue(incoming)
 
     def _should_switch(self, incoming: _Incoming, offered: Snapshot) -> bool:
-        if incoming.finishing or incoming.snapshot.id == offered.id:
+        if incoming.is_busy or incoming.snapshot.id == offered.id:
             return False
         return incoming.snapshot.index < offered.index or self._now_ms - incoming.progress_ms > SENDER_TIMEOUT_MS
 
     def _stop_receiving(self) -> None:
         """Stops the incoming transfer. The data received so far stays on disk."""
-        if self._incoming is not None:
-            self._incoming.receiver.close()
-            self._incoming = None
+        incoming, self._incoming = self._incoming, None
+        if incoming is not None and incoming.receiver is not None:
+            self._store.in_background(incoming.receiver.close)
+
+    def _on_stored(self, incoming: _Incoming, receiver: SnapshotReceiver) -> None:
+        incoming.receiver, incoming.is_busy, incoming.progress_ms = receiver, False, self._now_ms
+        if self._replica.driver.stopped:
+            self._stop_receiving()
+        else:
+            self._continue(incoming)
+
+    def _reject(self, incoming: _Incoming, event: str, error: Exception) -> None:
+        self._log.warning(event, sender=incoming.sender, reason=str(error))
+        self._stop_receiving()
+        self._transport.send(incoming.sender, Taken(incoming.snapshot.id, False))
 
     def _continue(self, incoming: _Incoming) -> None:
         """Requests the next chunk, or finishes the transfer if the snapshot is complete.
 
         The snapshot can be complete from the start if all chunks were received before the node restarted.
         """
-        if incoming.finishing:
+        if incoming.is_busy or incoming.receiver is None:
             return
         if incoming.receiver.offset < incoming.snapshot.size:
-            self._pull(incoming)
+            incoming.requested_ms = self._now_ms
+            self._transport.send(incoming.sender, Pull(incoming.snapshot.id, incoming.receiver.offset))
         else:
-            incoming.finishing = True
-            self._start(self._finish(incoming))
-
-    def _pull(self, incoming: _Incoming) -> None:
-        incoming.requested_ms = self._now_ms
-        self._transport.send(incoming.sender, Pull(incoming.snapshot.id, incoming.receiver.offset))
+            incoming.is_busy = True
+            self._start(self._finish(incoming, incoming.receiver))
 
     def _on_pull(self, sender: NodeId, pull: Pull) -> None:
         outgoing = self._outgoing.get(sender)
-        if outgoing is None or outgoing.snapshot.id != pull.id:
+        if outgoing is None or outgoing.snapshot.id != pull.id or outgoing.is_reading:
             return
-        outgoing.progress_ms = self._now_ms
-        try:
-            data = self._store.read_chunk(outgoing.snapshot, pull.offset, CHUNK_BYTES)
-        except (OSError, StorageError) as error:
-            self._log.warning("snapshot cannot be read", reason=str(error))
+        if pull.id in self._store.damaged_ids or not 0 <= pull.offset < outgoing.snapshot.size:
             self._end_outgoing(sender, ok=False)
             return
+        outgoing.progress_ms, outgoing.is_reading = self._now_ms, True
+
+        def on_read(data: bytes) -> None:
+            outgoing.is_reading = False
+            self._transport.send(sender, Chunk(pull.id, pull.offset, data))
+
+        def on_failed(error: Exception) -> None:
+            self._log.warning("snapshot cannot be read", reason=str(error).removesuffix(REPLACE_ADVICE))
+            self._store.on_damaged(outgoing.snapshot, error)
+            if self._outgoing.get(sender) is outgoing:
+                self._end_outgoing(sender, ok=False)
+
+        self._disk.submit(partial(self._read, outgoing, pull.offset), on_read, on_failed)
+
+    def _read(self, outgoing: _Outgoing, offset: int) -> bytes:
+        snapshot = outgoing.snapshot
+        data = self._store.read_chunk(snapshot, offset, CHUNK_BYTES)
         if not data:
-            # The local file is truncated, so the receiver would request this chunk forever.
-            self._log.warning("snapshot cannot be read", reason=f"{outgoing.snapshot.id} has no data at offset {pull.offset}")
-            self._end_outgoing(sender, ok=False)
-            return
-        self._transport.send(sender, Chunk(pull.id, pull.offset, data))
+            raise DamagedSnapshot(self._store.path(snapshot), f"the file has no data at offset {offset}")
+        if offset == outgoing.verified_bytes:
+            outgoing.checksum.update(data)
+            outgoing.verified_bytes += len(data)
+            if outgoing.verified_bytes == snapshot.size:
+                check_checksum(self._store.path(snapshot), snapshot, outgoing.checksum.intdigest())
+        return data
 
     def _on_chunk(self, sender: NodeId, chunk: Chunk) -> None:
         incoming = self._incoming
-        if incoming is None or incoming.snapshot.id != chunk.id or incoming.receiver.offset != chunk.offset or incoming.finishing:
+        if incoming is None or incoming.snapshot.id != chunk.id or incoming.is_busy or self._replica.driver.stopped:
             return
-        if self._replica.driver.stopped:
-            return
-        incoming.progress_ms = self._now_ms
-        try:
-            incoming.receiver.write(chunk.data)
-        except (ValueError, OSError) as error:
-            self._log.warning("received snapshot is unusable", sender=sender, reason=str(error))
-            self._stop_receiving()
-            self._transport.send(sender, Taken(chunk.id, False))
-            return
-        self._continue(incoming)
+        if (receiver := incoming.receiver) is not None and receiver.offset == chunk.offset:
+            incoming.is_busy = True
+            self._disk.submit(
+                partial(receiver.write, chunk.data),
+                lambda _: self._on_stored(incoming, receiver),
+                partial(self._reject, incoming, "received snapshot is unusable"),
+            )
 
-    async def _finish(self, incoming: _Incoming) -> None:
+    async def _finish(self, incoming: _Incoming, receiver: SnapshotReceiver) -> None:
         try:
-            await asyncio.to_thread(incoming.receiver.finish)
+            await asyncio.to_thread(receiver.finish)
         except (StorageError, OSError) as error:
-            incoming.receiver.close()
-            self._log.warning("received snapshot is unusable", sender=incoming.sender, reason=str(error))
-            self._transport.send(incoming.sender, Taken(incoming.snapshot.id, False))
+            self._reject(incoming, "received snapshot is unusable", error)
         else:
             self._received_id = incoming.snapshot.id
             self._transport.send(incoming.sender, Taken(incoming.snapshot.id, True))
@@ -253,13 +287,16 @@ class SnapshotTransfers:
     def _on_taken(self, sender: NodeId, taken: Taken) -> None:
         outgoing = self._outgoing.get(sender)
         if outgoing is not None and outgoing.snapshot.id == taken.id:
+            count, _ = self._rejections.pop(sender, (0, 0))
+            if not taken.ok:
+                self._rejections[sender] = count + 1, self._now_ms + REJECTED_DELAYS_MS[min(count, len(REJECTED_DELAYS_MS) - 1)]
             self._end_outgoing(sender, ok=taken.ok)
 
     def _end_outgoing(self, to: NodeId, *, ok: bool) -> None:
         outgoing = self._outgoing.pop(to)
-        if not self._outgoing:
-            # An open file keeps its disk blocks, even after a newer snapshot has replaced it.
-            self._store.close()
+        if not self._outgoing or not ok:
+            # An open file keeps its disk blocks, and its damage, even after another snapshot has replaced it.
+            self._disk.submit(self._store.close, lambda _: None, lambda _: None)
         core = self._replica.core
         self._replica.driver.feed(lambda: core.transferred(to, outgoing.snapshot, ok))
 
@@ -267,6 +304,8 @@ class SnapshotTransfers:
         """Repeats lost requests and abandons stalled transfers. It is called ten times per second."""
         self._now_ms = now_ms
         for peer, outgoing in list(self._outgoing.items()):
+            if outgoing.is_reading:
+                continue
             if now_ms - outgoing.progress_ms > STALL_TIMEOUT_MS:
                 self._end_outgoing(peer, ok=False)
             elif now_ms - max(outgoing.progress_ms, outgoing.offered_ms) > PULL_RETRY_MS:
@@ -274,9 +313,9 @@ class SnapshotTransfers:
                 outgoing.offered_ms = now_ms
                 self._transport.send(peer, Offer(outgoing.snapshot))
         incoming = self._incoming
-        if incoming is None or incoming.finishing:
+        if incoming is None or incoming.is_busy:
             return
         if now_ms - incoming.progress_ms > STALL_TIMEOUT_MS:
             self._stop_receiving()
         elif now_ms - incoming.requested_ms > PULL_RETRY_MS:
-            self._pull(incoming)
+            self._continue(incoming)

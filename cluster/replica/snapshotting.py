@@ -1,15 +1,19 @@
 """Takes and restores the snapshots of one replica in small steps, so that the replica can keep serving requests."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from functools import partial
 
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshot_transfers import SnapshotTransfers
-from quorate.cluster.storage.errors import StorageError
-from quorate.cluster.storage.snapshots import SnapshotStore
+from quorate.cluster.storage.background import DiskQueue
+from quorate.cluster.storage.errors import DamagedSnapshot, StorageError
+from quorate.cluster.storage.snapshots import SnapshotStore, SnapshotWriter
 from quorate.errors import ChangeRefused, Unavailable
 from quorate.logs import logger
 from quorate.protocols.core import NodeId, Snapshot, Transport
+from quorate.protocols.shared import sessions
 
 DURABLE_POLL_S = 0.001
 """The interval at which a pending snapshot checks whether the log is durable up to the snapshot's index."""
@@ -21,6 +25,12 @@ AUTOMATIC_COUNT_MAX = 4
 Each snapshot does one step in every iteration of the event loop. Groups with similar loads become due together, and a thousand steps in one
 iteration would delay the heartbeats for long enough to cause elections.
 """
+WRITE_BYTES = 1 << 20
+"""The amount of encoded state that is collected for one write, which makes the cost of using another thread negligible."""
+FILLER_COUNT = 256
+"""The number of entries that Fast Paxos must commit after a snapshot before it compacts its log (`fast_window`)."""
+FILLER = sessions.touch(0)
+"""A command without any effect, because no session has the id 0."""
 
 
 class ReplicaSnapshots:
@@ -38,7 +48,8 @@ class ReplicaSnapshots:
         snapshot_bytes: int,
         permits: asyncio.Semaphore | None = None,
     ) -> None:
-        self._store = store
+        self.store = store
+        self._disk = DiskQueue(store.in_background)
         self._transfers = SnapshotTransfers(store, transport, start, lambda: self.newest)
         self.receive = self._transfers.receive
         """Handles a peer's message, and returns True if the message was part of a snapshot transfer. It is called for every incoming
@@ -104,7 +115,7 @@ class ReplicaSnapshots:
         if recovered is not None:
             self.newest = recovered
             replica.applier.expect(recovered)
-            await replica.applier.restore(recovered, self._store.read(recovered))
+            await replica.applier.restore(recovered, self.store.read(recovered))
 
     # Taking snapshots.
 
@@ -159,7 +170,7 @@ class ReplicaSnapshots:
 
         The method then takes a new snapshot if there is enough free space (`free_bytes`).
         """
-        await asyncio.to_thread(self._store.prune)
+        await asyncio.to_thread(self.store.prune)
         if self.newest is None or self.newest.size < free_bytes:
             await self.take()
 
@@ -182,13 +193,7 @@ class ReplicaSnapshots:
                     "cannot take a snapshot, because this node has not yet applied the entry that added it to the group; try again later"
                 )
             encode, rollback_count = applier.machine.freeze(), self._rollback_count
-        with self._store.create(index, term, configuration) as writing:
-            for chunk in encode():
-                writing.write(chunk)
-                await asyncio.sleep(0)
-                if replica.driver.stopped:
-                    raise Unavailable("cannot finish the snapshot, because this replica has stopped")
-            snapshot = await asyncio.to_thread(writing.finish)
+        snapshot = await self._write(partial(self.store.create, index, term, configuration), encode())
         if replica.driver.stopped:
             raise Unavailable("cannot finish the snapshot, because this replica has stopped")
         if self._rollback_count != rollback_count:
@@ -202,6 +207,20 @@ class ReplicaSnapshots:
         self._log.info("snapshot taken", index=index, bytes=snapshot.size)
         return snapshot
 
+    async def _write(self, create: Callable[[], SnapshotWriter], chunks: Iterable[bytes]) -> Snapshot:
+        with await self._disk.run(create) as writing:
+            collected = bytearray()
+            for chunk in chunks:
+                collected += chunk
+                if len(collected) >= WRITE_BYTES:
+                    await self._disk.run(partial(writing.write, collected))
+                    collected = bytearray()
+                await asyncio.sleep(0)
+                if self._replica.driver.stopped:
+                    raise Unavailable("cannot finish the snapshot, because this replica has stopped")
+            await self._disk.run(partial(writing.write, collected))
+            return await asyncio.to_thread(writing.finish)
+
     def begin_after(self, snapshot: Snapshot) -> None:
         """Handles the core's report that its log now starts after `snapshot`.
 
@@ -212,6 +231,45 @@ class ReplicaSnapshots:
             self._begin_with(snapshot)
         elif snapshot.index >= self.index:
             self._offered_bytes = 0
+
+    # Repairs.
+
+    async def repair(self, snapshot: Snapshot) -> bool:
+        """Takes a step towards replacing a damaged snapshot. Returns True once the file is intact or no longer needed."""
+        self.store.damaged_ids.add(snapshot.id)
+        if not self.store.is_needed(snapshot):
+            self.store.remove(self.store.path(snapshot))  # Pruning would miss a file with a damaged manifest.
+        elif not await self._rewrite(snapshot):
+            await self.compact_to(snapshot.index + 1)
+            return False
+        self.store.damaged_ids.remove(snapshot.id)
+        return True
+
+    async def _rewrite(self, snapshot: Snapshot) -> bool:
+        """Writes the same snapshot again if the state has not changed since, because a core ignores a new snapshot at the same index."""
+        applier = self._replica.applier
+        async with self._permits:
+            async with applier.paused():
+                if applier.index != snapshot.index:
+                    return False
+                encode = applier.machine.freeze()
+            with suppress(DamagedSnapshot):
+                await self._write(partial(SnapshotWriter, self.store, snapshot), encode())
+                return True
+        return False
+
+    async def compact_to(self, index: int) -> None:
+        """Takes a step towards a durable log that starts at or after `index`. The caller repeats the call until that is the case."""
+        replica = self._replica
+        if self.store.marked_index >= index or self._taking:
+            return
+        if self.index < index <= replica.applier.index or replica.applier.index >= self.index + FILLER_COUNT:
+            async with self._permits:
+                await self.take()
+        else:
+            # The group must advance first, and it might be idle. A core that cannot propose refuses the commands.
+            for _ in range(FILLER_COUNT if self.index >= index else 1):
+                replica.driver.feed(partial(replica.propose_own, FILLER))
 
     # Installing snapshots.
 
@@ -236,7 +294,7 @@ class ReplicaSnapshots:
 
     async def _install(self, snapshot: Snapshot) -> None:
         try:
-            chunks = await asyncio.to_thread(self._store.read, snapshot) if snapshot.index else self._empty
+            chunks = await asyncio.to_thread(self.store.read, snapshot) if snapshot.index else self._empty
             await self._replica.applier.restore(snapshot, chunks)
         except Exception as error:
             self._replica.fail(error)

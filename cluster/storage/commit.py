@@ -21,6 +21,7 @@ from quorate.cluster.storage.files import Buffer
 from quorate.cluster.storage.records import pack_control, pack_head
 from quorate.cluster.storage.retention import GroupRetention, Retention
 from quorate.cluster.storage.segments import Segments
+from quorate.cluster.storage.verification import TailGuard
 from quorate.cluster.storage.wal import Wal
 
 # The approximate maximum size of one disk write. Larger writes would delay everything queued behind them.
@@ -61,6 +62,10 @@ class QueuedRecord:
 
     A copy is valid only if the group has not written anything since the copy was made.
     """
+
+
+ABANDON = QueuedRecord("", 0, None, b"", b"", None, 0, None, None, None)
+"""Makes the log thread act on `GroupCommit.damaged`. It is queued like a record, but never written."""
 
 
 @dataclass(slots=True)
@@ -131,6 +136,7 @@ class GroupCommit:
         retention: Retention,
         counters: Counters,
         *,
+        guard: TailGuard,
         segments_max: int,
         post: Callable[..., object],
         synced: Callable[[DurableSerials], None],
@@ -142,6 +148,9 @@ class GroupCommit:
     ) -> None:
         self.queue: SimpleQueue[QueuedRecord | None] = SimpleQueue()
         self.wal = wal
+        self._guard = guard
+        self.damaged = 0
+        """The number of the newest segment that was found damaged."""
         self.failure: LogFailed | None = None
         self._segments = segments
         self.retention = retention
@@ -171,7 +180,7 @@ class GroupCommit:
             try:
                 self._commit(writes)
             except Exception as problem:  # After any exception, the contents of the log are unknown.
-                self._fail(problem)
+                self.fail(problem)
         return not stop and (block or bool(writes))
 
     def _take(self, block: bool) -> tuple[list[QueuedRecord], bool]:
@@ -194,6 +203,9 @@ class GroupCommit:
         if self.failure is not None:
             counters.refused_count += len(writes)
             return
+        if self.damaged and any(write is ABANDON for write in writes):
+            writes = [write for write in writes if write is not ABANDON]
+            self._abandon(self.damaged)
         pieces: list[Buffer] = []
         taken = sum([len(write.head) + len(write.blob) for write in writes if write.synced is not None])
         control = self.retention.oldest_needed(self.wal.segment)
@@ -225,10 +237,21 @@ class GroupCommit:
         if control > self.retention.oldest:
             self._release(control)
 
-    def _append(self, pieces: list[Buffer], size: int) -> None:
+    def _abandon(self, damaged: int) -> None:
+        """Leaves a damaged segment, and rewrites the voting states and snapshot references that pin it."""
+        if self.wal.segment == damaged:
+            self._begin_writing()
+            self.wal.roll(0)
+            self._guard.wrote(self.wal.position, 0)
+        self._to_copy += self.retention.blockers(self.wal.segment, damaged + 1)
+
+    def _begin_writing(self) -> None:
         if self._before_first_write is not None:
             self._before_first_write()
             self._before_first_write = None
+
+    def _append(self, pieces: list[Buffer], size: int) -> None:
+        self._begin_writing()
         counters, segment, spare_count = self._counters, self.wal.segment, self._segments.spare_count
         started = perf_counter_ns()
         self.wal.append(pieces, size)
@@ -237,6 +260,7 @@ class GroupCommit:
         counters.sync_count += 1
         counters.sync_counts[bisect_left(SYNC_NS_BOUNDS, counters.sync_ns_last)] += 1
         counters.byte_count += size
+        self._guard.wrote(self.wal.position, size)
         if self.wal.segment != segment:
             counters.roll_count += 1
             counters.roll_stall_count += not spare_count
@@ -308,7 +332,7 @@ class GroupCommit:
         self.retention.oldest = oldest
         self._background(lambda: self._segments.recycle(oldest))
 
-    def _fail(self, problem: Exception) -> None:
+    def fail(self, problem: Exception) -> None:
         self.failure = LogFailed(self.wal.path, problem)
         with suppress(RuntimeError):  # The event loop is closed.
             self._post(self._failed, self.failure)

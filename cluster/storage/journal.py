@@ -16,13 +16,14 @@ from random import Random, SystemRandom
 from threading import Thread
 from typing import Protocol
 
-from quorate.cluster.storage.commit import Counters, DurableSerials, GroupCommit, QueuedRecord, rewritten
+from quorate.cluster.storage.commit import ABANDON, Counters, DurableSerials, GroupCommit, QueuedRecord, rewritten
 from quorate.cluster.storage.errors import DamagedLog, LogFailed
 from quorate.cluster.storage.files import Files, RealFiles
 from quorate.cluster.storage.records import NAME_BYTES_MAX, Fold, Record, pack_head, read_records
 from quorate.cluster.storage.recovery import Recovery, create_log, read_bodies, recover_log
 from quorate.cluster.storage.retention import GroupRetention, Retention
 from quorate.cluster.storage.segments import SEGMENT_BYTES, Segments
+from quorate.cluster.storage.verification import SHORTAGES, Steps, TailGuard, verify_segment
 from quorate.cluster.storage.wal import LogPosition, Wal
 from quorate.cluster.wire.codec import encode, pack_value, unpack_value
 from quorate.protocols.core import Effects, Entry, Recovered, Snapshot
@@ -160,11 +161,13 @@ class Journal:
         self._folds = folds
         self._groups: dict[str, GroupLog] = {}
         self._background: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._guard = TailGuard(segments, recovery.position, is_paced=options.threads)
         self._commit = GroupCommit(
             Wal(segments, recovery.position),
             segments,
             retention,
             self.counters,
+            guard=self._guard,
             segments_max=options.segments_max,
             post=loop.call_soon_threadsafe,
             synced=self._on_synced,
@@ -244,6 +247,46 @@ class Journal:
         """The end of the log."""
         return self._commit.wal.position
 
+    @property
+    def is_stopped(self) -> bool:
+        """True if this process must not write to the data directory any more."""
+        return self.failed is not None or self._is_forked_child
+
+    @property
+    def segment_numbers(self) -> range:
+        """The numbers of the segments that the next start needs."""
+        return range(self._commit.retention.oldest, self._guard.end.segment + 1)
+
+    def segment_path(self, number: int) -> str:
+        return self._segments.path(number)
+
+    def check_tail(self) -> bool:
+        """Fails the log if its newest segment has been displaced, and returns True if the log still works. This waits for the disk."""
+        if self.is_stopped:
+            return False
+        try:
+            self._guard.check()
+        except OSError as problem:
+            if problem.errno not in SHORTAGES:
+                self._commit.fail(problem)
+        return self._commit.failure is None
+
+    def verify(self, number: int) -> Steps:
+        return verify_segment(self._segments, number, self._guard.end)
+
+    def abandon(self, number: int) -> dict[str, int]:
+        """Takes a step towards freeing a damaged segment and all older ones. The caller repeats the call until they are freed.
+
+        Returns the index up to which each group must still compact its log.
+        """
+        self._commit.damaged = max(self._commit.damaged, number)
+        self.put(ABANDON)
+        return {
+            name: index
+            for name, kept in self._commit.retention.groups.copy().items()
+            if (index := max([last for segment, last in kept.last_in.copy().items() if segment <= number], default=0))
+        }
+
     def step(self) -> bool:
         """Writes one batch and runs all pending background work. Returns False if there was nothing to do.
 
@@ -274,6 +317,7 @@ class Journal:
         else:
             while self.step():
                 pass
+        self._guard.close()
         self._commit.wal.close()
         return None if self._commit.failure is not None else self._commit.wal.position
 
@@ -328,6 +372,8 @@ class Journal:
                 for record in read_records(body):
                     if record.oldest is None and record.group in folds:
                         folds[record.group].add(record)
+            if folds:
+                sum(self.verify(number))  # Reading stops at a damaged batch, and an incomplete copy would replace the original.
             for kept in groups:
                 if (fold := folds.get(kept.name)) is not None:
                     fold.clip(kept.last_in[number])  # Higher entries of this segment were truncated by a later segment.

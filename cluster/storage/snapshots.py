@@ -13,7 +13,7 @@ An old snapshot is kept until the log has durably recorded that it starts after 
 import os
 import re
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from random import Random, SystemRandom
 from struct import Struct
@@ -24,6 +24,7 @@ from xxhash import xxh3_64
 
 from quorate.cluster.storage.errors import DamagedSnapshot, NewerFormat
 from quorate.cluster.storage.files import File, Files, RealFiles, make_directory
+from quorate.cluster.storage.verification import STEP_BYTES, Steps
 from quorate.cluster.wire.codec import pack_value, unpack_value
 from quorate.protocols.core import Configuration, Snapshot
 
@@ -68,6 +69,10 @@ class SnapshotStore:
         self.directory = os.fspath(directory)
         self.files: Files = files or RealFiles()
         self.in_background = in_background
+        self.on_damaged: Callable[[Snapshot, Exception], None] = lambda snapshot, error: None
+        """Called in the event loop when a snapshot turns out to be damaged while it is being sent."""
+        self.damaged_ids: set[str] = set()
+        """The snapshots that are being repaired, and must not be sent."""
         self._marked = marked
         self._rng = rng or SystemRandom()
         self._sending: tuple[str, File] | None = None
@@ -135,6 +140,30 @@ class SnapshotStore:
             raise DamagedSnapshot(path, f"the manifest describes {manifest}, but the log expects {snapshot}")
         check_contents(file, snapshot)
         return pieces
+
+    def verify(self, snapshot: Snapshot) -> Steps:
+        """Reads a snapshot back from the disk in steps."""
+        with closing(self.files.open(self.path(snapshot))) as file:
+            if read_manifest(file) != snapshot:
+                raise DamagedSnapshot(file.path, "the file contains another snapshot")
+            checksum = xxh3_64()
+            for offset in range(0, snapshot.size, STEP_BYTES):
+                size = min(STEP_BYTES, snapshot.size - offset)
+                checksum.update(file.read_uncached(offset, size))
+                yield size
+            check_checksum(file.path, snapshot, checksum.intdigest())
+
+    def path(self, snapshot: Snapshot) -> str:
+        return self._path(snapshot.id, SNAPSHOT)
+
+    @property
+    def marked_index(self) -> int:
+        """The index after which the durable log starts."""
+        marked = self._marked() if self._marked is not None else None
+        return marked.index if marked is not None else 0
+
+    def is_needed(self, snapshot: Snapshot) -> bool:
+        return snapshot.index >= self.marked_index
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
         """Reads a chunk of a snapshot for a peer. Only the last chunk can be shorter than `size`.
@@ -204,11 +233,16 @@ class SnapshotStore:
 
 
 class SnapshotWriter:
-    """Writes one snapshot to disk. Leaving the `with` block without calling `finish` discards the snapshot."""
+    """Writes one snapshot to disk. Leaving the `with` block without calling `finish` discards the snapshot.
+
+    If `snapshot` already has a size, the writer replaces its damaged file, and the data must be identical to the original.
+    """
 
     def __init__(self, store: SnapshotStore, snapshot: Snapshot) -> None:
         self._store = store
         self._snapshot = snapshot
+        if not store.files.exists(store.directory) and store.files.exists(os.path.dirname(os.path.dirname(store.directory))):
+            make_directory(store.files, store.directory)  # The snapshots were deleted, but the data directory still exists.
         self._file = store.files.create(store.partial_path(snapshot))
         self._size = 0
         self._hash = xxh3_64()
@@ -220,11 +254,11 @@ class SnapshotWriter:
 
     def __exit__(self, *exception: object) -> None:
         if not self._finished:
-            self._early.close()
+            self._store.in_background(self._early.close)
             self._store.remove(self._store.partial_path(self._snapshot))
 
-    def write(self, chunk: bytes) -> None:
-        """Appends a chunk to the snapshot. The chunk is written only to the page cache, so this method does not wait for the disk."""
+    def write(self, chunk: bytes | bytearray) -> None:
+        """Appends a chunk to the snapshot. The chunk is not durable yet."""
         self._file.write((chunk,), self._size)
         self._size += len(chunk)
         self._hash.update(chunk)
@@ -234,6 +268,8 @@ class SnapshotWriter:
         """Makes the snapshot durable under its final name. This waits for the disk, so it must not run on the event loop's thread."""
         self._early.finish()
         whole = replace(self._snapshot, size=self._size, checksum=self._hash.intdigest())
+        if self._snapshot.size and whole != self._snapshot:
+            raise DamagedSnapshot(self._store.path(whole), "the state in memory is encoded differently")
         self._store.install(self._file, whole)
         self._finished = True
         return whole
@@ -386,7 +422,9 @@ def check_contents(file: File, snapshot: Snapshot) -> None:
     checksum = xxh3_64()
     for offset in range(0, snapshot.size, READ_BYTES):
         checksum.update(file.read(offset, min(READ_BYTES, snapshot.size - offset)))
-    if checksum.intdigest() != snapshot.checksum:
-        raise DamagedSnapshot(
-            file.path, f"the checksum of the data ({snapshot.size} bytes) is {checksum.intdigest():x}, expected {snapshot.checksum:x}"
-        )
+    check_checksum(file.path, snapshot, checksum.intdigest())
+
+
+def check_checksum(path: str, snapshot: Snapshot, found: int) -> None:
+    if found != snapshot.checksum:
+        raise DamagedSnapshot(path, f"the checksum of the data ({snapshot.size} bytes) is {found:x}, expected {snapshot.checksum:x}")

@@ -8,13 +8,16 @@
 """
 
 import asyncio
+import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from quorate.cluster.config.settings import UNSAFE, NodeConfig
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.storage.background import DiskQueue
 from quorate.errors import Overloaded, QuorateError
 from quorate.logs import logger
 from quorate.protocols.core import NodeId
@@ -42,6 +45,27 @@ SNAPSHOT_INTERVAL_S = 10.0
 
 The space used by deleted data is reclaimed after two intervals. A group that has not changed takes no snapshot.
 """
+
+
+class DiskSpace:
+    """The last measurement of the data directory's file system. Reading it never waits for the disk."""
+
+    def __init__(self, data: Path, free_bytes: Callable[[Path], int | None]) -> None:
+        self._data = data
+        self._free_bytes = free_bytes
+        self.free_bytes: int | None = None
+        self.size_bytes = 0
+
+    def measure(self) -> None:
+        before, self.free_bytes = self.free_bytes, self._free_bytes(self._data)
+        if self.free_bytes != before:
+            with suppress(OSError):  # The directory no longer exists.
+                self.size_bytes = shutil.disk_usage(self._data).total
+
+    async def keep_measuring(self, disk: DiskQueue) -> None:
+        while True:
+            await asyncio.sleep(CHECK_S)
+            await disk.run(self.measure)
 
 
 class DiskReserve:

@@ -11,11 +11,12 @@ STOPPED_GROUPS_SHOWN = 10
 def health(node: WiredNode) -> tuple[bool, str]:
     """Returns a pair: True if the node is healthy, and a message that describes any failure and lists the stopped groups.
 
-    A node is unhealthy if it needs a restart. That is the case if its log has failed, or if all groups other than service groups have
-    stopped.
+    A node is unhealthy if its log has failed, if its disk is stalled, or if all groups other than service groups have stopped.
     """
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
+    if stall := node.opened.stalls.problem:
+        return False, stall
     stopped = [f"{name}: stopped: {replica.failure}" for name, replica in node.groups.items() if replica.failure]
     works = not node.groups or any(not replica.failure for name, replica in node.groups.items() if name not in node.service_groups)
     return works, "; ".join(stopped[:STOPPED_GROUPS_SHOWN])
@@ -30,6 +31,8 @@ def ready(node: WiredNode) -> tuple[bool, str]:
         return False, "stopping"
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
+    if stall := node.opened.stalls.problem:
+        return False, stall
     if not node.groups:
         return False, node.waiting_reason
     for name, replica in node.groups.items():

@@ -4,11 +4,7 @@ Names follow the Prometheus conventions for base units and unit suffixes. Counte
 that was renamed since the previous release is also exported under its old name (`OLD_NAMES`).
 """
 
-import os
-import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sized
-from contextlib import suppress
-from pathlib import Path
 from typing import Literal
 
 from quorate.clock import NS_PER_S
@@ -122,21 +118,6 @@ def samples(readings: Iterable[Reading]) -> Iterator[Sample]:
         if name in OLD_NAMES and not isinstance(value, Distribution):
             old, factor = OLD_NAMES[name]
             yield Sample(PREFIX + old, kind, f"the old name of {PREFIX}{name}", labels, round(value * factor))
-
-
-def disk_readings(data: Path) -> Iterator[Reading]:
-    with suppress(OSError):  # The directory no longer exists.
-        found = os.statvfs(data)
-        yield "disk_free_bytes", {}, found.f_bavail * found.f_frsize
-        yield "disk_size_bytes", {}, found.f_blocks * found.f_frsize
-
-
-def disk_size_bytes(data: Path) -> int:
-    """Returns the size of the directory's file system, or 0 if the directory no longer exists."""
-    try:
-        return shutil.disk_usage(data).total
-    except OSError:
-        return 0
 
 
 def request_readings(meters: RequestMeters) -> Iterator[Reading]:

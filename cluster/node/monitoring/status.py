@@ -37,8 +37,8 @@ def status(node: WiredNode) -> dict[str, object]:
         "ready": is_ready,
         "ready_detail": detail,
         "http_address": node.ports.http_address,
-        "disk_free_bytes": node.environment.free_bytes(node.config.data),
-        "disk_size_bytes": metrics.disk_size_bytes(node.config.data),
+        "disk_free_bytes": node.space.free_bytes,
+        "disk_size_bytes": node.space.size_bytes,
         "facts": [{"what": fact.label, "how": fact.value, "is_alarming": fact.is_alarming} for fact in node.security.facts()],
         "alarms": [{"kind": kind.label, "text": text} for kind, text in node.alarms],
         "data_directory": node.opened.directory.path,
@@ -130,7 +130,9 @@ def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     yield "last_backup_timestamp_seconds", {}, node.opened.directory.last_backup_unix_ms / 1000
     yield "disk_low", {}, node.reserve.is_low
     yield from node.quota.readings()
-    yield from metrics.disk_readings(node.config.data)
+    if (free_bytes := node.space.free_bytes) is not None:
+        yield "disk_free_bytes", {}, free_bytes
+        yield "disk_size_bytes", {}, node.space.size_bytes
     yield from node.security.readings()
     yield from metrics.peer_readings(node.opened.network)
     yield from metrics.log_readings(node.opened.journal.counters)

@@ -7,7 +7,6 @@ until the last chunk has been read or the connection closes.
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 
 from xxhash import xxh3_128
 
@@ -109,8 +108,7 @@ class BackupService:
         }
 
     def _done(self, connection: ServerConnection, id: int) -> None:
-        with suppress(OSError):  # If the disk is full, the time is kept in memory until the next restart.
-            self._record(self._node.unix_ms())
+        self._record(self._node.unix_ms())
         connection.reply(id, None)
 
     def _backup(self, connection: ServerConnection, id: int, group: str) -> None:

@@ -1,0 +1,130 @@
+"""Detects a stalled disk, and withdraws the node from the groups that can continue without it. The model is CockroachDB's stall detection.
+
+A withdrawn replica exchanges no messages. To every engine this is a network partition: a leader steps down because it hears from no quorum,
+the node wins no election, and it receives no entries that would pile up in memory.
+
+A node withdraws from a group only while a majority of the voters is connected and has much faster disks. Disks that are all slow therefore
+cause no election. A node with a slow disk reports its delay to its peers, and a peer that reports nothing is assumed to be fast.
+
+Time is counted in checks, so a paused process or a clock jump is not mistaken for a stall.
+"""
+
+import asyncio
+import os
+from contextlib import closing, suppress
+
+from quorate.cluster.alarms import AlarmKind, Alarms
+from quorate.cluster.config.settings import UNSAFE, NodeConfig
+from quorate.cluster.node.services import HostingNode
+from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.storage.background import DiskQueue
+from quorate.cluster.storage.directory import DataDirectory
+from quorate.cluster.storage.journal import Journal
+from quorate.protocols.core import NodeId
+
+CHECKS_PER_TIMEOUT = 4
+"""The number of checks in one election timeout. An idle node also probes its disk once per election timeout."""
+CHECK_MS_MIN = 125
+"""With a very short election timeout, the ordinary pauses of a healthy disk would otherwise count as stalls."""
+REPORTED_CHECKS = 2
+"""The delay from which a node reports to its peers. Even an idle node reports before a peer with an equally slow disk withdraws."""
+STALLED_CHECKS = 8
+"""The delay at which a disk counts as stalled. It is also how long a peer's report is valid."""
+HUNG_CHECKS = 20
+"""The delay at which a node fails its probes although no group can continue without it. Until then, slow service is better than none."""
+FASTER_FACTOR = 5
+"""How many times shorter the delay of a peer must be for this node to leave the work to that peer."""
+
+
+class StallDetector:
+    """Measures how long the disk takes to make a write durable, and acts on the result."""
+
+    def __init__(
+        self, node: HostingNode, config: NodeConfig, alarms: Alarms, directory: DataDirectory, journal: Journal, network: PeerNetwork
+    ) -> None:
+        self.problem = ""
+        """The reason why the node fails its health and readiness probes, or an empty string."""
+        self._node = node
+        self._alarms = alarms
+        self._directory = directory
+        self._journal = journal
+        self._network = network
+        self._has_elections = config.engine not in UNSAFE
+        self._check_ms = max(CHECK_MS_MIN, config.timing.election_timeout_ms // CHECKS_PER_TIMEOUT)
+        self._now = 0
+        """The number of checks so far, which is the unit of the following times."""
+        self._log_moved = 0
+        self._taken_bytes = 0
+        self._probe_began: int | None = None
+        self._probe_took = 0
+        self._delay = 0
+        self._is_stalled = False
+        self._reports: dict[NodeId, tuple[int, int]] = {}
+        """The last delay that each peer reported in milliseconds, and the time of the report."""
+        network.on_slow_disk = self._on_report
+
+    def _on_report(self, peer: NodeId, delay_ms: int) -> None:
+        self._reports[peer] = delay_ms, self._now
+
+    async def watch(self) -> None:
+        while True:
+            await asyncio.sleep(self._check_ms / 1000)
+            self._now += 1
+            self._measure()
+            if self._delay >= REPORTED_CHECKS:
+                self._network.notify_slow_disk(self._delay * self._check_ms)
+            if self._is_stalled or self._delay >= STALLED_CHECKS:
+                # The lower threshold for recovery keeps a disk that is barely stalled from flapping.
+                self._is_stalled = self._delay >= STALLED_CHECKS // 2
+                self._act()
+
+    async def keep_probing(self, disk: DiskQueue) -> None:
+        """Writes to the disk while the log does not, so that an idle leader notices a stall and a withdrawn node notices its end."""
+        while True:
+            sync_count = self._journal.counters.sync_count
+            await asyncio.sleep(self._check_ms * (1 if self._delay >= REPORTED_CHECKS else CHECKS_PER_TIMEOUT) / 1000)
+            if self._journal.is_stopped:
+                self._probe_took = 0
+                return
+            # A node without peers has no successor, so its disk is allowed to sleep.
+            if self._delay >= REPORTED_CHECKS or (self._network.links and sync_count == self._journal.counters.sync_count):
+                began = self._probe_began = self._now
+                await disk.run(self._probe)
+                self._probe_began, self._probe_took = None, self._now - began
+
+    def _probe(self) -> None:
+        files, path = self._directory.files, os.path.join(self._directory.path, "probe")
+        with suppress(OSError):  # An error is a response. The log fails if the error affects it too.
+            if not files.exists(path) and self._journal.check_tail():
+                files.create(path).close()
+                files.sync_directory(self._directory.path)
+            with closing(files.open(path)) as file:
+                file.write_synced((b"\n",), 0)
+
+    def _measure(self) -> None:
+        counters = self._journal.counters
+        if not counters.queue_bytes or counters.taken_bytes != self._taken_bytes or self._journal.is_stopped:
+            self._log_moved, self._taken_bytes = self._now, counters.taken_bytes
+        probing = 0 if self._probe_began is None else self._now - self._probe_began
+        self._delay = max(self._now - self._log_moved, probing, self._probe_took)
+
+    def _is_faster(self, peer: NodeId) -> bool:
+        delay_ms, reported = self._reports.get(peer, (0, 0))
+        return self._now - reported > STALLED_CHECKS or delay_ms * FASTER_FACTOR <= self._delay * self._check_ms
+
+    def _act(self) -> None:
+        peers = self._network.links if self._is_stalled and self._has_elections else ()
+        faster = {peer for peer in peers if self._network.is_up(peer) and self._is_faster(peer)}
+        has_withdrawn = False
+        for replica in self._node.replicas:
+            voters = replica.core.configuration.voters
+            withdraws = len(voters & faster) > len(voters) // 2
+            replica.driver.withdraw(withdraws)
+            has_withdrawn |= withdraws
+        stall = f"disk of {self._directory.path} is stalled: a write takes {self._delay * self._check_ms / 1000:.0f} s or more"
+        self.problem = f"the {stall}" if has_withdrawn or self._delay >= HUNG_CHECKS else ""
+        if self._is_stalled:
+            effect = "The other nodes continue without this one" if has_withdrawn else "No other node can take over, so writes may wait"
+            self._alarms.set(AlarmKind.DISK_STALLED, f"The {stall}. {effect} until the disk recovers. Check the volume.")
+        else:
+            self._alarms.clear(AlarmKind.DISK_STALLED)
