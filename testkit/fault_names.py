@@ -9,7 +9,7 @@ VERBS = (
     *("cut", "delay", "jitter", "drop", "duplicate", "reorder", "corrupt", "bandwidth"),
     *("refuse", "black-hole", "reset", "half-open", "tear", "slicer", "slow-close", "limit-data"),
     *("kill", "stop", "restart", "pause", "clock"),
-    *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "wipe-disk"),
+    *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "wipe-disk", "damage-snapshot"),
     *("remove", "learner", "transfer", "promote-by-hand"),
 )
 """The faults of `quorate chaos`."""
@@ -30,6 +30,7 @@ NODE_FAULTS = (
     *("kill", "kill soon", "kill all", "pause"),
     *_PARTITIONS,
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
+    *("stall-disk", "damage-snapshot"),
 )
 """The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
 up from a snapshot.

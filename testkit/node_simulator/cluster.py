@@ -110,6 +110,7 @@ class SimulatedCluster:
         self.streams.network.set(self.links(), sound)
         for host in self.hosts.values():
             host.has_slow_disk = False
+            host.disk.end_stall()
             host.disk.crash_at = None if host.is_up else host.disk.crash_at
             host.resume()
             if host.is_up and (host.disk.faults.fail_sync is not None or self.failure(host)):

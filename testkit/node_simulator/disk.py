@@ -5,10 +5,14 @@ On power loss, the seed determines which part of the unsynced data survives. Onc
 reach the disk.
 """
 
+import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from random import Random
 
+from quorate.cluster.storage.files import Stamp
 from quorate.cluster.storage.journal import Journal
 from quorate.cluster.storage.memory_files import MemoryFiles
 from quorate.testkit.node_faults.faulty_files import Crash, FaultyFiles
@@ -25,9 +29,36 @@ class SimulatedDisk(FaultyFiles):
     """
 
     def __init__(self, rng: Random, on_crash: Callable[[], None]) -> None:
-        super().__init__(MemoryFiles(), sync_below=False, sleep=lambda seconds: None)
+        self.durable = MemoryFiles()
+        """The synced contents. A fault can change them behind the node's back."""
+        super().__init__(self.durable, sync_below=False, sleep=lambda seconds: None)
         self._rng = rng
         self._on_crash = on_crash
+        self.is_stalled = False
+        self._blocked: list[Callable[[], object]] = []
+        self._damaged: dict[str, tuple[int, Stamp]] = {}
+
+    def when_responsive(self, work: Callable[[], None]) -> None:
+        """Runs the work of a simulated thread now, or when the stall ends."""
+        if self.is_stalled:
+            self._blocked.append(partial(asyncio.get_running_loop().call_soon, self.when_responsive, work, context=copy_context()))
+        else:
+            work()
+
+    def end_stall(self) -> None:
+        self.is_stalled = False
+        while self._blocked:
+            self._blocked.pop(0)()
+
+    def damage(self, path: str, rng: Random) -> bool:
+        """Flips a bit of a durable file until the next restart, so that the fault tests only the running node. Returns whether it did."""
+        if path in self._damaged or not self.durable.exists(path):
+            return False
+        stamp = self.durable.stamp(path)
+        offset = rng.randrange(stamp.size)
+        self.flip(path, offset)
+        self._damaged[path] = offset, stamp
+        return True
 
     def step(self, what: str) -> None:
         try:
@@ -47,6 +78,11 @@ class SimulatedDisk(FaultyFiles):
     def restart(self) -> None:
         """Prepares the disk for the next process."""
         self.crash(self._rng)
+        self.end_stall()
+        for path, (offset, stamp) in self._damaged.items():
+            if self.durable.exists(path) and self.durable.stamp(path) == stamp:
+                self.flip(path, offset)
+        self._damaged.clear()
 
 
 class JournalSteps:
@@ -57,13 +93,14 @@ class JournalSteps:
     def __init__(self, loop: SimulatedLoop, latency: Callable[[], int]) -> None:
         self._loop = loop
         self._latency = latency
+        self.in_thread: Callable[[Callable[[], None]], None] = lambda work: work()
         self._writing: Journal | None = None
 
     def put(self, journal: Journal) -> None:
         """Schedules a write, because the journal has queued data."""
         if self._writing is None:
             self._writing = journal
-            self._loop.after(self._latency(), self._step)
+            self._loop.after(self._latency(), self.in_thread, self._step)
 
     @property
     def is_writing(self) -> bool:

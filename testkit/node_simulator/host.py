@@ -127,6 +127,7 @@ class Host:
         self.process.work_ns = self._latency
         self.process.context.run(structlog.contextvars.bind_contextvars, node=self.name)
         self._steps = JournalSteps(self._loop, self._latency)
+        self._steps.in_thread = self.process.in_thread = self.disk.when_responsive
         self.process.spawn(self._run_node(self.process))
 
     async def _run_node(self, process: Process) -> None:
@@ -139,7 +140,7 @@ class Host:
             memory_limits=lambda: self.memory_limits,
             rng=Random(self.rng.getrandbits(64)),
             resolve=resolve,
-            in_background=lambda work: work(),
+            in_background=self.disk.when_responsive,
             steps_journal=self._steps.put,
             make_core=self._make_core,
             records_activity=False,

@@ -62,6 +62,8 @@ class Process:
         self.work_ns: Callable[[], int] | None = None
         """A function that returns the simulated duration of the next executor call, or None if the process has no executor."""
         self.busy_until = 0
+        self.in_thread: Callable[[Callable[[], None]], None] = lambda work: work()
+        """Runs an executor call when it is due. A stalled disk postpones the call."""
 
     def __repr__(self) -> str:
         return f"<Process {self.name}{'' if self.alive else ' dead'}{' paused' if self.is_paused else ''}>"
@@ -299,7 +301,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             except Exception as error:
                 future.set_exception(error)
 
-        self.after(process.busy_until - self.schedule.now, work)
+        self.after(process.busy_until - self.schedule.now, process.in_thread, work)
         return future
 
     async def create_connection(self, protocol_factory: Any, host: str, port: int) -> Any:  # type: ignore[override]

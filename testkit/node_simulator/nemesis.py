@@ -19,10 +19,11 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
 
 PAUSE_NS_MAX = 1_500 * MILLISECOND
+STALL_NS_MAX = 6_000 * MILLISECOND
 FLAP_NS_MAX = 200 * MILLISECOND
 SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
-HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk")
+HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk", "stall-disk", "damage-snapshot")
 """The faults that target one running host. The `Nemesis` method for each of these faults takes that host as an argument."""
 
 
@@ -222,6 +223,15 @@ class Nemesis:
 
     def _slow_disk(self, host: Host) -> None:
         host.has_slow_disk = not host.has_slow_disk
+
+    def _stall_disk(self, host: Host) -> None:
+        host.disk.is_stalled = True
+        self._later(STALL_NS_MAX // 2, host.disk.end_stall)
+
+    def _damage_snapshot(self, host: Host) -> bool:
+        groups = [replica.snapshots for replica in host.node.replicas] if host.node is not None else []
+        paths = [each.store.path(each.newest) for each in groups if each.newest is not None]
+        return bool(paths) and host.disk.damage(self._rng.choice(paths), self._rng)
 
     def _fail_disk(self, host: Host) -> None:
         """Makes all further syncs fail, and restarts the node some time later as an operator would."""

@@ -14,6 +14,7 @@ from quorate.testkit.chaos.faults.devices import DeviceInjector, DeviceState, No
 from quorate.testkit.chaos.faults.healing import Healer, HealResult
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import (
+    DamageSnapshot,
     DeviceFault,
     Fault,
     ForcePromotion,
@@ -135,7 +136,7 @@ class FaultInjector:
         """Injects a fault and returns once it is in effect.
 
         If the fault cannot be started on all of its nodes, it is undone on the others and the error is raised. The faults `restart`,
-        `transfer` and `promote-by-hand` have already ended when this method returns.
+        `transfer`, `damage-snapshot` and `promote-by-hand` have already ended when this method returns.
 
         Args:
             fault: The fault, as returned by `parse`.
@@ -169,7 +170,7 @@ class FaultInjector:
             await self._undo(injection)
             raise
         injection.began_ns = self._clock.now_ns()
-        if isinstance(fault, (Restart, Transfer, ForcePromotion)):
+        if isinstance(fault, (Restart, Transfer, ForcePromotion, DamageSnapshot)):
             await self.end(injection)
         return injection
 

@@ -671,6 +671,14 @@ class WipeDisk(MemberFault):
 
 
 @dataclass(frozen=True, slots=True)
+class DamageSnapshot(NodeFault):
+    """Make the running node take a snapshot, flip a bit in it, and wait until the node has replaced the file."""
+
+    verb: ClassVar[str] = "damage-snapshot"
+    ends_itself: ClassVar[bool] = True
+
+
+@dataclass(frozen=True, slots=True)
 class Remove(MemberFault):
     """Remove the node from the cluster, and add it back as a voter when the fault ends."""
 

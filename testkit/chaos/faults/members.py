@@ -20,7 +20,8 @@ from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import ForcePrimary as Promotion
 from quorate.testkit.chaos.faults.devices import flip_bit
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import FlipBit, ForcePromotion, Learner, NotAFault, Remove, Transfer, WipeDisk
+from quorate.testkit.chaos.faults.kinds import DamageSnapshot, FlipBit, ForcePromotion, Learner, NotAFault, Remove, Transfer, WipeDisk
+from quorate.testkit.chaos.faults.snapshots import damage_snapshot
 
 CHANGE_S = 30.0
 """The timeout of a membership change. A change waits for a majority, and a promotion also waits for the learner to catch up."""
@@ -45,6 +46,9 @@ class MemberInjector(Injector):
                     status = await client.status()
                 injection.nodes = (status.groups[DEFAULT_GROUP].leader,)
                 injection.add("leaderships handed over", 1)
+            case DamageSnapshot():
+                for name in injection.nodes:
+                    await damage_snapshot(self._cluster, injection, name)
             case ForcePromotion():
                 await self._promote_by_hand(injection)
             case Remove() | Learner():

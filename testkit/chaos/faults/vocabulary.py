@@ -181,6 +181,7 @@ VERBS: dict[str, Verb] = {
     "lying-disk": Verb(NODES, _on_nodes(faults.LyingDisk), "lying-disk all"),
     "flip-bit": Verb(NODES, _on_nodes(faults.FlipBit), "flip-bit n2"),
     "wipe-disk": Verb(NODES, _on_nodes(faults.WipeDisk), "wipe-disk n2"),
+    "damage-snapshot": Verb(NODES, _on_nodes(faults.DamageSnapshot), "damage-snapshot leader"),
     "remove": Verb(NODES, _on_nodes(faults.Remove), "remove n3"),
     "learner": Verb(NODES, _on_nodes(faults.Learner), "learner n3"),
     "transfer": Verb("[NODE]", lambda given: faults.Transfer(given.nodes(())), "transfer n2"),

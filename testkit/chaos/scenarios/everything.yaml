@@ -46,6 +46,7 @@ random:
     - clock leader -5s
     - slow-disk random 50ms
     - stall-disk leader
+    - damage-snapshot leader
     - full-disk random
     - fail-disk leader
     - flip-bit random

@@ -193,3 +193,13 @@ async def test_a_stopped_driver_sends_and_acknowledges_nothing() -> None:
 
     assert [] == world.sent
     assert ("synced", 1) not in world.core.fed
+
+
+async def test_replies_that_wait_for_a_stalled_disk_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cluster.replica.driver.HELD_COUNT_MAX", 2)
+    world = World()
+    await world.turn(batch(1, write=True, after=EARLY), *(batch(serial, write=False, after=LATE) for serial in range(2, 10)))
+    await world.turn(batch(10, write=False, after=LATER))
+    world.storage.sync()
+
+    assert [EARLY, LATE, LATER] == world.sent

@@ -16,6 +16,7 @@ from quorate.cluster.replica.snapshot_transfers import (
     Pull,
     Taken,
 )
+from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.files import RealFiles
 from quorate.protocols.core import Message, Snapshot
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
@@ -214,3 +215,33 @@ async def test_an_id_that_is_no_file_name_is_refused(pair: Pair) -> None:
     pair.receiver.replica.receive("n1", Offer(Snapshot("../../etc/passwd", 10_000, 1, MEMBERS, 10, 1)))
 
     assert [("n1", Taken("../../etc/passwd", False))] == pair.receiver.sent
+
+
+async def test_a_receiver_that_keeps_rejecting_gets_offers_less_and_less_often(pair: Pair) -> None:
+    waited_s = []
+    for _ in range(5):
+        pair.offer()
+        waited_s.append(0)
+        while not pair.sender.sent:
+            pair.pass_time(1_000)
+            waited_s[-1] += 1
+        pair.sender.sent.clear()
+        pair.sender.replica.receive("n2", Taken(pair.snapshot.id, False))
+
+    assert [0, 0, 3, 5, 9] == waited_s
+
+
+async def test_repeated_messages_queue_no_work_for_a_stalled_disk(pair: Pair) -> None:
+    jobs = []
+    for side in (pair.sender, pair.receiver):
+        side.work._transfers._disk = DiskQueue(jobs.append)
+    pair.offer()
+    kinds = []
+    while len(kinds) < 4:
+        for sent in (pair.sender.sent, pair.receiver.sent):
+            sent.extend(list(sent))
+        kinds.append(await pair.pass_all())
+        jobs.pop()()
+        assert [] == jobs
+
+    assert [[kind] * 2 for kind in ("Offer", "Pull", "Chunk", "Pull")] == kinds

@@ -394,3 +394,14 @@ async def test_with_threads_a_failure_is_told_in_the_loop(tmp_path: Path) -> Non
 
     assert isinstance(problem.cause, OSError)
     assert (None, []) == (journal.close(), told)
+
+
+def test_the_entries_of_a_damaged_segment_are_not_replaced_by_an_incomplete_copy(tmp_path: Path) -> None:
+    world = JournalWorld(str(tmp_path))
+    for index in (1, 2):
+        world.storage("idle").write(batch(index, entry(index)), nobody)
+        world.journal.step()
+    world.files.flip(world.journal.segment_path(1), world.journal.position.offset - 10)
+    fill(world, 1, 100)
+
+    assert 1 in world.journal.segment_numbers
