@@ -48,7 +48,7 @@ class MemoryFiles(Files):
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
         self._inodes: dict[str, int] = {}
-        self._numbers = count()
+        self._numbers = count(1)
         self._directories = {"/": None}
 
     def open(self, path: str) -> MemoryFile:
@@ -67,7 +67,7 @@ class MemoryFiles(Files):
 
     def stamp(self, path: str) -> Stamp:
         size = self.open(path).size()
-        return Stamp((0, self._inodes[path]), size, 0)
+        return Stamp((0, self._inodes.get(path, 0)), size, 0)
 
     def list(self, directory: str) -> list[str]:
         return sorted(os.path.basename(path) for path in self._files if os.path.dirname(path) == directory)
@@ -76,11 +76,12 @@ class MemoryFiles(Files):
         self._directories[path] = None
 
     def rename(self, old: str, new: str) -> None:
-        self._files[new], self._inodes[new] = self._files.pop(old), self._inodes.pop(old)
+        self._files[new], self._inodes[new] = self._files.pop(old), self._inodes.pop(old, 0)
 
     def remove(self, path: str) -> None:
         self.open(path)
-        del self._files[path], self._inodes[path]
+        del self._files[path]
+        self._inodes.pop(path, None)
 
     def sync_directory(self, directory: str) -> None: ...
 
