@@ -9,7 +9,8 @@ VERBS = (
     *("cut", "delay", "jitter", "drop", "duplicate", "reorder", "corrupt", "bandwidth"),
     *("refuse", "black-hole", "reset", "half-open", "tear", "slicer", "slow-close", "limit-data"),
     *("kill", "stop", "restart", "pause", "clock"),
-    *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "shorten-log", "roll-back-disk", "clone", "wipe-disk"),
+    *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk"),
+    *("flip-bit", "shorten-log", "roll-back-disk", "clone", "wipe-disk", "damage-snapshot"),
     *("remove", "learner", "transfer", "promote-by-hand"),
 )
 """The faults of `quorate chaos`."""
@@ -31,6 +32,7 @@ NODE_FAULTS = (
     *_PARTITIONS,
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
     *("shorten-log", "roll-back-disk", "clone"),
+    *("stall-disk", "damage-snapshot"),
 )
 """The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
 up from a snapshot.

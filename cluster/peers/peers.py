@@ -46,6 +46,8 @@ PONG_TIMEOUT_S = HELLO_S_MAX / 2
 """How long a connected process has to show that it is alive before another process with its identity takes its place."""
 FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
+SLOW_DISK_PROTOCOL = 8
+"""The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
 NONMEMBERS_MAX = 64
 """The maximum number of links to non-members. A non-member is a node that has connected but is not listed in any known configuration."""
 
@@ -136,6 +138,8 @@ class PeerInbound(Stream):
                 self._on_pong(number)
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
+            case [2, "slow_disk", [int(delay_ms)]]:
+                self._network.on_slow_disk(self.hello.source, delay_ms)
             case _:
                 raise ProtocolError(f"expected a peer message on this connection, got {frame!r:.100}")
 
@@ -371,6 +375,7 @@ class PeerNetwork:
         """Called when a peer has evidence that this node is a clone or has gone back in time."""
         self.on_other_storage: Callable[[Hello], None] = lambda hello: None
         """Called when a member is refused because of its storage id."""
+        self.on_slow_disk: Callable[[NodeId, int], None] = lambda peer, delay_ms: None
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
         """The connections that peers opened, oldest first."""
@@ -569,6 +574,12 @@ class PeerNetwork:
         for link in self.links.values():
             if link.is_up:
                 link.send(pack((NOTIFICATION, "low_disk", ())))
+
+    def notify_slow_disk(self, delay_ms: int) -> None:
+        """Reports the delay of this node's disk to the peers that understand the report (stalls.py)."""
+        for peer, hello in self.hellos().items():
+            if hello.protocol >= SLOW_DISK_PROTOCOL and self.is_up(peer):
+                self.links[peer].send(pack((NOTIFICATION, "slow_disk", (delay_ms,))))
 
     def on_hello(self, hello: Hello) -> None:
         """Dials a peer that has just connected to this node, since the peer is evidently up.

@@ -14,6 +14,7 @@
     high-water        how far this node's log and those of its peers are known to have been durable (high_water.py)
     quarantine.json   why the directory must not be used as it is, and the storage id with which it starts again, if it can
     damaged/N/        the files of a node that has lost writes, as a data directory of their own, until the node has been rebuilt
+    probe             written by an idle node to detect a stalled disk; never read
     wal/              the write-ahead log
     snapshots/GROUP/  snapshots
 
@@ -30,6 +31,7 @@ from contextlib import suppress
 from errno import EACCES, EINVAL, EPERM
 from hashlib import blake2b
 from random import Random, SystemRandom
+from threading import RLock
 from typing import NamedTuple
 from zlib import crc32
 
@@ -39,6 +41,7 @@ from quorate.cluster.storage.files import Files, RealFiles, make_directory, read
 from quorate.cluster.storage.high_water import RUNS_MAX, HighWaterFile, Mark, decode_marks, encode_marks, includes
 from quorate.cluster.storage.journal import Journal, JournalOptions, Loop
 from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, START_TIME_SEPARATOR, descent_of, new_storage_id, successor_of
+from quorate.cluster.storage.verification import Steps
 from quorate.cluster.storage.wal import LogPosition
 from quorate.protocols.core import INCARNATION_MAX, Configuration
 
@@ -55,6 +58,8 @@ IGNORED_ENTRIES = ("lock", "lost+found", ".DS_Store")
 
 DISCARDED_ENTRIES = ("wal", "snapshots", "state.json", "clean.json", "bootstrap.json", "groups.json", "restored.backup")
 """The entries that belong to one storage id."""
+METADATA_NAMES = ("identity.json", "state.json", "bootstrap.json", "groups.json")
+"""The small files that a start depends on. A running node verifies them."""
 
 Fields = Mapping[str, str | int | bool]
 
@@ -92,6 +97,9 @@ class DataDirectory:
         self._has_journal = False
         self._identity: Fields = {}
         self._groups_by_lower_case: dict[str, str] = {}
+        self._stored: dict[str, Fields] = {}
+        """The fields that this process last wrote to each file, or read from it when it started."""
+        self._writing = RLock()
 
     @property
     def cluster_id(self) -> str:
@@ -441,7 +449,25 @@ class DataDirectory:
 
     def _write(self, name: str, fields: Fields) -> None:
         text = json.dumps({**fields, "crc32": _checksum(fields)}, indent=1)
-        replace_file(self.files, self._path(name), text.encode() + b"\n")
+        with self._writing:
+            replace_file(self.files, self._path(name), text.encode() + b"\n")
+            self._stored[name] = fields
+
+    @property
+    def metadata_names(self) -> list[str]:
+        return [name for name in METADATA_NAMES if name in self._stored]
+
+    def verify(self, name: str) -> Steps:
+        """Checks that a metadata file still contains what this process stored."""
+        with self._writing:
+            if self._read(name) != self._stored[name]:
+                raise DamagedDirectory(self._path(name), "the file was deleted or replaced")
+        yield from ()
+
+    def rewrite(self, name: str) -> None:
+        """Replaces a metadata file with what this process stored."""
+        with self._writing:
+            self._write(name, self._stored[name])
 
     def _read(self, name: str) -> Fields | None:
         """Returns the verified fields of a JSON file, or None if the file does not exist."""
@@ -459,6 +485,7 @@ class DataDirectory:
             raise NewerFormat(path, version, FORMAT)
         if fields.pop("crc32", None) != _checksum(fields):
             raise DamagedDirectory(path, "invalid checksum; the file is corrupt or was edited manually")
+        self._stored.setdefault(name, fields)
         return fields
 
 

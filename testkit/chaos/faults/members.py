@@ -23,6 +23,7 @@ from quorate.testkit.chaos.faults.devices import flip_bit, shorten_log
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
 from quorate.testkit.chaos.faults.kinds import (
     Clone,
+    DamageSnapshot,
     FlipBit,
     ForcePromotion,
     Learner,
@@ -34,6 +35,7 @@ from quorate.testkit.chaos.faults.kinds import (
     Transfer,
     WipeDisk,
 )
+from quorate.testkit.chaos.faults.snapshots import damage_snapshot
 
 CHANGE_S = 30.0
 """The timeout of a membership change. A change waits for a majority, and a promotion also waits for the learner to catch up."""
@@ -58,6 +60,9 @@ class MemberInjector(Injector):
                     status = await client.status()
                 injection.nodes = (status.groups[DEFAULT_GROUP].leader,)
                 injection.add("leaderships handed over", 1)
+            case DamageSnapshot():
+                for name in injection.nodes:
+                    await damage_snapshot(self._cluster, injection, name)
             case ForcePromotion():
                 await self._promote_by_hand(injection)
             case Remove() | Learner():

@@ -184,6 +184,7 @@ VERBS: dict[str, Verb] = {
     "roll-back-disk": Verb(NODES, _on_nodes(faults.RollBackDisk), "roll-back-disk n2"),
     "clone": Verb(NODES, _on_nodes(faults.Clone), "clone n2"),
     "wipe-disk": Verb(NODES, _on_nodes(faults.WipeDisk), "wipe-disk n2"),
+    "damage-snapshot": Verb(NODES, _on_nodes(faults.DamageSnapshot), "damage-snapshot leader"),
     "remove": Verb(NODES, _on_nodes(faults.Remove), "remove n3"),
     "learner": Verb(NODES, _on_nodes(faults.Learner), "learner n3"),
     "transfer": Verb("[NODE]", lambda given: faults.Transfer(given.nodes(())), "transfer n2"),
