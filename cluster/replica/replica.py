@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
@@ -134,22 +135,29 @@ class Replica(RequestHandler):
     async def hand_over(self, timeout: float, is_up: Callable[[NodeId], bool]) -> None:
         """Transfers leadership before a planned shutdown, if this node is the leader.
 
-        A failed transfer is ignored. The attempt ends immediately if the chosen successor disconnects.
+        If a transfer fails, the next connected voter is tried. The method returns without an error at the timeout, or as soon as no
+        other voter is connected.
 
         Args:
             timeout: The maximum time to wait, in seconds.
             is_up: A function that returns True if the given node is connected.
         """
-        try:
-            successor = self.successor()
-        except QuorateError:
-            return
-        transfer = asyncio.create_task(self.transfer(successor, timeout=timeout))
-        while not transfer.done() and is_up(successor):
-            await asyncio.wait([transfer], timeout=TRANSFER_POLL_S)
-        transfer.cancel()
-        with contextlib.suppress(QuorateError, asyncio.CancelledError):
-            await transfer
+        self._is_leaving = True
+        attempts = Counter[NodeId]()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self.is_leader and (connected := list(filter(is_up, self._successors()))):
+                    successor = min(connected, key=lambda name: attempts[name])
+                    attempts[successor] += 1
+                    call = _LocalCall()
+                    self.transfer_for(call, 0, successor)
+                    try:
+                        while not call.answer.done() and is_up(successor):
+                            await asyncio.wait([call.answer], timeout=TRANSFER_POLL_S)
+                    finally:
+                        has_failed = call.answer.cancel() or call.answer.exception() is not None
+                    if has_failed:
+                        await asyncio.sleep(TRANSFER_POLL_S)
 
     def successor(self) -> NodeId:
         """Returns the name of the best candidate for a leadership transfer, which is the other voter with the most up-to-date log.
@@ -160,11 +168,15 @@ class Replica(RequestHandler):
         """
         if self.core.leader != self.node:
             raise self.not_leader()
+        if not (others := self._successors()):
+            raise BadRequest("there is no other voter to transfer leadership to")
+        return others[0]
+
+    def _successors(self) -> list[NodeId]:
+        """Returns the other voters of a leader, the most up-to-date one first."""
         status = self.core.status
         others = [(progress.match, name) for name, progress in status.progress.items() if name in status.configuration.voters - {self.node}]
-        if not others:
-            raise BadRequest("there is no other voter to transfer leadership to")
-        return max(others)[1]
+        return [name for _, name in sorted(others, reverse=True)]
 
     def changes(self) -> AsyncIterator[None]:
         """Returns an iterator that yields once immediately, and then whenever more entries have been applied.

@@ -175,6 +175,8 @@ class RequestHandler:
         self._changing: dict[Token, tuple[Responder, int]] = {}
         """The pending membership changes and leadership transfers."""
         self._transfers: set[Token] = set()
+        self._is_leaving = False
+        """True during a planned shutdown, in which pending proposals wait for their outcome even if the next leader is slow."""
 
     @property
     def _number(self) -> int:
@@ -434,7 +436,7 @@ class RequestHandler:
     def _check_leadership(self) -> None:
         now = Leadership(self.core.status.term, self.core.leader == self.node)
         if now != self.current_leadership:
-            if self.is_leader:
+            if self.is_leader and not self._is_leaving:
                 self._deadlines.depose(self._origins.newest)
             self.leadership_change_count += 1
             self.leadership_since_ms = self._clock.now_ms()
