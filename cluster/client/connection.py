@@ -15,7 +15,7 @@ from quorate.cluster.client.batches import OpenBatch, WritingSession
 from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.batches import WRITE_COUNT_MAX, decode_results
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
-from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
+from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, DRAINED_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
@@ -43,7 +43,7 @@ class ConnectionLost(Uncertain):
 
 
 class NotSent(Unavailable):
-    """The request was not sent because the connection was already closed."""
+    """The request was not sent because the connection was already closed, or a stopping node did not accept it."""
 
 
 class DeadlinePassed(Uncertain):
@@ -73,6 +73,7 @@ class Connection(Stream):
         self._last_id = IGNORED_ID
         self._is_write_paused = False
         self._has_received = False
+        self._unanswered_error: type[QuorateError] = ConnectionLost
         self.is_reply_due = False
         """True if the node still has to prove that it is alive. This outlasts a request that times out or is cancelled."""
         self._quiet_since_ms = 0
@@ -194,6 +195,9 @@ class Connection(Stream):
             if entry is None or entry[0].done():
                 if request_id == CLOSING_ID:
                     self.closing_error = from_wire(error)
+                elif request_id == DRAINED_ID:
+                    self.closing_error, self._unanswered_error = from_wire(error), NotSent
+                    self.abort(self.closing_error.message)
                 elif request_id in self._sent_batches:
                     self._on_batch_response(request_id, error, result)
                 return  # Otherwise this is a ping response, or the caller is no longer waiting.
@@ -283,7 +287,7 @@ class Connection(Stream):
         self._closed_callback(self, reason)
         for future, _ in pending.values():
             if not future.done():
-                future.set_exception(ConnectionLost(reason))
+                future.set_exception(self._unanswered_error(reason))
         for waiting, _ in queue:
             if not waiting.done():
                 waiting.set_exception(NotSent(reason))

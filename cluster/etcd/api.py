@@ -15,13 +15,14 @@ from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Member
 from quorate.cluster.etcd.messages import METHODS, Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
-from quorate.cluster.etcd.transport.port import EtcdPort
+from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
 from quorate.cluster.etcd.watches import Watches
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.services import HostingNode, ServicePort
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
+from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import QuorateError, Unavailable
 from quorate.logs import logger
@@ -74,7 +75,22 @@ class EtcdApi:
         self._tasks.start(self._keep_checking())
 
     def service_port(self) -> ServicePort:
-        return ServicePort(self._port.make_protocol, lambda: self._port.connection_count, self._close, ALPN, PLAINTEXT_RESPONSE)
+        port = self._port
+        return ServicePort(
+            port.make_protocol, lambda: port.connection_count, self._close, ALPN, PLAINTEXT_RESPONSE, port.announce_stop, self._drain
+        )
+
+    async def _drain(self) -> None:
+        """Ends the calls that would wait indefinitely, which clients resume on another node, and waits for all others."""
+
+        def is_busy() -> bool:
+            waiting = [call for call in self._streams if call.is_open and call.on_cancel is not None]
+            for call in waiting:
+                abort(call, RpcError(Code.UNAVAILABLE, STOPPING))
+            # A contender for a lock withdraws its key after its call has ended.
+            return bool(waiting) or self._port.is_busy or (self._group is not None and self._group.is_forwarding)
+
+        await wait_while(is_busy)
 
     async def _close(self) -> None:
         await self._port.close()

@@ -35,6 +35,14 @@ class Peer(ABC):
     def close(self, reason: str) -> None:
         """Closes the connection, which cancels its calls."""
 
+    def announce_stop(self) -> None:  # noqa: B027
+        """Asks the client to make further calls elsewhere. Calls that are already on their way are still served."""
+
+    @property
+    def is_busy(self) -> bool:
+        """True while a call is unfinished."""
+        return False
+
 
 class Caller(Protocol):
     """The user of a call, when access control is on."""

@@ -110,6 +110,10 @@ class Group:
                 return await resolve(*split_address(route))
         return await resolve(host, port)
 
+    @property
+    def is_forwarding(self) -> bool:
+        return self._forwarded_count > 0
+
     async def close(self) -> None:
         if self._client is not None:
             self._client.abort()  # The node has already left the cluster, so an orderly close could wait for a quorum that is gone.

@@ -21,11 +21,13 @@ import structlog
 from quorate.cluster.http.guard import METRICS, PROBES, HttpGuard
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.security.tls.listening import Port
-from quorate.cluster.security.tls.node import Listening, listen
+from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
+from quorate.cluster.wire.draining import GRACE_S, wait_while
 from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
 
 if TYPE_CHECKING:
-    from aiohttp.web import AppRunner, RouteDef
+    from aiohttp.typedefs import Handler
+    from aiohttp.web import AppRunner, Request, RouteDef, StreamResponse
 
 PATHS = (*PROBES, METRICS)
 NOT_LOADED = "the HTTP routes cannot be loaded"
@@ -34,6 +36,8 @@ IDLE_S_MAX = 75.0
 
 Load balancers commonly keep idle connections open for 60 s. This timeout is longer, so that the load balancer closes the connection first.
 """
+CLOSE_S = 0.2
+"""How long a closing server waits for a request before it cancels it. aiohttp can wait twice."""
 LINE_BYTES_MAX = 16_384
 """The maximum length of an HTTP request line.
 
@@ -84,6 +88,8 @@ class AdminServer:
         self._loading: asyncio.Task[None] | None = None
         self._accepted: set[_AcceptedConnection] = set()
         """The open connections that have not been handed over to aiohttp."""
+        self._request_count = 0
+        self._is_draining = False
         self.address = ""
 
     async def listen(self, address: str, *, backlog: int = 100) -> None:
@@ -91,6 +97,23 @@ class AdminServer:
         served = Port(lambda: _AcceptedConnection(self), self._refusal)
         self._server = await listen(served, await hosts_to_listen_on(host), port, tls=self._guard.tls, backlog=backlog)
         self.address = join_address(*self._server.sockets[0].getsockname()[:2])
+
+    async def stop_accepting(self) -> None:
+        """Refuses new connections, and makes each further response the last one of its connection."""
+        self._is_draining = True
+        if self._server is not None:
+            await stop_accepting(self._server, lambda: _AcceptedConnection(self))
+
+    async def drain(self) -> None:
+        """Closes the server as soon as no request is being handled."""
+        await wait_while(lambda: self._loading)
+        await wait_while(self._has_connections, GRACE_S)
+        await wait_while(lambda: self._request_count or self._loading)
+        await self.close()
+
+    def _has_connections(self) -> bool:
+        handed_over = self._runner and self._runner.server and self._runner.server.connections
+        return bool(self._accepted or handed_over or handshake_count(self._server))
 
     async def close(self) -> None:
         if self._server is not None:
@@ -102,18 +125,38 @@ class AdminServer:
             await asyncio.wait([self._loading])
         if self._runner is not None:
             await self._runner.cleanup()
+            self._runner = None
 
     async def start_application(self) -> None:
         """Builds the aiohttp application immediately. Modules that have not been imported yet are imported here, which blocks the event
         loop.
         """
         self._import_modules()
-        from aiohttp.web import AppRunner
+        from aiohttp.web import AppRunner, middleware
 
         from quorate.cluster.http.application import make_application
 
+        @middleware
+        async def counted(request: "Request", handler: "Handler") -> "StreamResponse":
+            self._request_count += 1
+            try:
+                response = await handler(request)
+            finally:
+                self._request_count -= 1
+            if self._is_draining:
+                response.force_close()
+            return response
+
         application = make_application(self._probe, self._samples, self._routes(), self._guard)
-        runner = AppRunner(application, access_log=None, handle_signals=False, keepalive_timeout=IDLE_S_MAX, max_line_size=LINE_BYTES_MAX)
+        application.middlewares.insert(0, counted)
+        runner = AppRunner(
+            application,
+            access_log=None,
+            handle_signals=False,
+            keepalive_timeout=IDLE_S_MAX,
+            max_line_size=LINE_BYTES_MAX,
+            shutdown_timeout=CLOSE_S,
+        )
         await runner.setup()
         self._runner = runner
 

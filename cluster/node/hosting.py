@@ -30,9 +30,6 @@ from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
 
-TRANSFER_TIMEOUT_S = 2.0
-"""How long a leader that is shutting down waits for its leadership transfers."""
-
 
 class GroupHost:
     """Creates the replicas of all groups, starts them together, and routes messages to them."""
@@ -246,10 +243,7 @@ class GroupHost:
             self._log.error("this node has stopped participating", reason=reason, remedy="fix the cause and restart the node")
             self._start(self._network.close())
 
-    async def stop(self) -> None:
-        """Transfers leadership of the groups that this node leads, and then stops all replicas."""
+    async def hand_over(self, timeout_s: float) -> None:
+        """Stops hosting new groups, and transfers leadership of the groups that this node leads."""
         self._service_groups.stop()
-        replicas = list(self._groups.values())
-        await asyncio.gather(*(replica.hand_over(TRANSFER_TIMEOUT_S, self._network.is_up) for replica in replicas))
-        for replica in replicas:
-            replica.stop()
+        await asyncio.gather(*(replica.hand_over(timeout_s, self._network.is_up) for replica in self._groups.values()))

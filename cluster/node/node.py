@@ -5,8 +5,8 @@ The node's components are created in wiring.py.
 At startup, the node opens the data directory, the HTTP port (so that /health responds) and the peer port. It then bootstraps or recovers,
 loads its state, and serves clients.
 
-On SIGTERM or SIGINT, the node transfers leadership, stops its replicas and flushes the log. It then marks the log as cleanly closed and
-exits with status 0.
+On SIGTERM or SIGINT, the node stops accepting work, transfers leadership and finishes the requests that it has accepted. It then stops its
+replicas, flushes the log, marks it as cleanly closed and exits with status 0.
 """
 
 import asyncio
@@ -31,6 +31,9 @@ from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.wire.rpc import Method
 from quorate.protocols.core import Configuration, Recovered
+
+HAND_OVER_S, DRAIN_SERVICES_S, DRAIN_CLIENTS_S = 3.0, 5.0, 1.5
+"""The time limits of a graceful stop. The first is part of the second. The log must be closed in the rest of `STOP_WITHIN_S`."""
 
 
 class Node(WiredNode):
@@ -131,7 +134,7 @@ class Node(WiredNode):
             if serving.done():
                 serving.result()
             await stopping
-            await self.opened.hosting.stop()
+            await self._drain()
             self._log.info("stopped")
         finally:
             serving.cancel()
@@ -141,6 +144,14 @@ class Node(WiredNode):
             for replica in self.groups.values():
                 replica.stop()  # This also runs after an error or cancellation, so that nothing is left behind in the event loop.
             await self.ports.close(self.opened.network)
+
+    async def _drain(self) -> None:
+        """Drains the client port last, because the requests of the other ports pass through it if this node remains the leader."""
+        hosting = self.opened.hosting
+        await self.ports.drain_services(lambda: hosting.hand_over(HAND_OVER_S), DRAIN_SERVICES_S)
+        if self.environment.has_ports:  # An embedded node has no peers, and its client closes first.
+            # The node may have won an election in the meantime.
+            await asyncio.gather(hosting.hand_over(DRAIN_CLIENTS_S), self.ports.drain_clients(DRAIN_CLIENTS_S))
 
     async def _host(self) -> None:
         """Recovers or bootstraps the cluster, and then hosts the groups."""

@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
@@ -18,8 +18,9 @@ from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.security import NodeSecurity, exposure
 from quorate.cluster.node.services import HostingNode, Service, ServicePort, listen_setting, listeners_of_services
 from quorate.cluster.peers.peers import PeerNetwork
-from quorate.cluster.security.tls.listening import Port, TlsListener
-from quorate.cluster.security.tls.node import Listening, listen
+from quorate.cluster.security.tls.listening import Port
+from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
+from quorate.cluster.wire.draining import GRACE_S, STOPPING, wait_while
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
 from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
@@ -32,6 +33,7 @@ CONNECTIONS_MAX = 10_000
 """The maximum number of connections to the client port and the ports of services together. It applies regardless of the open file limit,
 because each connection also uses memory.
 """
+UNFINISHED = "stopping with unfinished requests"
 
 
 class Ports:
@@ -65,6 +67,8 @@ class Ports:
         self._admin: AdminServer | None = None
         self._service_ports: list[ServicePort] = []
         self._service_listeners: list[Listening] = []
+        self._service_protocols: list[Callable[[], asyncio.BaseProtocol]] = []
+        self._closing: list[asyncio.Future[None]] = []
 
     async def listen(self, network: PeerNetwork, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> None:
         config = self._config
@@ -92,17 +96,60 @@ class Ports:
         addresses = {"peers": config.peer.listen, "clients": config.client.listen, "http": self.http_address}
         logs.logger().info("listening", **addresses | self.service_addresses | {"data": str(config.data)})
 
+    async def drain_services(self, hand_over: Callable[[], Awaitable[None]], timeout_s: float) -> None:
+        """Stops accepting work on the HTTP port and the ports of services, awaits `hand_over`, and closes each port when it is idle."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                for port in self._service_ports:
+                    port.announce_stop()
+                for listener, make_protocol in zip(self._service_listeners, self._service_protocols, strict=True):
+                    await stop_accepting(listener, make_protocol)
+                if self._admin is not None:
+                    await self._admin.stop_accepting()
+                await hand_over()
+                await asyncio.gather(*map(self._drain, self._service_ports, self._service_listeners), self._drain_http())
+        except TimeoutError:
+            logs.logger().warning(UNFINISHED, ports="http and services", waited_s=timeout_s)
+
+    async def _drain(self, port: ServicePort, listener: Listening) -> None:
+        if port.drain is not None:
+            await wait_while(lambda: port.connection_count() or handshake_count(listener), GRACE_S)
+            await port.drain()
+            listener.close()
+            self._service_ports.remove(port)
+            self._closing.append(asyncio.ensure_future(port.close()))
+
+    async def _drain_http(self) -> None:
+        if self._admin is not None:
+            await self._admin.drain()
+
+    async def drain_clients(self, timeout_s: float) -> None:
+        """Refuses further requests on the client port, and waits until the accepted ones are answered and the clients have left."""
+        if self._clients is not None:
+            self._clients.close()
+            self._clients = None
+        drained: set[ServerConnection] = set()
+
+        def busy_count() -> int:
+            drained.update([each for each in self.connections if each not in drained and each.drain()])
+            return len(self.connections.keys() - drained)
+
+        await wait_while(busy_count, timeout_s - GRACE_S)
+        # Closing a connection on which the client is still sending would reset it, and the client could lose the last responses.
+        await wait_while(lambda: busy_count() or self.connections, GRACE_S)
+        if busy_count():
+            logs.logger().warning(UNFINISHED, ports="client", waited_s=timeout_s)
+
     async def close(self, network: PeerNetwork) -> None:
-        """Closes all ports. The HTTP port is closed last, so that /health responds for as long as possible."""
+        """Closes all ports, which fails the requests that are still unfinished."""
         if self._clients is not None:
             self._clients.close()
         for listener in self._service_listeners:
             listener.close()
         for connection in list(self.connections):
-            connection.close("this node is shutting down")
+            connection.close(STOPPING)
         await network.close()
-        for port in self._service_ports:
-            await port.close()
+        await asyncio.gather(*self._closing, *(port.close() for port in self._service_ports))
         if self._admin is not None:
             await self._admin.close()
 
@@ -154,6 +201,7 @@ class Ports:
             hosts = await hosts_to_listen_on(host, self._resolve)
             listener = await listen(served, hosts, port, tls=self._security.tls, backlog=self.limit.backlog)
         self._service_listeners.append(listener)
+        self._service_protocols.append(make_protocol)
         self.service_addresses[service.name] = join_address(*listener.sockets[0].getsockname()[:2])
 
     async def attach(self, connected: socket.socket) -> None:
@@ -167,7 +215,7 @@ class Ports:
         self.connections[connection] = None
 
     def _refusal_of_client(self, descriptor: int) -> str:
-        pending_count = sum(each.pending_count for each in (self._clients, *self._service_listeners) if isinstance(each, TlsListener))
+        pending_count = sum(map(handshake_count, (self._clients, *self._service_listeners)))
         if len(self.connections) + sum(port.connection_count() for port in self._service_ports) + pending_count >= CONNECTIONS_MAX:
             return self.limit.refuse(f"the limit of {CONNECTIONS_MAX} client connections has been reached")
         return self.limit.refusal("client", descriptor)

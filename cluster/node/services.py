@@ -188,6 +188,12 @@ class ServicePort(NamedTuple):
     """The protocols that TLS offers by ALPN, the preferred one first."""
     plaintext_response: bytes = b""
     """The response to a client that does not use TLS although `tls.mode` is "required". The connection is then closed."""
+    announce_stop: Callable[[], None] = lambda: None
+    """Asks the connected clients to go elsewhere. The node calls it at the start of a graceful stop."""
+    drain: Callable[[], Awaitable[None]] | None = None
+    """Waits until the accepted requests are finished. The node calls it after it has transferred leadership and before `close`, and
+    cancels it five seconds after the start of the stop.
+    """
 
 
 class NoSettings(BaseModel):

@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol, cast
 
 import msgpack
 
+from quorate.cluster.wire.draining import STOPPING
 from quorate.cluster.wire.meters import RequestMeters, Timing
 from quorate.cluster.wire.permissions import RequiredPermissions
 from quorate.cluster.wire.request_limits import too_large
@@ -24,6 +25,10 @@ from quorate.errors import BadRequest, Overloaded, ProtocolError, QuorateError, 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
 CLOSING_ID = -1
 """The ID of the error response that tells a client why its connection is being closed. No request uses this ID."""
+DRAINED_ID = -2
+"""The ID of the response with which a stopping node promises that no unanswered request of the connection has had or will have any effect.
+Clients of earlier releases ignore it.
+"""
 
 CLIENT_FRAME_MAX = 4 << 20
 """The maximum size of a client frame. It is large enough for the RPC headers plus the largest command. Services limit their commands to 2
@@ -429,6 +434,7 @@ class ServerConnection(Stream):
         self._timings: dict[int, Timing] = {}
         """The requests in flight that are being timed, keyed by request ID."""
         self._has_grown = False
+        self._is_draining = False
         self._spare_decoders = _spare_decoders.setdefault(frame_size_max, deque(maxlen=SPARE_DECODERS_MAX))
         self.caller: Caller | None = None
         self.in_flight = 0
@@ -469,6 +475,9 @@ class ServerConnection(Stream):
         :meta private:
         """
         self.in_flight += 1
+        if self._is_draining:
+            self.fail(request_id, Unavailable(STOPPING))
+            return
         if self.in_flight > IN_FLIGHT_MAX:
             self.fail(request_id, Overloaded(f"more than {IN_FLIGHT_MAX} requests are in flight on this connection"))
             return
@@ -533,6 +542,16 @@ class ServerConnection(Stream):
                 self.send(pack((RESPONSE, request_id, to_wire(too_large("the request", self._frame_size_max)), None)))
         self._is_refusing = True
         asyncio.get_running_loop().call_later(LINGER_S, super()._on_oversized_frame)
+
+    def drain(self) -> bool:
+        """Refuses further requests. If all accepted requests have been answered, it asks the client to disconnect and returns True.
+
+        :meta private:
+        """
+        self._is_draining = True
+        if not self.in_flight:
+            self.send(pack((RESPONSE, DRAINED_ID, to_wire(Unavailable(STOPPING)), None)))
+        return not self.in_flight
 
     def close(self, because: str) -> None:
         """Sends the reason to the client, flushes the queued responses, and closes the connection.

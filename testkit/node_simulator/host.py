@@ -148,6 +148,7 @@ class Host:
         self.node = Node(self.config, environment)
         try:
             await self.node.run()
+            self._loop.schedule.after(1, self._exit, process)
         except Crash:
             raise
         except BaseException as error:
@@ -157,6 +158,15 @@ class Host:
                 self.failure = f"{self.name} exited in run {self.life}: {error!r}"
                 self._trace.record(self.name, self.failure)
                 self._down(power_loss=False)
+
+    def stop(self) -> None:
+        """Stops the node gracefully, as SIGTERM does. The host is down once the node has exited."""
+        if self.process is not None and self.node is not None:
+            self.process.call(self.node.stop)
+
+    def _exit(self, process: Process) -> None:
+        if process is self.process:
+            self._down(power_loss=False)
 
     def crash(self, *, power_loss: bool) -> None:
         """Kills the process, or cuts the machine's power. A kill resets the machine's TCP connections, but a power loss does not."""

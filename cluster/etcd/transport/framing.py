@@ -24,7 +24,7 @@ from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.hpack import encode_integer
 from hpack.huffman_table import decode_huffman
 from hyperframe.exceptions import HyperframeError
-from hyperframe.frame import DataFrame, Frame, HeadersFrame, SettingsFrame, WindowUpdateFrame
+from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, SettingsFrame, WindowUpdateFrame
 
 FRAME_BYTES_MAX = 16_384
 """The maximum payload of a frame in either direction. It is HTTP/2's default, which every client accepts."""
@@ -150,6 +150,7 @@ class ServerConnection(H2Connection):
             (_DATA, 0): DataFrame(1),
         }
         self._table_instruction = _NO_DYNAMIC_TABLE
+        self._has_announced_stop = False
         self.output = self._data_to_send
         self.initiate_connection()
         self.replenish_window()
@@ -221,7 +222,9 @@ class ServerConnection(H2Connection):
             frame.settings = {code: value for code, value in frame.settings.items() if code in _KNOWN_SETTINGS}
         elif type(frame) is HeadersFrame and frame.stream_id in self.streams:
             raise ProtocolError("a gRPC request has no trailers")
-        elif type(frame) not in self._frame_dispatch_table:  # hyperframe can know more extensions than h2.
+        elif (type(frame) is GoAwayFrame and self._has_announced_stop) or type(
+            frame
+        ) not in self._frame_dispatch_table:  # A client can answer in kind, and still expect its responses.
             return []
         events = self._receive_frame(frame)
         if type(frame) is WindowUpdateFrame and not events:  # It often arrives after the end of its stream, and h2 then reports nothing.
@@ -246,6 +249,11 @@ class ServerConnection(H2Connection):
         """Restores the connection's inbound window once half of it is used."""
         if (used_bytes := CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window) > CONNECTION_WINDOW_BYTES // 2:
             self.increment_flow_control_window(used_bytes)
+
+    def announce_stop(self) -> None:
+        """Writes the first GOAWAY of a graceful shutdown, which rejects no stream (RFC 9113, section 6.8). h2 would end the connection."""
+        self._has_announced_stop = True
+        self.output += GoAwayFrame(last_stream_id=_STREAM_ID_MAX).serialize()
 
     def write_headers(self, stream_id: int, block: bytes, *, ends_stream: bool = False) -> None:
         """Writes a header block that fits into one frame."""

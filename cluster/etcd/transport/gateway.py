@@ -187,6 +187,7 @@ class JsonConnection(asyncio.Protocol, Peer):
         self._is_feed_scheduled = False
         self._is_writable = True
         self._buffered_bytes = 0
+        self._is_draining = False
         self._is_closing = False
         self._call: _JsonCall | None = None
         self._waiters: list[asyncio.Future[None]] = []
@@ -237,6 +238,13 @@ class JsonConnection(asyncio.Protocol, Peer):
         handler.connection_lost(None)
         while self.at_end:
             self._scheduler.add(self.at_end.pop(0))
+
+    def announce_stop(self) -> None:
+        self._is_draining = True
+
+    @property
+    def is_busy(self) -> bool:
+        return self._call is not None or self._is_feed_scheduled
 
     def close(self, reason: str) -> None:
         if not self._is_closing:
@@ -300,6 +308,8 @@ class JsonConnection(asyncio.Protocol, Peer):
             response: web.StreamResponse | None = self._refusal(request)
             if response is None:
                 response = self._probe(request) if request.path in ("/version", "/health") else await self._serve(request)
+            if self._is_draining and not response.prepared:
+                response.force_close()
             if self._is_closing or not request.content.is_eof():
                 await self._respond_early(request, response)
             return response
@@ -528,6 +538,8 @@ class _JsonCall(Call):
         if not self.method.streams_responses and len(pieces) <= 1:
             return web.Response(body=pieces[0] if pieces else b"{}", headers=_JSON)
         response = web.StreamResponse(headers=_JSON)
+        if self._connection._is_draining:
+            response.force_close()
         if not self.method.streams_responses:
             response.content_length = sum(map(len, pieces))
         await response.prepare(self._request)

@@ -113,7 +113,7 @@ class _State(Enum):
     PREFACE = auto()
     OPEN = auto()
     CLOSING = auto()
-    """GOAWAY has been written, and nothing more is read or written."""
+    """The final GOAWAY has been written, and nothing more is read or written."""
     CLOSED = auto()
 
 
@@ -194,6 +194,14 @@ class Http2Connection(asyncio.Protocol, Peer):
         self._due.extend(self.at_end)
         self.at_end.clear()
         self._schedule()
+
+    def announce_stop(self) -> None:
+        self._h2.announce_stop()
+        self._schedule()
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._calls)
 
     def close(self, reason: str) -> None:
         if self._is_serving:

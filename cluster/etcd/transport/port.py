@@ -24,6 +24,7 @@ class EtcdPort:
         self._gateway = Gateway(self._resources, is_known_host, observer)
         self._observer = observer
         self._peers: set[Peer] = set()
+        self._is_draining = False
         self._is_closed = False
         self._is_empty = asyncio.Event()
 
@@ -34,6 +35,16 @@ class EtcdPort:
     def make_protocol(self) -> asyncio.Protocol:
         """Returns the protocol for a new connection, with or without TLS."""
         return _NewConnection(self)
+
+    @property
+    def is_busy(self) -> bool:
+        return any(peer.is_busy for peer in self._peers)
+
+    def announce_stop(self) -> None:
+        """Asks all clients to make further calls elsewhere."""
+        self._is_draining = True
+        for peer in self._peers:
+            peer.announce_stop()
 
     async def close(self) -> None:
         """Ends all calls with Unavailable and closes all connections, without waiting for clients that do not read."""
@@ -61,6 +72,8 @@ class EtcdPort:
         if self._observer is not None:
             self._observer.on_connected(connection)
         connection.data_received(received)
+        if self._is_draining:
+            connection.announce_stop()
 
 
 class _NewConnection(asyncio.Protocol, Peer):

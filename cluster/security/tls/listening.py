@@ -61,6 +61,19 @@ class Port(NamedTuple):
     """For the port of a service, the protocols to offer by ALPN."""
 
 
+def close_after_backlog(sockets: Sequence[socket.socket]) -> list[tuple[socket.socket, str]]:
+    """Closes listening sockets, and returns the connections that were queued, with their hosts. The kernel would otherwise reset them."""
+    queued = []
+    for listening in sockets:
+        with listening, suppress(OSError):
+            listening.setblocking(False)
+            for _ in range(BACKLOG):
+                accepted, address = listening.accept()
+                accepted.setblocking(False)
+                queued.append((accepted, address[0]))
+    return queued
+
+
 class TlsListener:
     """Takes ownership of bound sockets and listens on them.
 
@@ -89,12 +102,21 @@ class TlsListener:
         for listening in self.sockets:
             listening.setblocking(False)
             listening.listen(BACKLOG)
-            self._start(self._accept(listening))
+        self._accepting = [self._start(self._accept(listening)) for listening in self.sockets]
 
     @property
     def pending_count(self) -> int:
         """The number of connections that have been accepted but are not being served yet."""
-        return len(self._tasks) - len(self.sockets)
+        return len(self._tasks) - len(self._tasks.intersection(self._accepting))
+
+    async def stop_accepting(self) -> None:
+        """Stops listening, but completes the handshakes of the connections that are already established."""
+        copies = [each.dup() for each in self.sockets]
+        for task in self._accepting:
+            task.cancel()
+        await asyncio.wait(self._accepting)
+        for accepted, host in close_after_backlog(copies):
+            self._start(self._serve(accepted, host))
 
     def close(self) -> None:
         """Stops listening. Established connections stay open."""

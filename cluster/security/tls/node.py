@@ -16,7 +16,7 @@ from quorate.clock import unix_s, utc_date
 from quorate.cluster.security.tls.connecting import Connector, Untrusted
 from quorate.cluster.security.tls.contexts import AUTHORITY, FileReloader, TlsFiles, handshake_in_memory, reason_of
 from quorate.cluster.security.tls.expiry import chain_expiries
-from quorate.cluster.security.tls.listening import Port, TlsListener
+from quorate.cluster.security.tls.listening import Port, TlsListener, close_after_backlog
 from quorate.cluster.security.tls.names import NODE_URI, Certificate, certificate_of, verified_chain
 from quorate.cluster.wire.tcp import Address, AnyProtocol
 from quorate.errors import BadRequest
@@ -271,6 +271,23 @@ async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls 
         families = {host: socket.AF_INET6 if ":" in host else socket.AF_INET for host in hosts}
         return tls.listen(port, [socket.create_server((host, number), family=family) for host, family in families.items()])
     return await asyncio.get_running_loop().create_server(port.make_protocol, hosts, number, backlog=backlog)
+
+
+async def stop_accepting(listener: Listening, make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
+    """Refuses new connections, but serves those that the kernel has already established, whose clients may have sent a request."""
+    if isinstance(listener, TlsListener):
+        await listener.stop_accepting()
+        return
+    copies = [each.dup() for each in listener.sockets]
+    listener.close()
+    connect = asyncio.get_running_loop().connect_accepted_socket
+    # An error means that the client has already disconnected.
+    await asyncio.gather(*(connect(make_protocol, accepted) for accepted, _ in close_after_backlog(copies)), return_exceptions=True)
+
+
+def handshake_count(listener: Listening | None) -> int:
+    """Returns the number of connections that have been accepted but are not being served yet."""
+    return listener.pending_count if isinstance(listener, TlsListener) else 0
 
 
 def _has_lost_trust(authority: Certificate | None, before: frozenset[Certificate], now: frozenset[Certificate]) -> bool:
