@@ -7,9 +7,7 @@ version: "3.8"
 
 x-image: &image
   image: ${QUORATE_IMAGE:-quorate:local}
-  build:
-    context: .
-    network: host
+  pull_policy: never
   restart: "no"
 
 x-node: &node
@@ -29,6 +27,8 @@ x-environment: &environment
 services:
   n1:
     <<: *node
+    # Only one service builds the shared image, because parallel builds of one tag fail.
+    build: {context: ., network: host}
     environment:
       <<: *environment
       QUORATE_NODE: n1

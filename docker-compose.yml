@@ -7,9 +7,7 @@ version: "3.8"
 
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate:local}
-  build:
-    context: .
-    network: host
+  pull_policy: never
   restart: "no"
   stop_grace_period: 20s
 
@@ -26,6 +24,8 @@ x-environment: &environment
 services:
   n1:
     <<: *node
+    # Only one service builds the shared image, because parallel builds of one tag fail.
+    build: {context: ., network: host}
     environment:
       <<: *environment
       QUORATE_NODE: n1

@@ -48,6 +48,9 @@ spec:
   replicas: 3
   # The first start requires all members at once. OrderedReady would wait forever for the first pod.
   podManagementPolicy: Parallel
+  # With Parallel, a RollingUpdate deletes a healthy pod even while another is down, which loses the quorum. Apply a change by evicting
+  # the pods instead, as deployment.md shows. An eviction respects the PodDisruptionBudget.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   minReadySeconds: 10
   selector:
     matchLabels: {app.kubernetes.io/name: quorate}

@@ -1,5 +1,6 @@
 """The kubectl commands of docs/operations/deployment.md against a real control plane, and what its controllers make of the manifest."""
 
+import asyncio
 import base64
 import tomllib
 
@@ -11,10 +12,11 @@ from tests.support.kubernetes import ControlPlane, control_plane  # noqa: F401
 from tests.support.paths import ROOT
 from tests.support.waiting import until
 
-INSTALL, RENEW = [block.body for block in blocks(page("docs/operations/deployment.md")) if "kubectl" in block.body]
+INSTALL, RESTART, RENEW = [block.body for block in blocks(page("docs/operations/deployment.md")) if "kubectl" in block.body]
 PODS = ["quorate-0", "quorate-1", "quorate-2"]
 NAMESPACE = "/api/v1/namespaces/quorate"
 BUDGET = "/apis/policy/v1/namespaces/quorate/poddisruptionbudgets/quorate"
+STATEFUL_SET = "/apis/apps/v1/namespaces/quorate/statefulsets/quorate"
 ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/quorate/endpointslices"
 
 
@@ -118,3 +120,31 @@ async def test_pods_never_share_a_machine_and_are_evicted_one_at_a_time(plane: C
 
     assert (httpx.codes.CREATED, httpx.codes.TOO_MANY_REQUESTS) == (first.status_code, second.status_code), first.text + second.text
     assert "disruption budget" in second.json()["message"]
+
+
+async def test_an_update_stops_no_pod_while_another_is_down_and_the_documented_loop_applies_it(plane: ControlPlane) -> None:
+    def stopping() -> list[str]:
+        return [name for name, pod in listed(plane, "pods").items() if "deletionTimestamp" in pod["metadata"]]
+
+    plane.add_machine("c")
+    await until(lambda: len(machines(plane)) == len(PODS), "all pods are scheduled", blocking=True)
+    report_running(plane, ready=True)
+    await until(lambda: plane.get(BUDGET)["status"]["currentHealthy"] == 3, "the budget counts all pods", blocking=True)
+    plane.set_status(f"{NAMESPACE}/pods/{PODS[0]}", {"conditions": [{"type": "Ready", "status": "False"}]})
+    await until(lambda: plane.get(BUDGET)["status"]["currentHealthy"] == 2, "the budget misses a pod", blocking=True)
+    type_commands(plane, "kubectl -n quorate rollout restart statefulset quorate")
+    await until(lambda: plane.get(STATEFUL_SET)["status"]["observedGeneration"] == 2, "the controller has acted", blocking=True)
+
+    assert [] == stopping()
+    assert httpx.codes.TOO_MANY_REQUESTS == evict(plane, PODS[2]).status_code
+
+    restarting = asyncio.create_task(asyncio.to_thread(type_commands, plane, RESTART))
+    for name in reversed(PODS):
+        report_running(plane, ready=True)
+        await until(stopping, "a pod is evicted", blocking=True)
+        await until(lambda: not plane.get(BUDGET)["status"].get("disruptedPods"), "the budget has seen the eviction", blocking=True)
+        assert [name] == stopping()
+        plane.api.delete(f"{NAMESPACE}/pods/{name}?gracePeriodSeconds=0").raise_for_status()
+        await until(lambda: len(machines(plane)) == len(PODS), "the pod is replaced", blocking=True)
+    await restarting
+    await until(lambda: plane.get(STATEFUL_SET)["status"].get("updatedReplicas") == len(PODS), "all pods are updated", blocking=True)
