@@ -214,11 +214,15 @@ class KeyValueMachine:
         return MemoryUse(keys + leases + store.locks.byte_count, store.history.sealed_bytes)
 
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
-        expiries, wanted = self.deadlines.overdue(now_ms, term), self.wanted_history_limits
+        for_leases, wanted = [*self.deadlines.overdue(now_ms, term), *self.lease_checkpoints(now_ms, term)], self.wanted_history_limits
         if wanted is None or wanted == self.store.history.limits or now_ms < self._limits_due_ms or not self.can_limit_history:
-            return expiries
+            return for_leases
         self._limits_due_ms = now_ms + LIMITS_RETRY_MS
-        return (*expiries, encode(limit_history(*wanted)))
+        return (*for_leases, encode(limit_history(*wanted)))
+
+    def lease_checkpoints(self, now_ms: int, term: int) -> list[bytes]:
+        """Returns the lease checkpoint that is due, if the machine has a log whose command version allows it."""
+        return self.deadlines.checkpoints(now_ms, term) if (self._version or 0) >= codes.VERSIONS[codes.LEASE_CHECKPOINT] else []
 
     @property
     def can_limit_history(self) -> bool:
@@ -241,6 +245,7 @@ class KeyValueMachine:
         """
         revision = max(index, self.store.revision)  # Batched writes share a log entry, so a revision can exceed the log index.
         self.store.revision, self.store.history = revision, History(revision, self.history.limits)
+        self.leases.forget_checkpoints()  # The leases may have been renewed since the backup.
 
     def renumbering(self, index: int) -> "KeyValueMachine":
         """Returns a special state machine that only rewrites a snapshot, setting its revision to `index` and dropping its history. The
@@ -309,6 +314,12 @@ class KeyValueMachine:
                 if lease.granted != granted or entry.term != term:
                     raise Refusal(LEASE_NOT_FOUND, StoredMessage.STALE_EXPIRY.format(id=id), lease.id)
                 return self._end(lease)
+            case [codes.LEASE_CHECKPOINT, term, number, clock_ms, list(renewed), list(recorded)] if introduced_in:
+                if not all(type(each) is int and abs(each) <= CHOSEN_LEASE_ID_MAX for each in (clock_ms, *renewed, *recorded)):
+                    raise bad_request(StoredMessage.INVALID_COMMAND.format())
+                if term == entry.term and number == self.leases.checkpoint_count:
+                    self.leases.checkpoint(clock_ms, renewed, recorded)
+                return _packed(OK)
             case [codes.COMPACT, revision]:
                 return self._compact(checked_number(revision, "a revision"))
             case [codes.LIMIT_HISTORY, changes_max, bytes_max] if introduced_in:

@@ -2,7 +2,7 @@
 
 A lease is renewed first, and the renewal is confirmed after a read barrier. If another leader has expired the lease in the meantime, the
 barrier fails and the client gets no confirmation. If the lease's expiry has already been proposed, the response to a keep-alive waits until
-that proposal has been applied or has failed.
+that proposal has been applied or has failed. If a checkpoint has recorded the expiry, the response waits until another has removed it.
 """
 
 import asyncio
@@ -26,13 +26,14 @@ from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
 from quorate.errors import LeaseNotFound, Overloaded, QuorateError, Unavailable
+from quorate.protocols.shared.sessions import plain
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
 """The maximum number of waiting keep-alive requests. A request waits if the leader has already proposed to expire its lease and the outcome
-of that proposal is not known yet. A lease usually has only one or two clients.
+of that proposal is not known yet, or until a checkpoint has been applied. A lease usually has only one or two clients.
 """
 GAUGES = {
     "quorate_keys": "number of keys in the store",
@@ -209,6 +210,7 @@ class KeepAlives:
         replica.on_applied.append(self._retry)
         # Retry when the replica fails, or pending keep-alives would wait for entries that the replica will never apply.
         replica.on_failed.append(lambda reason: self._retry())
+        replica.on_leadership.append(self._retry)
 
     def keep_alive(self, connection: ServerConnection, id: int, lease: int, serial: int = 0, nonce: int = 0) -> None:
         """Renews a lease and responds with its TTL in ms, measured from when the request was received. Only its owner sends a nonce."""
@@ -223,10 +225,11 @@ class KeepAlives:
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
                     raise Overloaded(
-                        f"cannot renew lease {lease}, which is about to expire: {PENDING_MAX} keep-alive requests (the limit) "
-                        "are already pending; retry later"
+                        f"cannot renew lease {lease} yet: {PENDING_MAX} keep-alive requests (the limit) are already pending; retry later"
                     )
                 self._pending.append((connection, id, lease))
+                for command in self._machine.lease_checkpoints(self._clock.now_ms(), replica.applier.term):
+                    replica.propose_own(plain(command))
             case Renewal.NOT_LEADING:
                 raise replica.not_leader()
             case Renewal.RENEWED | Renewal.NOT_FOUND:
@@ -251,7 +254,7 @@ class KeepAlives:
         return found.ttl_ms
 
     def _retry(self) -> None:
-        """Retries the waiting keep-alive requests. Each request is waiting for the outcome of a proposal to expire its lease, and that
+        """Retries the waiting keep-alive requests. Each request is waiting for the outcome of a proposal about its lease, and that
         outcome may be known by now.
         """
         pending, self._pending = self._pending, []

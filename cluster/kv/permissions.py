@@ -157,7 +157,7 @@ def _operation_permissions(replica: "Replica", operation: object) -> Iterator[Pe
             yield from permissions_to_use_lease(replica, lease)
         case [codes.LEASE_GRANT, *_]:
             yield Permission(WRITE, group, None)
-        case [codes.LEASE_GRANT_TO | codes.LEASE_GRANT_WITH_ID | codes.EMPTY_REVISION, *_]:
+        case [codes.LEASE_GRANT_TO | codes.LEASE_GRANT_WITH_ID | codes.EMPTY_REVISION | codes.LEASE_CHECKPOINT, *_]:
             yield Permission(Verb.ADMINISTER)
         case [codes.LEASE_REVOKE | codes.LEASE_EXPIRE | codes.LEASE as number, int(id), *_]:
             yield from _lease_key_permissions(_lease(replica, id), READ if number == codes.LEASE else WRITE, group)

@@ -12,6 +12,7 @@ ms, or 100 ms on a busy machine.
 
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
+from itertools import islice
 
 from msgpack import Unpacker
 from msgpack.exceptions import UnpackException
@@ -42,6 +43,8 @@ HISTORY_LIMITS = 9
 """The type tag of the array that holds the history's limits. It is written only if they are not the defaults, which is possible only from
 command version 3. It precedes the segments, which would otherwise be evicted while they are restored.
 """
+LEASE_CHECKPOINT = 10
+"""The type tag of the arrays that hold the leases' clock and recorded expiries. They are possible only from command version 4."""
 
 SLICE_BYTES = 262_144
 """The target size of each array in a snapshot. This size and SLICE_ITEMS keep the time to encode or restore one array well below 2 ms."""
@@ -62,6 +65,8 @@ class FrozenView:
         self.head = (VERSION, store.revision, store.history.compacted)
         self.leases = list(store.leases)
         """The store's leases. The view reads only the immutable fields of each lease."""
+        self.lease_clock = store.leases.checkpoint_count, store.leases.clock_ms
+        self.lease_expiries = store.leases.expiries.copy()
         self.history_limits = store.history.limits
         self.segments = store.history.freeze()
         self.branches = list(store.locks.branches.items())
@@ -107,6 +112,9 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
                     yield pack((OWNED_LEASES, [(lease.id, lease.ttl_ms, lease.granted, lease.owner) for lease in batch]))
                 else:
                     yield pack((LEASES, [field for lease in batch for field in (lease.id, lease.ttl_ms, lease.granted)]))
+            expiries = iter(view.lease_expiries.items())
+            for _ in range(0, len(view.lease_expiries) + 1 if any(view.lease_clock) else 0, SLICE_ITEMS):
+                yield pack((LEASE_CHECKPOINT, *view.lease_clock, list(islice(expiries, SLICE_ITEMS))))
             view.segments.reverse()
             while view.segments:  # Segments that have been compacted in the meantime are freed one at a time.
                 yield from _segment(view.segments.pop(), last=not view.segments)
@@ -138,6 +146,9 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
             case [int(kind), list(items)] if kind == OWNED_LEASES:
                 for row in items:
                     store.leases.add(Lease(*row))
+            case [int(kind), int(count), int(clock_ms), list(items)] if kind == LEASE_CHECKPOINT:
+                store.leases.checkpoint_count, store.leases.clock_ms = count, clock_ms
+                store.leases.expiries.update(items)
             case [int(kind), int(changes_max), int(bytes_max)] if kind == HISTORY_LIMITS:
                 store.history.limit(HistoryLimits(changes_max, bytes_max))
             case [int(kind), list(items)] if kind == HISTORY:
@@ -163,13 +174,13 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
 
 
 def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
-    """Rewrites a snapshot to have no history and at least the given revision, without building the store."""
+    """Rewrites a snapshot to have no history, no lease checkpoints and at least the given revision, without building the store."""
     slices = _slices(chunks)
     revision = max(revision, _revisions(next(slices, None))[0])
     yield pack((VERSION, revision, revision))
     for array in slices:
         match array:
-            case [kind, *_] if kind in (HISTORY, HISTORY_END):
+            case [kind, *_] if kind in (HISTORY, HISTORY_END, LEASE_CHECKPOINT):
                 pass
             case _:
                 yield pack(array)

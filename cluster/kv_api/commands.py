@@ -364,6 +364,15 @@ def lease_expire(id: int, granted: int, term: int) -> Operation:
     return codes.LEASE_EXPIRE, id, granted, term
 
 
+def lease_checkpoint(term: int, number: int, clock_ms: int, renewed: list[int], recorded: list[int]) -> Operation:
+    """Returns a command that sets the replicated clock of the leases, and removes the recorded expiries of the leases in `renewed`.
+    `recorded` has three numbers for each expiry to record: the lease's ID, the log index of its grant, and the expiry.
+
+    Only a leader proposes this command. It has an effect only in `term`, and only if exactly `number` checkpoints have been applied.
+    """
+    return codes.LEASE_CHECKPOINT, term, number, clock_ms, renewed, recorded
+
+
 def lease(id: int, *, keys: bool = False) -> Operation:
     """Returns a query for a lease's TTL, its number of keys and, if `keys` is true, the keys themselves. The result is a LeaseInfo."""
     return codes.LEASE, id, keys
