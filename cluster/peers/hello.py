@@ -21,6 +21,7 @@ PROTOCOL_VERSION = FORMATS[COMMANDS_VERSION].protocol
 - Version 5 added command versions to logs.
 - Version 6 added a range of versions, the cluster id and the client address to `Hello`.
 - Versions 7 and 8 have the same messages as version 6. The leader uses them to determine which commands a member can apply.
+- Version 8 also added the frame with which nodes compare their clocks (clocks.py).
 """
 OLDEST_PROTOCOL_VERSION = 6
 """The oldest protocol version from which a rolling upgrade is possible (node/upgrade.py)."""

@@ -89,6 +89,8 @@ class PeerInbound(Stream):
                     raise ProtocolError(f"a heartbeat frame of {len(payload)} bytes from {self.hello.source} has an invalid checksum")
                 for group, message in unpack_heartbeats(tag, payload):
                     self._receive(self.hello.source, group, message)
+            case [2, "clock", list(times)]:
+                self._network.on_clock(self.hello.source, times)
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
             case _:
@@ -267,6 +269,7 @@ class PeerNetwork:
         self.on_message = on_message
         self._on_lost = on_lost
         self.on_low_disk: Callable[[NodeId], None] = lambda peer: None
+        self.on_clock: Callable[[NodeId, list[object]], None] = lambda peer, times: None
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
         """The connections that peers opened, oldest first."""
