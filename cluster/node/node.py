@@ -23,6 +23,7 @@ from quorate.cluster.node.restored import install_restored
 from quorate.cluster.node.services import NoSettings, Service
 from quorate.cluster.node.wiring import WiredNode, describe_cluster
 from quorate.cluster.peers.bootstrap import Bootstrapper
+from quorate.cluster.peers.clocks import ClockComparison
 from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -169,6 +170,8 @@ class Node(WiredNode):
             network.on_low_disk = self.reserve.on_peer_low
             self.start(self.reserve.watch(network.notify_low_disk))
         self.start(self.quota.watch())
+        if self.environment.has_ports:
+            self.start(ClockComparison(network, self.alarms, self.unix_ms).keep_comparing())
         self.environment.on_hosting()
 
     def _on_hosted(self, replica: Replica) -> None:

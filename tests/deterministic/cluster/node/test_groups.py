@@ -51,7 +51,10 @@ def frames(cluster: SimulatedCluster) -> dict[NodeId, int]:
 
 
 @pytest.mark.parametrize("groups", [0, 1, 30])
-def test_idle_groups_cost_a_frame_to_and_fro_for_each_pair_of_nodes_however_many_they_are(groups: int) -> None:
+def test_idle_groups_cost_a_frame_to_and_fro_for_each_pair_of_nodes_however_many_they_are(
+    groups: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.cluster.peers.clocks.INTERVAL_S", 3_600)  # These frames belong to no group.
     with quiet_cluster(1, RunSettings(groups=groups)) as cluster:
         assert cluster.run_until(lambda: all_led(cluster), 5 * SECOND)
         cluster.run_for(SECOND)  # the last commit is told, and all is still
