@@ -126,6 +126,9 @@ class EtcdApi:
             yield Sample(CALLS, "counter", CALLS_HELP, {"method": name}, count)
 
     def serve(self, call: Call, request: Message) -> None:
+        if self._node.is_restarting:
+            self._tasks.serve(call, self._serve_after_restart(call, request))
+            return
         name = call.method.name
         self._call_counts[name] += 1
         try:
@@ -147,6 +150,13 @@ class EtcdApi:
             # A method without a user fails here only if the group cannot be served, and the reason can name groups and files.
             is_private = self._requires_users and name in _WITHOUT_USER and str(error) != status.NO_LEADER[1]
             fail(call, RpcError(Code.UNAVAILABLE, "this node cannot serve etcd's API; its log has the reason") if is_private else error)
+
+    async def _serve_after_restart(self, call: Call, request: Message) -> None:
+        await wait_while(lambda: self._node.is_restarting)
+        if call.is_open:
+            self.serve(call, request)
+        else:
+            call.finish()
 
     async def _serve_after_first_revision(self, group: Group, call: Call, request: Message) -> None:
         await group.ensure_revision()

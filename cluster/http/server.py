@@ -22,7 +22,7 @@ from quorate.cluster.http.guard import METRICS, PROBES, HttpGuard
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
-from quorate.cluster.wire.draining import GRACE_S, wait_while
+from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, wait_while
 from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
 
 if TYPE_CHECKING:
@@ -68,14 +68,16 @@ class AdminServer:
         modules: Sequence[str] = (),
         refusal: Callable[[int], str] = lambda descriptor: "",
         guard: HttpGuard | None = None,
+        is_restarting: Callable[[], bool] = bool,
     ) -> None:
         """Creates the server.
 
         `routes` returns additional routes. It is called after `modules` have been imported.
 
         `refusal` takes a socket's file descriptor. It returns the reason for refusing the connection, or an empty string to accept the
-        connection.
+        connection. Requests for the additional routes wait while `is_restarting` returns True.
         """
+        self._is_restarting = is_restarting
         self._refusal = refusal
         self._guard = guard or HttpGuard()
         self._server: Listening | None = None
@@ -106,14 +108,14 @@ class AdminServer:
 
     async def drain(self) -> None:
         """Closes the server as soon as no request is being handled."""
-        await wait_while(lambda: self._loading)
+        await wait_while(lambda: self._loading or handshake_count(self._server), HANDSHAKES_S)
         await wait_while(self._has_connections, GRACE_S)
         await wait_while(lambda: self._request_count or self._loading)
         await self.close()
 
     def _has_connections(self) -> bool:
         handed_over = self._runner and self._runner.server and self._runner.server.connections
-        return bool(self._accepted or handed_over or handshake_count(self._server))
+        return bool(self._accepted or handed_over)
 
     async def close(self) -> None:
         if self._server is not None:
@@ -140,6 +142,8 @@ class AdminServer:
         async def counted(request: "Request", handler: "Handler") -> "StreamResponse":
             self._request_count += 1
             try:
+                if self._is_restarting() and request.path not in PATHS:
+                    await wait_while(self._is_restarting)
                 response = await handler(request)
             finally:
                 self._request_count -= 1

@@ -30,11 +30,14 @@ from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.journal import JournalOptions
+from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.rpc import Method
 from quorate.protocols.core import Configuration, Recovered
 
 HAND_OVER_S, DRAIN_SERVICES_S, DRAIN_CLIENTS_S = 3.0, 5.0, 1.5
 """The time limits of a graceful stop. The first is part of the second. The log must be closed in the rest of `STOP_WITHIN_S`."""
+RESTART_S = 5.0
+"""How long a restarted node holds requests back while it is not ready. Clients of the HTTP and etcd ports would not retry an error."""
 
 
 class Node(WiredNode):
@@ -124,7 +127,9 @@ class Node(WiredNode):
     async def _listen_and_host(self) -> None:
         self.ports.methods = self.method_table(self._fault_methods)
         if self.environment.has_ports:
+            self.is_restarting = self.opened.directory.incarnation > 1
             await self.ports.listen(self.opened.network, self.health, self.ready, self.samples)
+            self.start(self._end_restart())
             if self.environment.records_activity:
                 self.ports.meters.measure(self.ports.methods)
                 self.start(self.activity.keep_recording())
@@ -145,6 +150,11 @@ class Node(WiredNode):
             for replica in self.groups.values():
                 replica.stop()  # This also runs after an error or cancellation, so that nothing is left behind in the event loop.
             await self.ports.close(self.opened.network)
+
+    async def _end_restart(self) -> None:
+        if self.is_restarting and (self.ports.http_address or self.ports.service_addresses):
+            await wait_while(lambda: not self.is_serving and not self.stopping.is_set(), RESTART_S)
+        self.is_restarting = False
 
     async def _drain(self) -> None:
         """Drains the client port last, because the requests of the other ports pass through it if this node remains the leader."""

@@ -20,7 +20,7 @@ from quorate.cluster.node.services import HostingNode, Service, ServicePort, lis
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, handshake_count, listen, stop_accepting
-from quorate.cluster.wire.draining import GRACE_S, STOPPING, wait_while
+from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, STOPPING, wait_while
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
 from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
@@ -113,7 +113,8 @@ class Ports:
 
     async def _drain(self, port: ServicePort, listener: Listening) -> None:
         if port.drain is not None:
-            await wait_while(lambda: port.connection_count() or handshake_count(listener), GRACE_S)
+            await wait_while(lambda: handshake_count(listener), HANDSHAKES_S)
+            await wait_while(port.connection_count, GRACE_S)
             await port.drain()
             listener.close()
             self._service_ports.remove(port)
@@ -176,7 +177,16 @@ class Ports:
         )
         modules = [module for service in self._services for module in service.http_modules]
         refusal = partial(self.limit.refusal, "http")
-        return AdminServer(health, ready, samples, routes=routes, modules=modules, refusal=refusal, guard=guard)
+        return AdminServer(
+            health,
+            ready,
+            samples,
+            routes=routes,
+            modules=modules,
+            refusal=refusal,
+            guard=guard,
+            is_restarting=lambda: self._node.is_restarting,
+        )
 
     async def _listen_to_clients(self) -> Listening:
         host, port = split_address(self._config.client.listen)

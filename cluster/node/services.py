@@ -131,6 +131,9 @@ class HostingNode(ABC):
         """
         return False
 
+    is_restarting = False
+    """True for the first few seconds after a restart, until the node is ready. A service's port should let requests wait meanwhile."""
+
     def ready(self) -> tuple[bool, str]:
         """Returns whether the node is ready to serve clients, and otherwise the reason. `/ready` reports the same."""
         return True, ""

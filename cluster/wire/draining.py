@@ -7,6 +7,8 @@ from contextlib import suppress
 STOPPING = "this node is shutting down"
 GRACE_S = 0.5
 """How long an idle connection stays open after the node has announced its stop, because a request may already be on its way."""
+HANDSHAKES_S = 1.5
+"""How long a stopping node waits for the TLS handshakes that are in progress, which take several round trips."""
 POLL_S = 0.01
 """The interval at which a stopping node checks for unfinished requests. Polling adds no work to the requests of a running node."""
 

@@ -222,9 +222,9 @@ class ServerConnection(H2Connection):
             frame.settings = {code: value for code, value in frame.settings.items() if code in _KNOWN_SETTINGS}
         elif type(frame) is HeadersFrame and frame.stream_id in self.streams:
             raise ProtocolError("a gRPC request has no trailers")
-        elif (type(frame) is GoAwayFrame and self._has_announced_stop) or type(
-            frame
-        ) not in self._frame_dispatch_table:  # A client can answer in kind, and still expect its responses.
+        elif type(frame) not in self._frame_dispatch_table:  # hyperframe can know more extensions than h2.
+            return []
+        if type(frame) is GoAwayFrame and self._has_announced_stop:  # A client can answer in kind, and still expect its responses.
             return []
         events = self._receive_frame(frame)
         if type(frame) is WindowUpdateFrame and not events:  # It often arrives after the end of its stream, and h2 then reports nothing.

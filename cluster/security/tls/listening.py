@@ -133,7 +133,11 @@ class TlsListener:
         with listening:
             while True:
                 try:
-                    accepted, address = await self._loop.sock_accept(listening)
+                    await self._readable(listening)  # `sock_accept` would drop a connection if it were cancelled at the wrong moment.
+                    accepted, address = listening.accept()
+                    accepted.setblocking(False)
+                except BlockingIOError:
+                    continue
                 except OSError:
                     await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
@@ -160,14 +164,17 @@ class TlsListener:
 
     async def _first_byte(self, accepted: socket.socket) -> bytes:
         """Returns the first byte without removing it from the socket."""
-        is_readable = asyncio.Event()
-        self._loop.add_reader(accepted.fileno(), is_readable.set)
-        try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                await is_readable.wait()
-        finally:
-            self._loop.remove_reader(accepted.fileno())
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            await self._readable(accepted)
         return accepted.recv(1, socket.MSG_PEEK)
+
+    async def _readable(self, watched: socket.socket) -> None:
+        is_readable = asyncio.Event()
+        self._loop.add_reader(watched.fileno(), is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            self._loop.remove_reader(watched.fileno())
 
     async def _handshake(self, accepted: socket.socket) -> None:
         await self._slots.acquire()

@@ -309,3 +309,14 @@ async def test_who_does_not_lead_hands_nothing_over(world: World) -> None:
     await world.replica.hand_over(1.0, lambda peer: True)
 
     assert [] == world.core.all("transfer")
+
+
+async def test_a_leader_that_shuts_down_waits_for_its_proposals_even_if_the_next_leader_is_slow(world: World, answers: Answers) -> None:
+    await leads(world, "n1")
+    world.replica.propose_for(answers, 1, b"a")
+    await world.replica.hand_over(1.0, lambda peer: False)
+    await leads(world, "n2")
+    world.pass_time(2 * DEPOSED_MS)
+    await world.commit(Entry(1, 1, world.core.all("propose")[0][1], Kind.COMMAND, b"a"))
+
+    assert ({1: b"1"}, {}) == (answers.replies, answers.errors)
