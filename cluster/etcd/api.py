@@ -75,12 +75,12 @@ class EtcdApi:
         self._tasks.start(self._keep_checking())
 
     def service_port(self) -> ServicePort:
-        port = self._port
-        return ServicePort(
-            port.make_protocol, lambda: port.connection_count, self._close, ALPN, PLAINTEXT_RESPONSE, port.announce_stop, self._drain
-        )
+        return ServicePort(self._port.make_protocol, lambda: self._port.connection_count, self._close, ALPN, PLAINTEXT_RESPONSE)
 
-    async def _drain(self) -> None:
+    def announce_stop(self) -> None:
+        self._port.announce_stop()
+
+    async def drain(self) -> None:
         """Ends the calls that would wait indefinitely, which clients resume on another node, and waits for all others."""
 
         def is_busy() -> bool:

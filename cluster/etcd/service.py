@@ -90,6 +90,14 @@ class EtcdService(Service):
         self._api = EtcdApi(self.node, settings.group, settings.advertise or settings.listen, settings.progress_interval_s, settings.routes)
         return self._api.service_port()
 
+    def announce_stop(self) -> None:
+        if self._api is not None:
+            self._api.announce_stop()
+
+    async def drain_port(self) -> None:
+        if self._api is not None:
+            await self._api.drain()
+
     def methods(self) -> Mapping[str, Method]:
         return {"etcd_url": Method(self._url, (), ANY_USER)}
 

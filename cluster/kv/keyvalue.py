@@ -314,7 +314,7 @@ class KeyValueMachine:
                 if lease.granted != granted or entry.term != term:
                     raise Refusal(LEASE_NOT_FOUND, StoredMessage.STALE_EXPIRY.format(id=id), lease.id)
                 return self._end(lease)
-            case [codes.LEASE_CHECKPOINT, term, number, clock_ms, list(renewed), list(recorded)] if introduced_in:
+            case [codes.LEASE_CHECKPOINT, term, number, int(clock_ms), list(renewed), list(recorded)] if introduced_in:
                 if not all(type(each) is int and abs(each) <= CHOSEN_LEASE_ID_MAX for each in (clock_ms, *renewed, *recorded)):
                     raise bad_request(StoredMessage.INVALID_COMMAND.format())
                 if term == entry.term and number == self.leases.checkpoint_count:

@@ -129,7 +129,9 @@ class Node(WiredNode):
         if self.environment.has_ports:
             self.is_restarting = self.opened.directory.incarnation > 1
             await self.ports.listen(self.opened.network, self.health, self.ready, self.samples)
-            self.start(self._end_restart())
+            self.is_restarting &= bool(self.ports.http_address or self.ports.service_addresses)
+            if self.is_restarting:
+                self.start(self._end_restart())
             if self.environment.records_activity:
                 self.ports.meters.measure(self.ports.methods)
                 self.start(self.activity.keep_recording())
@@ -152,8 +154,7 @@ class Node(WiredNode):
             await self.ports.close(self.opened.network)
 
     async def _end_restart(self) -> None:
-        if self.is_restarting and (self.ports.http_address or self.ports.service_addresses):
-            await wait_while(lambda: not self.is_serving and not self.stopping.is_set(), RESTART_S)
+        await wait_while(lambda: not self.is_serving and not self.stopping.is_set(), RESTART_S)
         self.is_restarting = False
 
     async def _drain(self) -> None:

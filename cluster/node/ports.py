@@ -67,7 +67,7 @@ class Ports:
         self._admin: AdminServer | None = None
         self._service_ports: list[ServicePort] = []
         self._service_listeners: list[Listening] = []
-        self._service_protocols: list[Callable[[], asyncio.BaseProtocol]] = []
+        self._service_protocols: dict[Service, Callable[[], asyncio.BaseProtocol]] = {}
         self._closing: list[asyncio.Future[None]] = []
 
     async def listen(self, network: PeerNetwork, health: Probe, ready: Probe, samples: Callable[[], Iterable[Sample]]) -> None:
@@ -100,22 +100,22 @@ class Ports:
         """Stops accepting work on the HTTP port and the ports of services, awaits `hand_over`, and closes each port when it is idle."""
         try:
             async with asyncio.timeout(timeout_s):
-                for port in self._service_ports:
-                    port.announce_stop()
-                for listener, make_protocol in zip(self._service_listeners, self._service_protocols, strict=True):
+                for listener, (service, make_protocol) in zip(self._service_listeners, self._service_protocols.items(), strict=True):
+                    service.announce_stop()
                     await stop_accepting(listener, make_protocol)
                 if self._admin is not None:
                     await self._admin.stop_accepting()
                 await hand_over()
-                await asyncio.gather(*map(self._drain, self._service_ports, self._service_listeners), self._drain_http())
+                draining = map(self._drain, self._service_protocols, self._service_ports, self._service_listeners)
+                await asyncio.gather(*draining, self._drain_http())
         except TimeoutError:
             logs.logger().warning(UNFINISHED, ports="http and services", waited_s=timeout_s)
 
-    async def _drain(self, port: ServicePort, listener: Listening) -> None:
-        if port.drain is not None:
+    async def _drain(self, service: Service, port: ServicePort, listener: Listening) -> None:
+        if type(service).drain_port is not Service.drain_port:
             await wait_while(lambda: handshake_count(listener), HANDSHAKES_S)
             await wait_while(port.connection_count, GRACE_S)
-            await port.drain()
+            await service.drain_port()
             listener.close()
             self._service_ports.remove(port)
             self._closing.append(asyncio.ensure_future(port.close()))
@@ -211,7 +211,7 @@ class Ports:
             hosts = await hosts_to_listen_on(host, self._resolve)
             listener = await listen(served, hosts, port, tls=self._security.tls, backlog=self.limit.backlog)
         self._service_listeners.append(listener)
-        self._service_protocols.append(make_protocol)
+        self._service_protocols[service] = make_protocol
         self.service_addresses[service.name] = join_address(*listener.sockets[0].getsockname()[:2])
 
     async def attach(self, connected: socket.socket) -> None:

@@ -191,12 +191,6 @@ class ServicePort(NamedTuple):
     """The protocols that TLS offers by ALPN, the preferred one first."""
     plaintext_response: bytes = b""
     """The response to a client that does not use TLS although `tls.mode` is "required". The connection is then closed."""
-    announce_stop: Callable[[], None] = lambda: None
-    """Asks the connected clients to go elsewhere. The node calls it at the start of a graceful stop."""
-    drain: Callable[[], Awaitable[None]] | None = None
-    """Waits until the accepted requests are finished. The node calls it after it has transferred leadership and before `close`, and
-    cancels it five seconds after the start of the stop.
-    """
 
 
 class NoSettings(BaseModel):
@@ -306,6 +300,15 @@ class Service:
         time. An embedded node opens no ports. The node applies TLS and its limits on connections, and the service applies `node.access`.
         """
         raise NotImplementedError(f"service {self.name!r} has a listen address, so it must override open_port")
+
+    def announce_stop(self) -> None:
+        """Asks the clients of the service's port to go elsewhere. The node calls it at the start of a graceful stop."""
+
+    async def drain_port(self) -> None:
+        """Waits until the requests that the service's port has accepted are finished.
+
+        The node calls it after it has transferred leadership, and then closes the port. It is cancelled 5 s after the start of the stop.
+        """
 
     def on_hosted(self, replica: "Replica") -> None:
         """Is called once for each group when the node starts to host it, whichever state machine the group has.
