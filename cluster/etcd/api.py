@@ -15,13 +15,14 @@ from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Member
 from quorate.cluster.etcd.messages import METHODS, Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
-from quorate.cluster.etcd.transport.port import EtcdPort
+from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
 from quorate.cluster.etcd.watches import Watches
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.services import HostingNode, ServicePort
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
+from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import QuorateError, Unavailable
 from quorate.logs import logger
@@ -76,6 +77,21 @@ class EtcdApi:
     def service_port(self) -> ServicePort:
         return ServicePort(self._port.make_protocol, lambda: self._port.connection_count, self._close, ALPN, PLAINTEXT_RESPONSE)
 
+    def announce_stop(self) -> None:
+        self._port.announce_stop()
+
+    async def drain(self) -> None:
+        """Ends the calls that would wait indefinitely, which clients resume on another node, and waits for all others."""
+
+        def is_busy() -> bool:
+            waiting = [call for call in self._streams if call.is_open and call.on_cancel is not None]
+            for call in waiting:
+                abort(call, RpcError(Code.UNAVAILABLE, STOPPING))
+            # A contender for a lock withdraws its key after its call has ended.
+            return bool(waiting) or self._port.is_busy or (self._group is not None and self._group.is_forwarding)
+
+        await wait_while(is_busy)
+
     async def _close(self) -> None:
         await self._port.close()
         await self._tasks.close()
@@ -110,6 +126,9 @@ class EtcdApi:
             yield Sample(CALLS, "counter", CALLS_HELP, {"method": name}, count)
 
     def serve(self, call: Call, request: Message) -> None:
+        if self._node.is_restarting:
+            self._tasks.serve(call, self._serve_after_restart(call, request))
+            return
         name = call.method.name
         self._call_counts[name] += 1
         try:
@@ -131,6 +150,13 @@ class EtcdApi:
             # A method without a user fails here only if the group cannot be served, and the reason can name groups and files.
             is_private = self._requires_users and name in _WITHOUT_USER and str(error) != status.NO_LEADER[1]
             fail(call, RpcError(Code.UNAVAILABLE, "this node cannot serve etcd's API; its log has the reason") if is_private else error)
+
+    async def _serve_after_restart(self, call: Call, request: Message) -> None:
+        await wait_while(lambda: self._node.is_restarting)
+        if call.is_open:
+            self.serve(call, request)
+        else:
+            call.finish()
 
     async def _serve_after_first_revision(self, group: Group, call: Call, request: Message) -> None:
         await group.ensure_revision()

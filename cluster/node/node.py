@@ -5,8 +5,8 @@ The node's components are created in wiring.py.
 At startup, the node opens the data directory, the HTTP port (so that /health responds) and the peer port. It then bootstraps or recovers,
 loads its state, and serves clients.
 
-On SIGTERM or SIGINT, the node transfers leadership, stops its replicas and flushes the log. It then marks the log as cleanly closed and
-exits with status 0.
+On SIGTERM or SIGINT, the node stops accepting work, transfers leadership and finishes the requests that it has accepted. It then stops its
+replicas, flushes the log, marks it as cleanly closed and exits with status 0.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from quorate.cluster.node.restored import install_restored
 from quorate.cluster.node.services import NoSettings, Service
 from quorate.cluster.node.wiring import WiredNode, describe_cluster
 from quorate.cluster.peers.bootstrap import Bootstrapper
+from quorate.cluster.peers.clocks import ClockComparison
 from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
@@ -31,8 +32,14 @@ from quorate.cluster.storage.errors import OutdatedDirectory, StorageError
 from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.storage_ids import descent_of
+from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.rpc import Method
 from quorate.protocols.core import Configuration, Recovered
+
+HAND_OVER_S, DRAIN_SERVICES_S, DRAIN_CLIENTS_S = 3.0, 5.0, 1.5
+"""The time limits of a graceful stop. The first is part of the second. The log must be closed in the rest of `STOP_WITHIN_S`."""
+RESTART_S = 5.0
+"""How long a restarted node holds requests back while it is not ready. Clients of the HTTP and etcd ports would not retry an error."""
 
 
 class Node(WiredNode):
@@ -147,7 +154,11 @@ class Node(WiredNode):
     async def _listen_and_host(self) -> None:
         self.ports.methods = self.method_table(self._fault_methods)
         if self.environment.has_ports:
+            self.is_restarting = self.opened.directory.incarnation > 1
             await self.ports.listen(self.opened.network, self.health, self.ready, self.samples)
+            self.is_restarting &= bool(self.ports.http_address or self.ports.service_addresses)
+            if self.is_restarting:
+                self.start(self._end_restart())
             if self.environment.records_activity:
                 self.ports.meters.measure(self.ports.methods)
                 self.start(self.activity.keep_recording())
@@ -158,7 +169,7 @@ class Node(WiredNode):
             if serving.done():
                 serving.result()
             await stopping
-            await self.opened.hosting.stop()
+            await self._drain()
             self._log.info("stopped")
         finally:
             serving.cancel()
@@ -168,6 +179,18 @@ class Node(WiredNode):
             for replica in self.groups.values():
                 replica.stop()  # This also runs after an error or cancellation, so that nothing is left behind in the event loop.
             await self.ports.close(self.opened.network)
+
+    async def _end_restart(self) -> None:
+        await wait_while(lambda: not self.is_serving and not self.stopping.is_set(), RESTART_S)
+        self.is_restarting = False
+
+    async def _drain(self) -> None:
+        """Drains the client port last, because the requests of the other ports pass through it if this node remains the leader."""
+        hosting = self.opened.hosting
+        await self.ports.drain_services(lambda: hosting.hand_over(HAND_OVER_S), DRAIN_SERVICES_S)
+        if self.environment.has_ports:  # An embedded node has no peers, and its client closes first.
+            # The node may have won an election in the meantime.
+            await asyncio.gather(hosting.hand_over(DRAIN_CLIENTS_S), self.ports.drain_clients(DRAIN_CLIENTS_S))
 
     async def _host(self) -> None:
         """Recovers or bootstraps the cluster, and then hosts the groups."""
@@ -190,6 +213,8 @@ class Node(WiredNode):
             self.start(self.reserve.watch(network.notify_low_disk))
         self.start(self.quota.watch())
         self.watch_disk()
+        if self.environment.has_ports:
+            self.start(ClockComparison(network, self.alarms, self.unix_ms).keep_comparing())
         self.environment.on_hosting()
 
     def _on_hosted(self, replica: Replica) -> None:

@@ -131,6 +131,9 @@ class HostingNode(ABC):
         """
         return False
 
+    is_restarting = False
+    """True for the first few seconds after a restart, until the node is ready. A service's port should let requests wait meanwhile."""
+
     def ready(self) -> tuple[bool, str]:
         """Returns whether the node is ready to serve clients, and otherwise the reason. `/ready` reports the same."""
         return True, ""
@@ -297,6 +300,15 @@ class Service:
         time. An embedded node opens no ports. The node applies TLS and its limits on connections, and the service applies `node.access`.
         """
         raise NotImplementedError(f"service {self.name!r} has a listen address, so it must override open_port")
+
+    def announce_stop(self) -> None:
+        """Asks the clients of the service's port to go elsewhere. The node calls it at the start of a graceful stop."""
+
+    async def drain_port(self) -> None:
+        """Waits until the requests that the service's port has accepted are finished.
+
+        The node calls it after it has transferred leadership, and then closes the port. It is cancelled 5 s after the start of the stop.
+        """
 
     def on_hosted(self, replica: "Replica") -> None:
         """Is called once for each group when the node starts to host it, whichever state machine the group has.

@@ -136,6 +136,8 @@ class PeerInbound(Stream):
                 self.report_position()
             case [2, "pong", [int(number)]]:
                 self._on_pong(number)
+            case [2, "clock", list(times)]:
+                self._network.on_clock(self.hello.source, times)
             case [2, "low_disk", _]:
                 self._network.on_low_disk(self.hello.source)
             case [2, "slow_disk", [int(delay_ms)]]:
@@ -376,6 +378,7 @@ class PeerNetwork:
         self.on_other_storage: Callable[[Hello], None] = lambda hello: None
         """Called when a member is refused because of its storage id."""
         self.on_slow_disk: Callable[[NodeId, int], None] = lambda peer, delay_ms: None
+        self.on_clock: Callable[[NodeId, list[object]], None] = lambda peer, times: None
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
         """The connections that peers opened, oldest first."""

@@ -93,6 +93,7 @@ class SimulatedDisk(FaultyFiles):
         """Replaces the contents of a stopped machine's disk."""
         self.crash()
         self.freeze()
+        self._damaged.clear()
         self._below = self.durable = image
 
 

@@ -61,6 +61,19 @@ class Port(NamedTuple):
     """For the port of a service, the protocols to offer by ALPN."""
 
 
+def close_after_backlog(sockets: Sequence[socket.socket]) -> list[tuple[socket.socket, str]]:
+    """Closes listening sockets, and returns the connections that were queued, with their hosts. The kernel would otherwise reset them."""
+    queued = []
+    for listening in sockets:
+        with listening, suppress(OSError):
+            listening.setblocking(False)
+            for _ in range(BACKLOG):
+                accepted, address = listening.accept()
+                accepted.setblocking(False)
+                queued.append((accepted, address[0]))
+    return queued
+
+
 class TlsListener:
     """Takes ownership of bound sockets and listens on them.
 
@@ -89,12 +102,21 @@ class TlsListener:
         for listening in self.sockets:
             listening.setblocking(False)
             listening.listen(BACKLOG)
-            self._start(self._accept(listening))
+        self._accepting = [self._start(self._accept(listening)) for listening in self.sockets]
 
     @property
     def pending_count(self) -> int:
         """The number of connections that have been accepted but are not being served yet."""
-        return len(self._tasks) - len(self.sockets)
+        return len(self._tasks) - len(self._tasks.intersection(self._accepting))
+
+    async def stop_accepting(self) -> None:
+        """Stops listening, but completes the handshakes of the connections that are already established."""
+        copies = [each.dup() for each in self.sockets]
+        for task in self._accepting:
+            task.cancel()
+        await asyncio.wait(self._accepting)
+        for accepted, host in close_after_backlog(copies):
+            self._start(self._serve(accepted, host))
 
     def close(self) -> None:
         """Stops listening. Established connections stay open."""
@@ -111,7 +133,11 @@ class TlsListener:
         with listening:
             while True:
                 try:
-                    accepted, address = await self._loop.sock_accept(listening)
+                    await self._readable(listening)  # `sock_accept` would drop a connection if it were cancelled at the wrong moment.
+                    accepted, address = listening.accept()
+                    accepted.setblocking(False)
+                except BlockingIOError:
+                    continue
                 except OSError:
                     await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
@@ -138,14 +164,17 @@ class TlsListener:
 
     async def _first_byte(self, accepted: socket.socket) -> bytes:
         """Returns the first byte without removing it from the socket."""
-        is_readable = asyncio.Event()
-        self._loop.add_reader(accepted.fileno(), is_readable.set)
-        try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                await is_readable.wait()
-        finally:
-            self._loop.remove_reader(accepted.fileno())
+        async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            await self._readable(accepted)
         return accepted.recv(1, socket.MSG_PEEK)
+
+    async def _readable(self, watched: socket.socket) -> None:
+        is_readable = asyncio.Event()
+        self._loop.add_reader(watched.fileno(), is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            self._loop.remove_reader(watched.fileno())
 
     async def _handshake(self, accepted: socket.socket) -> None:
         await self._slots.acquire()
