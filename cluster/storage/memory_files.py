@@ -3,7 +3,6 @@
 import os
 from collections.abc import Callable, Sequence
 from errno import ENOENT
-from itertools import count
 
 from quorate.cluster.storage.files import Buffer, File, Files, Stamp
 
@@ -52,7 +51,7 @@ class MemoryFiles(Files):
     def __init__(self) -> None:
         self._files: dict[str, bytearray] = {}
         self._inodes: dict[str, int] = {}
-        self._numbers = count(1)
+        self._created_count = 0
         self._directories = {"/": None}
 
     def open(self, path: str) -> MemoryFile:
@@ -63,7 +62,8 @@ class MemoryFiles(Files):
     def create(self, path: str) -> MemoryFile:
         if path in self._files:
             raise FileExistsError(path)
-        self._files[path], self._inodes[path] = bytearray(), next(self._numbers)
+        self._created_count += 1
+        self._files[path], self._inodes[path] = bytearray(), self._created_count
         return self.open(path)
 
     def exists(self, path: str) -> bool:
