@@ -51,6 +51,8 @@ random:
     - fail-disk leader
     - flip-bit random
     - shorten-log random
+    - roll-back-disk random
+    - clone random
     - wipe-disk random
     - remove one-follower
     - learner one-follower

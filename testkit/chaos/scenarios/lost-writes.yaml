@@ -2,6 +2,6 @@ name: lost-writes
 doc: One node at a time has its log shortened, its disk rolled back or its machine cloned. The cluster repairs itself.
 duration: 45s
 schedule:
-  - {after: 2s, for: 6s, fault: shorten-log leader}
+  - {at: 2s, for: 6s, fault: shorten-log leader}
   - {after: 2s, for: 6s, fault: roll-back-disk random}
   - {after: 2s, for: 6s, fault: clone random}
