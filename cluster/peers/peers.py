@@ -486,6 +486,9 @@ class GroupTransport:
     def __init__(self, network: PeerNetwork, group: str) -> None:
         self._network = network
         self._group = group
+        self.allows: Callable[[NodeId, Message], bool] | None = None
+        """An optional filter. The messages for which it returns False are dropped."""
 
     def send(self, to: NodeId, message: Message) -> None:
-        self._network.send(self._group, to, message)
+        if self.allows is None or self.allows(to, message):
+            self._network.send(self._group, to, message)
