@@ -38,6 +38,7 @@ COMMANDS = {
     "cluster.members": ("member",),
     "cluster.leader": ("leader",),
     "cluster.snapshot": ("snapshot",),
+    "cluster.replicas": ("replicas",),
     "security.certificates": ("certificates",),
     "security.access": ("user", "role", "access"),
     "cluster.upgrades": ("upgrade",),

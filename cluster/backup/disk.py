@@ -5,6 +5,7 @@ leader. With Multi-Paxos and Fast Paxos, a log can have gaps. Entries after the 
 """
 
 import importlib.metadata
+import os.path
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from os import PathLike
@@ -13,6 +14,7 @@ from typing import NoReturn
 from quorate.cluster.backup.contents import BackupContents
 from quorate.cluster.config.settings import NodeConfig
 from quorate.cluster.node import engines
+from quorate.cluster.node.divergence.quarantine import MARKER
 from quorate.cluster.node.services import KEYVALUE, groups_of_services, make_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
@@ -73,6 +75,13 @@ def take_from_disk(
             journal.close()
             reason = "the node has not joined a cluster, or has not finished a restore"
             raise WrongDirectory(f"{directory.path} contains no data to back up: {reason}", path=directory.path)
+        for group in journal.names:
+            if files.exists(marker := os.path.join(directory.snapshots_path(group), MARKER)):
+                journal.close()
+                raise WrongDirectory(
+                    f"the state of group {group} on this disk has diverged; use another node's disk, or delete {marker} to accept it",
+                    path=directory.path,
+                )
         if with_users and ACCESS_GROUP in journal.names:
             before_secrets()
         release = importlib.metadata.version("quorate")

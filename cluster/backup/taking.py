@@ -126,9 +126,11 @@ async def _choose_source(client: Client) -> str:
     for member in leading.groups[DEFAULT_GROUP].members if DEFAULT_GROUP in leading.groups else ():
         if member.name != leading.node and member.caught_up:
             try:
-                return (await client.identity(member.name, timeout=PROBE_TIMEOUT_S)).node
+                status = await client.status(member.name, timeout=PROBE_TIMEOUT_S)
             except QuorateError:
                 continue
+            if not any(group.has_diverged for group in status.groups.values()):
+                return status.node
     return leading.node
 
 

@@ -80,6 +80,8 @@ class GroupStatus:
     """The number of changes that the history can hold, if the group is a key-value store."""
     history_bytes_max: int = 0
     """The size that the history can reach, if the group is a key-value store."""
+    has_diverged: bool = False
+    """True if the replica is out of service until `quorate replicas rebuild` has replaced its state. Its role is then `"failed"`."""
 
 
 @dataclass(frozen=True, slots=True)

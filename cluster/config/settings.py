@@ -252,6 +252,14 @@ class LogConfig(Section):
     )
 
 
+class ReplicasConfig(Section):
+    """The settings of the comparison between replicas. See node/divergence."""
+
+    check_interval_s: float = Field(
+        default=300, ge=0, le=604_800, description="how often a leader compares the states of its group's replicas; 0 disables the check"
+    )
+
+
 class StoreConfig(Section):
     """The storage quota settings. See quota.py."""
 
@@ -372,6 +380,7 @@ class NodeConfig(BaseSettings):
     timing: TimingConfig = TimingConfig()
     logship: LogshipConfig = LogshipConfig()
     log: LogConfig = LogConfig()
+    replicas: ReplicasConfig = ReplicasConfig()
     store: StoreConfig = StoreConfig()
     disk: DiskConfig = DiskConfig()
     logging: LoggingConfig = LoggingConfig()

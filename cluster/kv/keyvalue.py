@@ -77,6 +77,7 @@ class KeyValueMachine:
     expiry times, which only the leader tracks.
     """
 
+    state_hash_version = 1
     newest_version = max(NO_ROLLBACK_HORIZON_VERSION, *codes.VERSIONS.values())
     earlier_versions: Mapping[int, int] = {1: 1, 2: 2, 3: 3}
     """The version of this state machine at each earlier command version."""

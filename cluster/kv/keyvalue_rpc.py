@@ -214,7 +214,7 @@ class KeepAlives:
         """Renews a lease and responds with its TTL in ms, measured from when the request was received. Only its owner sends a nonce."""
         replica = self._replica
         if replica.failure:
-            raise Unavailable(f"{replica.node} stopped: {replica.failure}; fix the cause and restart the node")
+            raise Unavailable(replica.refusal)
         if not replica.serving:
             raise replica.not_leader()
         if nonce and not self._machine.deadlines.is_sole_owner(lease, serial, nonce, self._clock.now_ms(), replica.applier.term):

@@ -13,6 +13,8 @@ from random import Random
 
 from quorate.clock import Clock
 from quorate.cluster.config.settings import GROUPS_MAX, NodeConfig
+from quorate.cluster.node.divergence.calls import CALL_TAGS
+from quorate.cluster.node.divergence.quarantine import Quarantine, Stage
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.service_groups import ServiceGroups
 from quorate.cluster.node.services import make_machine
@@ -74,6 +76,9 @@ class GroupHost:
         """Called with each replica once it is running."""
         self.on_version: Callable[[int], None] = lambda version: None
         """Called with a group's command version whenever the group has applied a version marker or a snapshot."""
+        self.quarantines: dict[str, Quarantine] = {}
+        self.on_call: Callable[[str, NodeId, Message], None] = lambda group, sender, message: None
+        """Called with the messages that compare and rebuild replicas."""
         self._network: PeerNetwork
         self._log = logger()
         self.unknown: dict[str, None] = {}
@@ -142,6 +147,7 @@ class GroupHost:
         await work.attach(replica, recovered.snapshot, sum(len(entry.data) for entry in entries), entries[-1].index if entries else 0)
         replica.on_configuration.append(lambda: self._on_configuration(replica))
         replica.on_failed.append(self._on_failed)
+        self.quarantines[group] = Quarantine(replica, transport, snapshots, lambda: log.marked)
         return replica
 
     def _on_held_back(self, sizes: dict[str, int]) -> None:
@@ -204,7 +210,11 @@ class GroupHost:
 
     def on_message(self, group: str, sender: NodeId, message: Message) -> None:
         replica = self._groups.get(group)
-        if replica is not None:
+        if message.tag in CALL_TAGS:
+            self.on_call(group, sender, message)
+        elif replica is not None:
+            if replica.suspension and self.quarantines[group].stage is Stage.ISOLATED:
+                return
             try:
                 replica.receive(sender, message)
             except InvalidMessage as problem:

@@ -154,6 +154,8 @@ class Node(WiredNode):
         self.start(self.readiness.run())
         if self.config.discover.is_on:
             self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_discovering(network))
+        if self.config.replicas.check_interval_s and self.environment.has_ports:
+            self.start(self.replica_checks.keep_checking())
         if self.config.disk.reserve_mib:
             network.on_low_disk = self.reserve.on_peer_low
             self.start(self.reserve.watch(network.notify_low_disk))
@@ -163,6 +165,7 @@ class Node(WiredNode):
     def _on_hosted(self, replica: Replica) -> None:
         self.quota.add(replica, self.service_of(replica.group))
         self.security.on_hosted(replica)
+        self.replica_checks.on_hosted(replica)
         self.opened.addresses.watch(replica)
         self.readiness.add(replica)
         for service in self.services:

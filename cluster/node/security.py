@@ -114,6 +114,12 @@ class NodeSecurity:
     def on_hosted(self, replica: Replica) -> None:
         if replica.group == ACCESS_GROUP and self.access is not None:
             self._node.start(self._load_users())
+            replica.on_suspended.append(self._reload_users)
+
+    def _reload_users(self) -> None:
+        if self.access is not None and self.access.knows_users:
+            self.access.forget_users()
+            self._node.start(self._load_users())
 
     async def _load_users(self) -> None:
         while True:

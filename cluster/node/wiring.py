@@ -17,6 +17,7 @@ from quorate.cluster.config.settings import UNSAFE, GroupConfig, NodeConfig
 from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.node.capacity.disk_reserve import DiskReserve
 from quorate.cluster.node.capacity.quota import Quota, own_limit, with_bounded_log
+from quorate.cluster.node.divergence.checks import ReplicaChecks
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.hosting import GroupHost
 from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
@@ -90,6 +91,7 @@ class WiredNode(ServingNode):
         self._detail = "starting"
         self._bootstrapper: Bootstrapper | None = None
         self._opened: OpenParts | None = None
+        self.replica_checks: ReplicaChecks
 
     @property
     def opened(self) -> OpenParts:
@@ -135,6 +137,8 @@ class WiredNode(ServingNode):
         )
         network.set_listed({name: member.peer for name, member in config.members.items()})
         hosting.connect(network)
+        self.replica_checks = ReplicaChecks(self, config, self.alarms, network, hosting.quarantines, environment.work_s)
+        hosting.on_call = self.replica_checks.calls.receive
         addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
         hosting.on_version = upgrade.on_version
         self._opened = OpenParts(directory, journal, RecentSyncs(journal.counters), hosting, network, addresses, upgrade)
@@ -145,7 +149,7 @@ class WiredNode(ServingNode):
         Raises `BadRequest` if two methods have the same name, or if a method does not declare its required permissions in `needs`.
         """
         backups = BackupService(self, lambda group: self.config.for_group(group).machine, self.opened.directory.record_backup)
-        methods = ClientService(self).methods() | backups.methods()
+        methods = ClientService(self).methods() | backups.methods() | self.replica_checks.methods()
         methods |= self.security.methods() | self.opened.upgrade.methods() | self.activity.methods()
         methods |= faults
         for service in self.services:

@@ -44,7 +44,7 @@ def describe_state(view: View) -> str:
     members = view.members
     voters = [member.name for member in members.values() if member.voter]
     lost = [node.name for node in view.nodes if view.lost_disk(node)]
-    stopped = [node.name for node in view.nodes if node.role == "failed"]
+    stopped = [node.name for node in view.nodes if node.role == "failed" and not (node.group and node.group.has_diverged)]
     behind = view.behind
     counting = _quorum_nodes(view)
     alive = sum(name in counting for name in voters)

@@ -9,11 +9,13 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 from quorate.clock import perf_counter
 from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
+
+T = TypeVar("T")
 
 SLICE_S = 0.002
 ENTRY_BYTES = 230
@@ -92,7 +94,11 @@ class Applier:
         self._initial = self.configuration = initial
         """The configuration as of `index`. It is the bootstrap configuration until an entry or a snapshot replaces it."""
         self._queue: deque[Entry] = deque()
-        self._queued_index = 0
+        self.queued_index = 0
+        """The index of the last entry that the core has delivered."""
+        self._captures: dict[int, list[Callable[[], None]]] = {}
+        self._suspension = ""
+        """The reason why the state must not be used or changed, or an empty string."""
         self._reads: deque[tuple[int, list[Read]]] = deque()
         self._on_applied = on_applied
         self._on_failed = on_failed
@@ -118,19 +124,21 @@ class Applier:
 
     def enqueue(self, entries: list[Entry]) -> None:
         self._queue.extend(entries)
-        self._queued_index = entries[-1].index
+        self.queued_index = entries[-1].index
 
     def read(self, index: int, reads: list[Read]) -> None:
         """Serves the given reads once the log entry at `index` has been applied."""
         self._reads.append((index, reads))
         self.waiting_reads += len(reads)
+        if self._suspension:
+            self._fail_reads(self._suspension)
 
     def run(self) -> None:
         """Applies committed entries for one time slice, and schedules the driver again if entries remain.
 
         The driver calls this method after it has processed each batch of inputs.
         """
-        if self._stopped or self._holds:
+        if self._stopped or self._holds or self._suspension:
             return
         if self._queue:
             try:
@@ -159,8 +167,38 @@ class Applier:
                 self._apply_internal(entry)
             self.index = entry.index
             self.term = entry.term
+            if self._captures:
+                for capture in self._captures.get(entry.index, ()):
+                    capture()
             if work_s() > until:
                 return
+
+    def capture(self, index: int, read: Callable[[], T]) -> "asyncio.Future[T] | None":
+        """Calls `read` when the state is exactly that of `index`, and returns its future result, or None if that moment has passed.
+
+        The caller must cancel the future after a timeout, because a snapshot can skip the index.
+        """
+        if self.index > index or (self.index == index and self._holds):
+            return None
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+
+        def capture() -> None:
+            if not result.done():
+                try:
+                    result.set_result(read())
+                except Exception as error:
+                    result.set_exception(error)
+
+        def forget(_: object) -> None:
+            self._captures[index].remove(capture)
+            if not self._captures[index]:
+                del self._captures[index]
+
+        self._captures.setdefault(index, []).append(capture)
+        result.add_done_callback(forget)
+        if self.index == index:
+            capture()
+        return result
 
     def _apply_internal(self, entry: Entry) -> None:
         """Applies an entry that is not a command, meaning a configuration or an empty entry."""
@@ -187,6 +225,8 @@ class Applier:
             read.responder.defer(lambda: self.answer(read))
             return
         try:
+            if self._suspension:
+                raise Unavailable(self._suspension)
             query = read.query
             result = self.machine.query(query) if type(query) is bytes else query()  # type: ignore[operator]
             read.responder.reply(read.request_id, result)
@@ -198,7 +238,7 @@ class Applier:
 
     def needs(self, snapshot: Snapshot) -> bool:
         """Returns True if the snapshot is ahead of all entries that this node knows to be committed."""
-        return snapshot.index > max(self.index, self._queued_index)
+        return snapshot.index > max(self.index, self.queued_index)
 
     def roll_back(self, snapshot: Snapshot) -> None:
         """Prepares to restore a snapshot that can be older than the applied state.
@@ -208,11 +248,42 @@ class Applier:
         """
         self.expect(snapshot)
         self.index, self.term = snapshot.index, snapshot.term
+        self._fail_reads("this node has discarded its log history; retry the read")
+
+    def _fail_reads(self, reason: str) -> None:
         abandoned, self._reads = self._reads, deque()
         for _, reads in abandoned:
             self.waiting_reads -= len(reads)
             for read in reads:
-                read.responder.fail(read.request_id, Unavailable("this node has discarded its log history; retry the read"))
+                read.responder.fail(read.request_id, Unavailable(reason))
+
+    def suspend(self, reason: str) -> None:
+        """Stops applying entries and serving reads. Committed entries are queued until `resume`."""
+        self._suspension = reason
+        self._fail_waiting(Uncertain(reason))
+        self._fail_reads(reason)
+
+    async def replace(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
+        """Replaces the state of a suspended replica with a snapshot that the core does not know of. Queued entries are kept."""
+        assert self._suspension, "suspend() must be called first"
+        if self._holds > 0 or snapshot.index < self.index:
+            raise Unavailable("another snapshot was being installed; try again")
+        self._hold()
+        self._expected = snapshot
+        try:
+            await self.restore(snapshot, chunks)
+        except Exception:
+            if self._holds:
+                self._release()
+            raise
+
+    def resume(self) -> None:
+        """Ends a suspension. The core must have delivered all entries that the state includes."""
+        assert self.queued_index >= self.index, (self.queued_index, self.index)
+        while self._queue and self._queue[0].index <= self.index:
+            self._queue.popleft()
+        self._suspension = ""
+        self._wake()
 
     def expect(self, snapshot: Snapshot) -> None:
         """Prepares to restore the snapshot.
@@ -222,7 +293,7 @@ class Applier:
         self._hold()
         self._expected = snapshot
         self._queue.clear()
-        self._queued_index = snapshot.index
+        self.queued_index = snapshot.index
         # The snapshot might include the entries of pending proposals. Those entries would never be applied individually, so their callers
         # would wait forever.
         self._fail_waiting(Uncertain(f"a snapshot up to entry {snapshot.index} replaced the log; the command may have been applied"))
@@ -265,8 +336,8 @@ class Applier:
         """Stops applying entries for the duration of the `async with` block. Committed entries and reads are queued in the meantime."""
         while self._holds and not self._stopped:
             await self._released.wait()
-        if self._stopped:
-            raise Unavailable("the request failed, because this replica has stopped")
+        if self._stopped or self._suspension:
+            raise Unavailable(self._suspension or "the request failed, because this replica has stopped")
         self._hold()
         try:
             yield

@@ -80,6 +80,8 @@ class GroupMachine(Sessions):
     If the state machine does not declare versions, all of its commands are accepted.
     """
 
+    state_hash_version = 1
+
     def __init__(
         self,
         inner: StateMachine,
@@ -251,9 +253,9 @@ class GroupMachine(Sessions):
         if isinstance(self.inner, RenumberedMachine):
             self.inner.begin_anew(index)
 
-    def freeze(self) -> Callable[[], Iterator[bytes]]:
+    def _freeze(self, copy: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
         header = _MARK.pack(MARKED) + _HEADER.pack(self.version, self._machine_version, len(self.created_groups))
-        created_groups, encode = self.created_groups, super().freeze()
+        created_groups, encode = self.created_groups, super()._freeze(copy)
 
         def encode_all() -> Iterator[bytes]:
             rows = [(group.encode(), members.encode()) for group, members in created_groups.items()]

@@ -147,7 +147,11 @@ class RequestHandler:
         self.core = core
         self.snapshots = snapshots
         self.failure = ""
-        """The reason why this replica stopped permanently, or an empty string while it is running."""
+        """The reason why this replica has stopped or is suspended, or an empty string while it is serving."""
+        self.suspension = ""
+        """The reason why the state must not be used although the core is running, including the remedy, or an empty string."""
+        self.suspension_count = 0
+        self.on_suspended: list[Callable[[], None]] = []
         self.on_applied: list[Callable[[], None]] = []
         """Callbacks that are called each time a batch of entries has been applied."""
         self.on_failed: list[Callable[[str], None]] = []
@@ -200,15 +204,32 @@ class RequestHandler:
 
     def fail(self, error: Exception) -> None:
         """Stops the replica after a disk or state machine failure. The replica acknowledges nothing more until the node restarts."""
-        if self.failure:
+        if self.failure and not self.suspension:
             return
-        self.failure = f"{type(error).__name__}: {error}"
+        self.failure, self.suspension = f"{type(error).__name__}: {error}", ""
         self._log.error("replica stopped", reason=self.failure, exc_info=error)
         self.driver.stop()
         self._stop_leading()
         self._fail_all(Uncertain(f"{self.node} stopped: {self.failure}; fix the cause and restart the node"))
         for callback in self.on_failed:
             callback(self.failure)
+
+    def suspend(self, reason: str) -> None:
+        """Refuses all requests until `resume` is called, because the state has diverged. See node/divergence/quarantine.py."""
+        if self.driver.stopped:
+            return
+        self.failure = self.suspension = reason
+        self.suspension_count += 1
+        self._stop_leading()
+        self.applier.suspend(f"{self.node} stopped: {reason}")
+        for callback in self.on_suspended:
+            callback()
+
+    def resume(self) -> None:
+        if not self.driver.stopped:
+            self.failure = self.suspension = ""
+            self.applier.resume()
+            self._check_leadership()
 
     def _fail_all(self, error: QuorateError) -> None:
         self.applier.fail_all(error)
@@ -232,7 +253,7 @@ class RequestHandler:
             raise Overloaded(
                 f"{self.node} is overloaded, with {len(waiting)} proposals waiting and {self.applier.backlog} entries to apply; retry later"
             )
-        self._check_running()
+        self.check_running()
         self._check_command(command)
         admission, size = self.admission, len(command) + ENTRY_BYTES
         has_room = admission.in_flight_bytes + size <= admission.in_flight_bytes_max
@@ -288,7 +309,7 @@ class RequestHandler:
 
     def read_for(self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency) -> None:
         """Serves `query` at the given consistency level."""
-        self._check_running()
+        self.check_running()
         read = Read(responder, request_id, query)
         if consistency == 2:  # Consistency.LOCAL
             self.applier.answer(read)
@@ -301,12 +322,12 @@ class RequestHandler:
         self.driver.wake()
 
     def reconfigure_for(self, responder: Responder, request_id: int, change: MembershipChange) -> None:
-        self._check_running()
+        self.check_running()
         token = self._changing_token(responder, request_id)
         self.driver.feed(lambda: self.core.reconfigure(change, token))
 
     def transfer_for(self, responder: Responder, request_id: int, to: NodeId) -> None:
-        self._check_running()
+        self.check_running()
         token = self._changing_token(responder, request_id)
         self._transfers.add(token)
         self.driver.feed(lambda: self.core.transfer(to, token))
@@ -316,9 +337,14 @@ class RequestHandler:
         self._changing[token] = responder, request_id
         return token
 
-    def _check_running(self) -> None:
+    def check_running(self) -> None:
         if self.failure:
-            raise Unavailable(f"{self.node} stopped: {self.failure}; fix the cause and restart the node")
+            raise Unavailable(self.refusal)
+
+    @property
+    def refusal(self) -> str:
+        """The error message for requests to a replica that has a `failure`."""
+        return f"{self.node} stopped: {self.failure}{'' if self.suspension else '; fix the cause and restart the node'}"
 
     def receive(self, sender: NodeId, message: Message) -> None:
         if not self.snapshots.receive(sender, message):
@@ -429,10 +455,10 @@ class RequestHandler:
         """True if this node is the leader and has applied an entry of its own term, which implies that all earlier entries are
         applied too.
         """
-        return self.core.leader == self.node and self.applier.term == self.core.status.term
+        return self.core.leader == self.node and self.applier.term == self.core.status.term and not self.suspension
 
     def _check_leadership(self) -> None:
-        now = Leadership(self.core.status.term, self.core.leader == self.node)
+        now = Leadership(self.core.status.term, self.core.leader == self.node and not self.suspension)
         if now != self.current_leadership:
             if self.is_leader:
                 self._deadlines.depose(self._origins.newest)
@@ -462,7 +488,7 @@ class RequestHandler:
     # Deadlines.
 
     def check_deadlines(self) -> None:
-        if self.failure:
+        if self.failure and not self.suspension:
             return
         now_ms = self._clock.now_ms()
         try:
@@ -484,7 +510,7 @@ class RequestHandler:
         self.snapshots.check_deadlines(deadlines.passed_ms)
 
     def _propose_due(self, now_ms: int) -> None:
-        if self.core.leader != self.node:
+        if self.core.leader != self.node or self.suspension:
             return
         commands: Iterable[bytes] = ()
         # The first comparison avoids building the core's status, which would be most of the cost of checking an idle group.
@@ -501,6 +527,10 @@ class RequestHandler:
         """Proposes an internal command on behalf of the leader. The command bypasses admission checks, and no response is sent."""
         self.core.propose(envelope, self._new_origin())
         self.driver.wake()
+
+    def transfer_own(self, to: NodeId) -> None:
+        """Starts a leadership transfer, even if the replica is suspended. No response is sent."""
+        self.driver.feed(lambda: self.core.transfer(to, self._new_origin()))
 
     def _fail_requests_until(self, token: Token, reason: str, *, spared: Collection[Token] = ()) -> None:
         self.applier.fail_proposals_until(token, reason)

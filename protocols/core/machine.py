@@ -11,6 +11,9 @@ class StateMachine(Protocol):
 
     An unexpected exception in `apply` stops the replica, because a replica never skips an entry. Report a user's mistake, such as a
     malformed command or a failed comparison, as a *result* that is encoded in the returned bytes.
+
+    If equal states always produce the same snapshot bytes, set the class attribute `state_hash_version = 1`. The nodes then compare the
+    replicas and stop one that has diverged. Increase the number whenever the encoding changes.
     """
 
     def apply(self, entry: Entry) -> bytes:

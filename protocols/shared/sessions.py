@@ -255,7 +255,17 @@ class Sessions:
             yield plain(command)
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
-        rows = [(_row(session), session.results.copy()) for session in self._sessions.values()]
+        return self._freeze(dict.copy)
+
+    def freeze_comparable(self) -> Callable[[], Iterator[bytes]]:
+        """Does the same as `freeze`, but replaces the stored results with empty ones.
+
+        A result can quote an exception, whose text depends on the release and on the versions of Python and its libraries.
+        """
+        return self._freeze(lambda results: dict.fromkeys(results, b""))
+
+    def _freeze(self, copy: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
+        rows = [(_row(session), copy(session.results)) for session in self._sessions.values()]
         encode_inner = self.inner.freeze()
 
         def encode() -> Iterator[bytes]:

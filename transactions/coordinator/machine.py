@@ -108,6 +108,7 @@ def extends_transaction(command: bytes) -> bool:
 class CoordinatorMachine(Decisions, StateMachine):
     """One replica of the coordinator."""
 
+    state_hash_version = 1
     newest_version = CLOCK_VERSION
     earlier_versions: Mapping[int, int] = {3: BATCH_VERSION}
 

@@ -98,6 +98,7 @@ def group_status(replica: Replica) -> dict[str, object]:
     return {
         "role": "failed" if replica.failure else status.role,
         "failure": replica.failure,
+        "has_diverged": bool(replica.suspension),
         "term": status.term,
         "leader": status.leader,
         "leader_address": leader.client_address if leader else "",

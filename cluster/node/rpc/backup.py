@@ -17,7 +17,7 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.errors import BadRequest, Overloaded
+from quorate.errors import BadRequest, Overloaded, Unavailable
 
 CHUNK_BYTES = 256 << 10
 """The size of a backup chunk. A chunk is small enough not to delay other responses, and large enough to make the cost of a round trip
@@ -129,7 +129,8 @@ class BackupService:
         if connection.is_open:
             if connection not in self._reading:
                 connection.at_end.append(lambda: self._forget(connection))
-            self._reading[connection] = FrozenState(encode(), lambda: sum(each.applier.index for each in self._node.replicas))
+            parts = _unless_diverged(replica, replica.suspension_count, encode())
+            self._reading[connection] = FrozenState(parts, lambda: sum(each.applier.index for each in self._node.replicas))
         return {"machine": self._machine_of(replica.group), "index": index, "term": term}
 
     def _piece(self, connection: ServerConnection, id: int) -> None:
@@ -146,6 +147,12 @@ class BackupService:
 
     def _forget(self, connection: ServerConnection) -> None:
         del self._reading[connection]
+
+
+def _unless_diverged(replica: Replica, suspension_count: int, parts: Iterator[bytes]) -> Iterator[bytes]:
+    yield from parts
+    if replica.suspension_count != suspension_count:
+        raise Unavailable(f"the state of group {replica.group} on {replica.node} was found to have diverged; take the backup again")
 
 
 def _backup_permissions(group: str) -> tuple[Permission, ...]:

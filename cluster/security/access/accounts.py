@@ -48,6 +48,7 @@ class User(NamedTuple):
 class Accounts(StateMachine):
     """The state machine that stores the users and roles. `on_changed` is called after each change."""
 
+    state_hash_version = 1
     newest_version = SIGNING_KEYS_VERSION
     earlier_versions: Mapping[int, int] = {3: SIGNING_KEYS_VERSION}
     version: int | None = None

@@ -132,6 +132,12 @@ class AccessControl:
         accounts.on_changed = self._on_changed
         self._on_changed()
 
+    def forget_users(self) -> None:
+        """Stops using the replicated users and roles, because the local replica has diverged, and disconnects those users."""
+        self._caught_up().on_changed = lambda: None
+        self.follow(Accounts())
+        self._accounts = None
+
     def guard(self, connection: ServerConnection) -> None:
         """Enforces access control on all requests of a new connection."""
         caller = connection.caller = ConnectedCaller(self, connection)

@@ -136,6 +136,7 @@ def test_a_replica_that_is_restored_from_snapshots_keeps_the_state_of_one_that_i
         if index % 10 == 9:
             replica = restored(replica)
             assert state(machine) == state(replica)
+            assert snapshot(machine) == snapshot(replica), "replica checks compare these bytes"
 
     assert machine.outcomes.evicted_count and machine.outcomes.clock.past_ms
     if kind is CoordinatorMachine:

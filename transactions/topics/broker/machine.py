@@ -103,6 +103,7 @@ class Listener(Protocol):
 class TopicsMachine(StateMachine):
     """The state machine that stores the topics, and the messages that are held back until their transactions are decided."""
 
+    state_hash_version = 1
     newest_version = CLOCK_VERSION
     earlier_versions: Mapping[int, int] = {}
     version: int | None = None

@@ -9,6 +9,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import get_args, get_type_hints
 
+import quorate.cluster.node.divergence.calls
 import quorate.cluster.replica.snapshot_transfers
 import quorate.protocols.fastpaxos
 import quorate.protocols.kraft
