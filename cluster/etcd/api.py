@@ -147,7 +147,7 @@ class EtcdApi:
         except QuorateError as error:
             raise RpcError(Code.UNAVAILABLE, f"services.etcd.group: {error.message}") from None
         if replica.failure:
-            raise RpcError(Code.UNAVAILABLE, f"{self._node.name} stopped: {replica.failure}; fix the cause and restart the node")
+            raise RpcError(Code.UNAVAILABLE, replica.refusal)
         if not version:  # The node has not applied the start of its log yet.
             raise RpcError(*status.NO_LEADER)
         if version < _COMMANDS_VERSION:

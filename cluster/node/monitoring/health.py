@@ -17,7 +17,9 @@ def health(node: WiredNode) -> tuple[bool, str]:
     if node.opened.journal.failed is not None:
         return False, f"the log failed: {node.opened.journal.failed}"
     stopped = [f"{name}: stopped: {replica.failure}" for name, replica in node.groups.items() if replica.failure]
-    works = not node.groups or any(not replica.failure for name, replica in node.groups.items() if name not in node.service_groups)
+    # A restart does not repair a diverged replica, and would interrupt its rebuild.
+    running = [name for name, replica in node.groups.items() if not replica.failure or replica.suspension]
+    works = not node.groups or any(name not in node.service_groups for name in running)
     return works, "; ".join(stopped[:STOPPED_GROUPS_SHOWN])
 
 
