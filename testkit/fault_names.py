@@ -11,6 +11,7 @@ VERBS = (
     *("kill", "stop", "restart", "pause", "clock"),
     *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "wipe-disk"),
     *("remove", "learner", "transfer", "promote-by-hand"),
+    "corrupt-state",
 )
 """The faults of `quorate chaos`."""
 
@@ -30,6 +31,7 @@ NODE_FAULTS = (
     *("kill", "kill soon", "kill all", "pause"),
     *_PARTITIONS,
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
+    "corrupt-state",
 )
 """The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
 up from a snapshot.

@@ -44,7 +44,7 @@ class Node(WiredNode):
             # This is the only place where a node imports the test kit. The import rules in pyproject.toml allow it.
             from quorate.testkit.node_faults.fault_rpc import fault_injection
 
-            self.faulty_files, self._fault_methods = fault_injection(config.faults, self.clock)
+            self.faulty_files, self._fault_methods = fault_injection(config.faults, self.clock, self.replica)
 
     def identity(self) -> dict[str, object]:
         return status.identity(self)

@@ -13,9 +13,12 @@ from typing import get_args
 import aiohttp
 
 from quorate.clock import NS_PER_MS
+from quorate.cluster.client import connect
+from quorate.cluster.client.replicas import check_replicas
 from quorate.cluster.client.status import GroupStatus
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.directory import ClusterRecord, Settings
+from quorate.cluster.node.divergence.comparison import NOT_CANONICAL
 from quorate.errors import QuorateError
 from quorate.inputs.values import merged
 from quorate.testkit.chaos.faults.devices import NodeFaults
@@ -235,6 +238,21 @@ class ClusterUnderTest:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             return f"after {within_s:g} s, {problem}"
+
+    async def divergence(self) -> str:
+        """Runs `quorate replicas check`, and describes the first group that has diverged. Raises QuorateError if one cannot be compared."""
+        async with connect(self.cluster.endpoints, timeout=DIGEST_MS_MAX / 1000, credentials=self.cluster.credentials) as client:
+            for group in (await client.status()).groups:
+                for _ in range(DIGEST_ATTEMPTS):
+                    report = await check_replicas(client, group)
+                    if report.result == "diverged":
+                        return f"the replicas of group {group} differ at index {report.index} ({report.detail})"
+                    if set(report.problems.values()) <= {NOT_CANONICAL}:
+                        break
+                    await asyncio.sleep(POLL_S)
+                else:
+                    raise UnsuitableCluster(f"cannot compare the replicas of group {group}: {report.detail}")
+        return ""
 
     async def replicas(self, observer: ClusterMonitor) -> dict[str, ReplicaDigest]:
         """Returns every node's state digest at the same log index. Raises QuorateError if a node does not respond or the indexes never

@@ -252,6 +252,7 @@ class ChaosRun:
             self._observed.unconverged = problem
             return
         self._observed.converged = await self._cluster.replicas(self._observer)
+        self._observed.unconverged = await self._cluster.divergence()
 
     async def _phase(self, name: str, work: Coroutine[object, object, T]) -> T:
         self._report_progress(name)

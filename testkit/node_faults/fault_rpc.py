@@ -13,10 +13,12 @@ from random import Random
 from quorate.clock import SkewedClock
 from quorate.cluster.config.settings import FaultConfig
 from quorate.cluster.node.process.termination import kill_self
+from quorate.cluster.replica.replica import Replica
 from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.wire.permissions import OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest
+from quorate.testkit.node_faults.corrupt_state import state_fault_methods
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 
 TTL_MS_MAX = 3_600_000
@@ -26,11 +28,13 @@ REPLY_S = 0.02
 """The delay between responding to a crash request and crashing, so that the event loop can write the response."""
 
 
-def fault_injection(settings: FaultConfig, clock: SkewedClock) -> tuple[FaultyFiles | None, dict[str, Method]]:
+def fault_injection(
+    settings: FaultConfig, clock: SkewedClock, replica_of: Callable[[str], Replica]
+) -> tuple[FaultyFiles | None, dict[str, Method]]:
     """Returns the file layer and the RPC methods that the `faults` section of a node's configuration enables."""
     # FaultyFiles keeps unsynced data in memory, so kill -9 loses the same data as a power failure.
     files = FaultyFiles(RealFiles()) if settings.files else None
-    return files, FaultService(clock, files).methods() if settings.admin else {}
+    return files, FaultService(clock, files).methods() | state_fault_methods(replica_of) if settings.admin else {}
 
 
 class _Expiry:

@@ -179,7 +179,7 @@ class SimulatedCluster:
 
     def failure(self, host: Host) -> str:
         replicas = [replica for group in self.groups for replica in self.replicas(group) if replica.node == host.name]
-        return next((replica.failure for replica in replicas if replica.failure), "")
+        return next((replica.failure for replica in replicas if replica.failure and not replica.suspension), "")
 
     def has_converged(self) -> bool:
         """Returns whether all nodes are running and have applied the same entries in every group."""

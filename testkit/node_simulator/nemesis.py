@@ -16,13 +16,14 @@ from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.fault_names import NODE_FAULTS, recorded, resolve
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.divergence import Corruptions
 from quorate.testkit.node_simulator.host import Host
 
 PAUSE_NS_MAX = 1_500 * MILLISECOND
 FLAP_NS_MAX = 200 * MILLISECOND
 SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
-HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk")
+HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk", "corrupt-state")
 """The faults that target one running host. The `Nemesis` method for each of these faults takes that host as an argument."""
 
 
@@ -38,6 +39,7 @@ class Nemesis:
         target node.
         """
         self.on = True
+        self.corruptions = Corruptions(cluster)
         self.injection_count = 0
         self.counts: dict[str, int] = {}
         """The number of times that each fault was injected."""
@@ -129,6 +131,9 @@ class Nemesis:
 
     def _clock_drift(self, host: Host) -> None:
         host.clock.drift(self._rng.randint(-DRIFT_MAX_PPM, DRIFT_MAX_PPM))
+
+    def _corrupt_state(self, host: Host) -> bool:
+        return self.corruptions.inject(host)
 
     # Links
 

@@ -6,14 +6,18 @@ The result depends only on the seed and the arguments. A run reports the followi
 - A node exits, or one of its replicas stops, although its disk has not failed.
 - An exception is not caught.
 - The cluster makes no progress or does not converge after the faults are healed.
+- The nodes' own comparison of their replicas does not find them equal at the end.
 - A lease outlives its TTL.
 - A watch misses, duplicates or reorders events.
 - A history is not linearizable.
 """
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from quorate.cluster.client.client import Client
+from quorate.cluster.client.replicas import check_replicas
 from quorate.cluster.node.engines import make_core
 from quorate.cluster.node.environment import MakeCore
 from quorate.cluster.replicated_log import Consistency
@@ -22,6 +26,7 @@ from quorate.testkit.checkers.histories.recorded_client import RecordedClient
 from quorate.testkit.checkers.verdict import Validity, Verdict
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.divergence import STEP_S
 from quorate.testkit.node_simulator.nemesis import Nemesis
 from quorate.testkit.node_simulator.settings import RunSettings, swarm
 from quorate.testkit.node_simulator.workload import GROUP_KEY, LEASE_TTL_S, ClientBehavior, Workload
@@ -33,6 +38,9 @@ The limit includes five seconds for partitioned connections to time out.
 """
 AGREEMENT_NS_MAX = 20 * SECOND
 """The time within which the nodes must reach the same state after the last request. This includes the time for leases to expire."""
+
+REBUILD_NS_MAX = 60 * SECOND
+"""The time within which a corrupted replica must be rebuilt. An attempt that a fault has interrupted must time out first."""
 
 Check = Callable[[History], Verdict]
 
@@ -130,6 +138,8 @@ def _phases(cluster: SimulatedCluster, workload: Workload, nemesis: Nemesis) -> 
     workload.on = False
     if not cluster.run_until(lambda: not workload.running, PROGRESS_NS_MAX):
         raise _Violation(f"progress: {workload.running} operations are still running long after their deadlines")
+    if not cluster.run_until(lambda: nemesis.corruptions.is_repaired, REBUILD_NS_MAX):
+        raise _Violation("progress: a corrupted replica was not rebuilt")
     cluster.run_for(round(3 * LEASE_TTL_S * SECOND))
     if not cluster.run_until(lambda: cluster.has_converged() and _caught_up(workload), AGREEMENT_NS_MAX):
         lengths = [len(seen) for seen in workload.seen]
@@ -168,6 +178,7 @@ def _final_reads(cluster: SimulatedCluster, workload: Workload) -> None:
             await workload.read(recorded, f"k{key}", Consistency.LINEARIZABLE)
         for group, recorder in workload.group_recorders.items():
             await workload.read(RecordedClient(client.group(group), recorder), GROUP_KEY, Consistency.LINEARIZABLE)
+        await _check_replicas(cluster, client)
         return [item.key for item in (await client.range(prefix="lease/")).items]
 
     reading = process.spawn(read())
@@ -175,6 +186,18 @@ def _final_reads(cluster: SimulatedCluster, workload: Workload) -> None:
         raise _Violation("progress: the final reads did not complete")
     if left := reading.result():
         raise _Violation(f"lease: these keys still exist long after their leases ended: {left}")
+
+
+async def _check_replicas(cluster: SimulatedCluster, client: Client) -> None:
+    """Runs `quorate replicas check`. A check is repeated while a link is still reconnecting."""
+    for group in cluster.groups:
+        while True:
+            report = await check_replicas(client, group, timeout=PROGRESS_NS_MAX / SECOND)
+            if report.result != "incomplete":
+                break
+            await asyncio.sleep(STEP_S)
+        if report.result != "equal":
+            raise _Violation(f"agreement: the nodes' states differ in group {group}: {report.detail}")
 
 
 def _caught_up(workload: Workload) -> bool:

@@ -1,6 +1,6 @@
 """Finds the fault that explains why a node stopped unexpectedly. If no fault explains it, the chaos run has found a bug.
 
-Only a disk fault is a valid explanation. A node must tolerate dead peers, lossy links, clock jumps, an empty disk, and a power failure that
+Only a disk or memory fault explains it. A node must tolerate dead peers, lossy links, clock jumps, an empty disk, and a power failure that
 preserves synced data. Nodes that the run itself killed or stopped are not considered. If a restarted node finds its address in use, the
 cause is another program on the machine and not a bug.
 """
@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 from quorate.cluster.local.exits import UnexpectedExit
 from quorate.testkit.chaos.faults.injection import Injection
-from quorate.testkit.chaos.faults.kinds import FailDisk, FlipBit, FullDisk, LyingDisk
+from quorate.testkit.chaos.faults.kinds import CorruptState, FailDisk, FlipBit, FullDisk, LyingDisk
 
-STOPPING_FAULTS = (FullDisk, FailDisk)
+STOPPING_FAULTS = (FullDisk, FailDisk, CorruptState)
 """The faults that keep a replica stopped for as long as the fault is active."""
 CORRUPTING_FAULTS = (FlipBit, LyingDisk)
 """The faults that permanently damage the log. A node might not detect the damage until it restarts much later."""

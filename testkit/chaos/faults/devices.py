@@ -85,6 +85,9 @@ class NodeFaults:
         response = await self._call(name, "fault_crash", torn, seed, stall_ms)
         return int(response["unsynced_bytes"]) if isinstance(response, dict) else 0
 
+    async def corrupt_state(self, name: str, group: str) -> None:
+        await self._call(name, "fault_state", group)
+
     async def _call(self, name: str, method: str, *params: object) -> object:
         try:
             return await finish_in_thread(self._cluster.call, name, method, *params, timeout_s=CALL_S)

@@ -146,6 +146,8 @@ class Healer:
             hosted = [each.groups[group] for each in statuses.values() if each is not None and group in each.groups]
             if problem := self._membership_problem(name, status, hosted):
                 return problem if group == DEFAULT_GROUP else f"{problem}{IN_GROUP}{group}"
+        if status.groups.get(DEFAULT_GROUP, GroupStatus()).has_diverged:
+            return "has diverged"
         return "" if status.ready else status.ready_detail or "is not ready"
 
     def _membership_problem(self, name: str, status: NodeStatus, hosted: Sequence[GroupStatus]) -> str:
@@ -174,6 +176,9 @@ class Healer:
                     (self._result.replaced if await self._members.start(name) else self._result.started).append(name)
                 case "is not a member" | "has a disk that the cluster does not recognize":
                     await self._members.make_member(name)
+                    self._result.rejoined.append(name)
+                case "has diverged":
+                    await self._members.rebuild(name)
                     self._result.rejoined.append(name)
                 case "is a learner":
                     await self._members.make_voter(name)

@@ -671,6 +671,15 @@ class WipeDisk(MemberFault):
 
 
 @dataclass(frozen=True, slots=True)
+class CorruptState(MemberFault):
+    """Change a key in the node's memory, and compare the replicas, which takes that replica out of service. It is rebuilt when the fault
+    ends.
+    """
+
+    verb: ClassVar[str] = "corrupt-state"
+
+
+@dataclass(frozen=True, slots=True)
 class Remove(MemberFault):
     """Remove the node from the cluster, and add it back as a voter when the fault ends."""
 

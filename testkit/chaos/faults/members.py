@@ -7,20 +7,22 @@ every replication group. The default group is changed last, because it determine
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from itertools import count
 from random import Random
 
 from quorate.clock import monotonic
 from quorate.cluster.client import Client, connect
+from quorate.cluster.client.replicas import check_replicas, rebuild_replica
+from quorate.cluster.config.settings import UNSAFE
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.logs import readable, tail
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.errors import BadRequest, ChangeRefused, QuorateError, Unavailable
 from quorate.protocols.core import ForcePrimary as Promotion
-from quorate.testkit.chaos.faults.devices import flip_bit
+from quorate.testkit.chaos.faults.devices import NodeFaults, flip_bit
 from quorate.testkit.chaos.faults.injection import Injection, Injector, finish_in_thread
-from quorate.testkit.chaos.faults.kinds import FlipBit, ForcePromotion, Learner, NotAFault, Remove, Transfer, WipeDisk
+from quorate.testkit.chaos.faults.kinds import CorruptState, FlipBit, ForcePromotion, Learner, NotAFault, Remove, Transfer, WipeDisk
 
 CHANGE_S = 30.0
 """The timeout of a membership change. A change waits for a majority, and a promotion also waits for the learner to catch up."""
@@ -49,6 +51,8 @@ class MemberInjector(Injector):
                 await self._promote_by_hand(injection)
             case Remove() | Learner():
                 await self._remove(injection, is_learner=isinstance(injection.fault, Learner))
+            case CorruptState():
+                await self._corrupt_state(injection)
             case WipeDisk() | FlipBit():
                 await self._lose_disks(injection)
 
@@ -77,6 +81,33 @@ class MemberInjector(Injector):
                     if is_learner:
                         await self._add(group, name, promote=False)
                 injection.add("members changed", 1)
+
+    async def _corrupt_state(self, injection: Injection) -> None:
+        if 2 * len(injection.nodes) >= len(self._cluster.names) or self._cluster.record.engine in UNSAFE:
+            raise NotAFault("corrupt-state needs a consensus engine and a majority of intact replicas, or the state cannot be rebuilt")
+        for name in injection.nodes:
+            await NodeFaults(self._cluster).corrupt_state(name, DEFAULT_GROUP)
+            injection.restore.append(name)
+            injection.add("states corrupted", 1)
+        with suppress(QuorateError):  # Another fault can delay the detection until this one ends.
+            async with self._client() as client:
+                injection.notes.append((await check_replicas(client, DEFAULT_GROUP)).detail)
+
+    async def rebuild(self, name: str) -> None:
+        """Rebuilds diverged replicas until the node agrees with the majority of the default group."""
+        deadline, reason = monotonic() + CHANGE_S, "no majority has confirmed its state"
+        while monotonic() < deadline:
+            try:
+                async with self._client() as client:
+                    report = await check_replicas(client, DEFAULT_GROUP)
+                    if report.result != "diverged" and name in report.hashes and report.majority:
+                        return
+                    for each in report.diverged:
+                        await rebuild_replica(client, DEFAULT_GROUP, each, timeout=CHANGE_S)
+            except QuorateError as error:
+                reason = error.message
+            await asyncio.sleep(RETRY_S)
+        raise Unavailable(f"cannot rebuild the replica of {name}: {reason}")
 
     async def _lose_disks(self, injection: Injection) -> None:
         await self._check_quorum_without(injection.nodes)
@@ -120,6 +151,8 @@ class MemberInjector(Injector):
                     # If `begin` was interrupted, the node has not yet been started with the corrupt log and must reject it first.
                     if not await self.start(name) and await self._exits_on_startup(name):
                         await self.start(name)
+                case CorruptState():
+                    await self.rebuild(name)
                 case Learner():
                     # If `begin` was interrupted, the node may have been removed and not yet added back.
                     await self.make_member(name)

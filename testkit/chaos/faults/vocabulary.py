@@ -185,6 +185,7 @@ VERBS: dict[str, Verb] = {
     "learner": Verb(NODES, _on_nodes(faults.Learner), "learner n3"),
     "transfer": Verb("[NODE]", lambda given: faults.Transfer(given.nodes(())), "transfer n2"),
     "promote-by-hand": Verb("NODE", lambda given: faults.ForcePromotion((given.node(),)), "promote-by-hand n2"),
+    "corrupt-state": Verb("NODE", lambda given: faults.CorruptState((given.node(),)), "corrupt-state n2"),
 }
 assert tuple(VERBS) == fault_names.VERBS
 SYNONYMS = {alias: name for alias, name in fault_names.ALIASES.items() if name in VERBS}

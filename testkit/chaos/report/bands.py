@@ -25,6 +25,7 @@ FAMILY = {
     **dict.fromkeys(("kill", "stop", "restart", "pause"), "process"),
     "clock": "clock",
     **dict.fromkeys(("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk", "flip-bit", "wipe-disk"), "disk"),
+    "corrupt-state": "disk",
     **dict.fromkeys(("remove", "learner", "transfer", "promote-by-hand"), "members"),
 }
 """The colour family of each fault kind. All unlisted kinds share one additional colour."""

@@ -53,3 +53,4 @@ random:
     - remove one-follower
     - learner one-follower
     - transfer
+    - corrupt-state one-follower

@@ -387,3 +387,12 @@ async def test_a_cluster_without_proxy_or_switches_says_how_to_begin_with_them(t
                 await injector.begin(parse("kill follower"))
 
             assert plain.is_running("n1")
+
+
+async def test_a_corrupted_state_is_out_of_service_until_the_fault_ends(cluster: LocalCluster, injector: FaultInjector) -> None:
+    injection = await injector.begin(parse("corrupt-state leader"))
+    [name] = injection.nodes
+    assert cluster.status(name).groups["default"].has_diverged
+
+    await injector.end(injection)
+    assert not cluster.status(name).groups["default"].has_diverged
