@@ -12,6 +12,7 @@ VERBS = (
     *("slow-disk", "stall-disk", "full-disk", "fail-disk", "lying-disk"),
     *("flip-bit", "shorten-log", "roll-back-disk", "clone", "wipe-disk", "damage-snapshot"),
     *("remove", "learner", "transfer", "promote-by-hand"),
+    "corrupt-state",
 )
 """The faults of `quorate chaos`."""
 
@@ -33,6 +34,7 @@ NODE_FAULTS = (
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
     *("shorten-log", "roll-back-disk", "clone"),
     *("stall-disk", "damage-snapshot"),
+    "corrupt-state",
 )
 """The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
 up from a snapshot.

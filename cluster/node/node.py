@@ -55,7 +55,7 @@ class Node(WiredNode):
             # This is the only place where a node imports the test kit. The import rules in pyproject.toml allow it.
             from quorate.testkit.node_faults.fault_rpc import fault_injection
 
-            self.faulty_files, self._fault_methods = fault_injection(config.faults, self.clock)
+            self.faulty_files, self._fault_methods = fault_injection(config.faults, self.clock, self.replica)
 
     def identity(self) -> dict[str, object]:
         return status.identity(self)
@@ -208,6 +208,8 @@ class Node(WiredNode):
             self.start(repair.await_repair(directory, self.alarms, lambda: self.is_serving))
         if self.config.discover.is_on:
             self.start(MemberDiscovery(self.config.discover, network.identity, self.environment.resolve).keep_discovering(network))
+        if self.config.replicas.check_interval_s and self.environment.has_ports:
+            self.start(self.replica_checks.keep_checking())
         if self.config.disk.reserve_mib:
             network.on_low_disk = self.reserve.on_peer_low
             self.start(self.reserve.watch(network.notify_low_disk))
@@ -220,6 +222,7 @@ class Node(WiredNode):
     def _on_hosted(self, replica: Replica) -> None:
         self.quota.add(replica, self.service_of(replica.group))
         self.security.on_hosted(replica)
+        self.replica_checks.on_hosted(replica)
         self.opened.addresses.watch(replica)
         self.opened.repair.watch(replica)
         if replica.group == DEFAULT_GROUP:

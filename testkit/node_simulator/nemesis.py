@@ -16,6 +16,7 @@ from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.fault_names import NODE_FAULTS, recorded, resolve
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
+from quorate.testkit.node_simulator.divergence import Corruptions
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.lost_writes import LostWrites
 
@@ -26,7 +27,7 @@ SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
 HOST_FAULTS = (
     *("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk"),
-    *("shorten-log", "roll-back-disk", "clone", "stall-disk", "damage-snapshot"),
+    *("shorten-log", "roll-back-disk", "clone", "stall-disk", "damage-snapshot", "corrupt-state"),
 )
 """The faults that target one running host. The `Nemesis` method for each of these faults takes that host as an argument."""
 
@@ -44,6 +45,7 @@ class Nemesis:
         """
         self.on = True
         self._lost_writes = LostWrites(cluster, self._kill, lambda: self.on)
+        self.corruptions = Corruptions(cluster)
         self.injection_count = 0
         self.counts: dict[str, int] = {}
         """The number of times that each fault was injected."""
@@ -135,6 +137,9 @@ class Nemesis:
 
     def _clock_drift(self, host: Host) -> None:
         host.clock.drift(self._rng.randint(-DRIFT_MAX_PPM, DRIFT_MAX_PPM))
+
+    def _corrupt_state(self, host: Host) -> bool:
+        return self.corruptions.inject(host)
 
     # Links
 

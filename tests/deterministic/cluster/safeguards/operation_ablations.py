@@ -15,7 +15,7 @@ from quorate.cluster.replica import group_machine
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replicated_log import COMMANDS_VERSION
 from quorate.cluster.storage import directory
-from quorate.cluster.storage.directory import BACKUP_SEPARATOR
+from quorate.cluster.storage.storage_ids import BACKUP_SEPARATOR, first_start_unix_ms
 from tests.deterministic.cluster.safeguards import backup_ablations, disk_ablations, gossip_ablations
 from tests.deterministic.cluster.safeguards.address_campaign import only_members_come_back
 from tests.deterministic.cluster.safeguards.discovery_campaign import all_members_form
@@ -46,7 +46,7 @@ def next_step(backup_index, **times):
 
 
 def own_first_start(members):
-    return directory.first_start_unix_ms(members.get(asyncio.get_running_loop().current.name).storage)
+    return first_start_unix_ms(members.get(asyncio.get_running_loop().current.name).storage)
 
 
 def renumbered_without_compacting(chunks, revision):
