@@ -30,6 +30,7 @@ NODE_FAULTS = (
     *("kill", "kill soon", "kill all", "pause"),
     *_PARTITIONS,
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
+    "stop",
 )
 """The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
 up from a snapshot.

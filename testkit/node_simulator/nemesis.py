@@ -22,7 +22,8 @@ PAUSE_NS_MAX = 1_500 * MILLISECOND
 FLAP_NS_MAX = 200 * MILLISECOND
 SWIZZLE_NS_MAX = 100 * MILLISECOND
 FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
-HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk")
+EXIT_POLL_NS = 100 * MILLISECOND
+HOST_FAULTS = ("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk", "stop")
 """The faults that target one running host. The `Nemesis` method for each of these faults takes that host as an argument."""
 
 
@@ -115,6 +116,17 @@ class Nemesis:
                 self._kill_soon(host)
             elif host.is_up:
                 self._kill(host)
+
+    def _stop(self, host: Host) -> None:
+        """Stops a node gracefully, and starts it again once it has exited, even if the faults have ended by then."""
+        host.stop()
+        self._start_after_exit(host, host.life)
+
+    def _start_after_exit(self, host: Host, life: int) -> None:
+        if host.life == life and not host.is_up:
+            host.start()
+        elif host.life == life:
+            self._cluster.schedule.after(EXIT_POLL_NS, self._start_after_exit, host, life)
 
     def _pause(self, host: Host) -> bool:
         if host.process is None or host.process.is_paused:

@@ -10,7 +10,7 @@ ENGINE_IDENTIFIERS = """crash crash_within crash_at crash_loop crash_all pause i
     flapping swizzle flaky_link slow_link thin_link corrupt_link drop_first reset heal slow_disk stall_disk fail_disk full_disk flip_bit
     wipe_disk drift jump transfer add_learner promote remove"""
 NODE_IDENTIFIERS = """crash crash_within crash_all pause isolate isolate_leader halves one_way bridge ring minority flapping swizzle
-    flaky_link slow_link thin_link reset heal slow_disk fail_disk drift transfer snapshot"""
+    flaky_link slow_link thin_link reset heal slow_disk fail_disk drift transfer snapshot stop"""
 
 
 @pytest.mark.parametrize(
