@@ -8,6 +8,7 @@ recognize.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from random import Random
 
@@ -29,6 +30,9 @@ from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.errors import ProtocolError
 from quorate.logs import logger
 from quorate.protocols.core import COUNTER_MAX, Configuration, InvalidMessage, Message, NodeId, Recovered
+
+TRANSFERS_MAX = 64
+"""The number of leaderships that a stopping node transfers at a time. A thousand at once would make the nodes unresponsive to clients."""
 
 
 class GroupHost:
@@ -246,4 +250,12 @@ class GroupHost:
     async def hand_over(self, timeout_s: float) -> None:
         """Stops hosting new groups, and transfers leadership of the groups that this node leads."""
         self._service_groups.stop()
-        await asyncio.gather(*(replica.hand_over(timeout_s, self._network.is_up) for replica in self._groups.values()))
+        replicas = iter(list(self._groups.values()))
+
+        async def take_turns() -> None:
+            for replica in replicas:
+                await replica.hand_over(timeout_s, self._network.is_up)
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await asyncio.gather(*(take_turns() for _ in range(min(len(self._groups), TRANSFERS_MAX))))

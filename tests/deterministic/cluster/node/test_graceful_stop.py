@@ -118,3 +118,16 @@ def test_a_node_without_a_quorum_stops_in_time_and_reports_its_writes_as_uncerta
         cluster.heal()
 
         assert {Uncertain} == load.end() - {Unavailable}
+
+
+def test_leaderships_are_transferred_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.cluster.node.hosting.TRANSFERS_MAX", 1)
+    with quiet_cluster(1, RunSettings(groups=2, rule=SLOW)) as cluster:
+        assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
+        host = cluster.hosts[max(cluster.hosts, key=[*map(cluster.leader, cluster.groups)].count)]
+        cores, counts = [replica.core for replica in host.node.replicas], set()
+        host.stop()
+        cluster.run_until(lambda: counts.add(sum(core.handover.running is not None for core in cores)) or not host.is_up, LIMIT)
+
+        assert {0, 1} == counts
+        assert not {core.leader for core in cores} & {host.name, None}
