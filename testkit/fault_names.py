@@ -32,9 +32,7 @@ NODE_FAULTS = (
     *("kill", "kill soon", "kill all", "pause"),
     *_PARTITIONS,
     *("mix", "delay", "bandwidth", "reset", "heal", "slow-disk", "fail-disk", "clock drift", "transfer", "snapshot"),
-    *("shorten-log", "roll-back-disk", "clone"),
-    *("stall-disk", "damage-snapshot"),
-    "corrupt-state",
+    *("shorten-log", "roll-back-disk", "clone", "stall-disk", "damage-snapshot", "corrupt-state", "stop"),
 )
 """The faults that the whole-node simulator injects. The `snapshot` fault makes a node compact its log, so that lagging nodes have to catch
 up from a snapshot.

@@ -11,7 +11,7 @@ ENGINE_IDENTIFIERS = """crash crash_within crash_at crash_loop crash_all pause i
     wipe_disk drift jump transfer add_learner promote remove"""
 NODE_IDENTIFIERS = """crash crash_within crash_all pause isolate isolate_leader halves one_way bridge ring minority flapping swizzle
     flaky_link slow_link thin_link reset heal slow_disk fail_disk drift transfer snapshot shorten_log roll_back_disk clone
-    stall_disk damage_snapshot corrupt_state"""
+    stall_disk damage_snapshot corrupt_state stop"""
 
 
 @pytest.mark.parametrize(
