@@ -20,6 +20,7 @@ from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S, PeerOutbo
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
 from quorate.cluster.peers.hello import ANY_NODE, WITNESS_PROTOCOL_VERSION, Hello, from_row, to_row
+from quorate.cluster.peers.rivals import Pings, are_rivals
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
@@ -42,8 +43,6 @@ REDIAL_BACKOFF_S = Backoff(0.02, 0.5, jitter=0.5)
 """The backoff between connection attempts. The backoff is skipped when the peer connects to this node."""
 REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
-PONG_TIMEOUT_S = HELLO_S_MAX / 2
-"""How long a connected process has to show that it is alive before another process with its identity takes its place."""
 FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
 SLOW_DISK_PROTOCOL = 8
@@ -65,8 +64,7 @@ class PeerInbound(Stream):
         self._mark: Mark | None = None
         self._sequence = 0
         """The position of the peer's log in its latest message."""
-        self._ping_count = 0
-        self._pongs: dict[int, asyncio.Future[bool]] = {}
+        self._pings = Pings()
         self._contest: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -88,8 +86,7 @@ class PeerInbound(Stream):
             self._hello_timer.cancel()
         if self._contest is not None:
             self._contest.cancel()
-        while self._pongs:
-            self._pongs.popitem()[1].set_result(False)
+        self._pings.on_closed()
         self.report_position()
         self._network.on_inbound_closed(self)
 
@@ -97,20 +94,6 @@ class PeerInbound(Stream):
         if self.hello and self._mark and self._network.witness and self._sequence > self._mark.sequence:
             self._mark = self._mark._replace(sequence=self._sequence)
             self._network.witness.observe(self.hello.storage, self._mark)
-
-    async def is_alive(self) -> bool:
-        """Returns True if the process at the other end responds to a new ping."""
-        if not self.is_open:
-            return False
-        number = self._ping_count = self._ping_count + 1
-        pong = self._pongs[number] = asyncio.get_running_loop().create_future()
-        self.send(pack((NOTIFICATION, "ping", (number,))))
-        await asyncio.wait([pong], timeout=PONG_TIMEOUT_S)
-        return pong.done() and pong.result()
-
-    def _on_pong(self, number: int) -> None:
-        if (pong := self._pongs.pop(number, None)) is not None:
-            pong.set_result(True)
 
     def _on_frame(self, frame: object) -> None:
         if self.hello is None:
@@ -135,7 +118,7 @@ class PeerInbound(Stream):
                 self._sequence = max(self._sequence, decode_marks(mark, self.hello.storage)[0].sequence)
                 self.report_position()
             case [2, "pong", [int(number)]]:
-                self._on_pong(number)
+                self._pings.on_pong(number)
             case [2, "clock", list(times)]:
                 self._network.on_clock(self.hello.source, times)
             case [2, "low_disk", _]:
@@ -159,7 +142,7 @@ class PeerInbound(Stream):
                 except BadRequest as refusal:
                     self._refuse(request_id, refusal)
             case [2, "pong", [int(number)]]:
-                self._on_pong(number)
+                self._pings.on_pong(number)
             case _:
                 raise ProtocolError(f"a peer connection must start with a 'hello' request, got {frame!r:.100}")
 
@@ -183,25 +166,16 @@ class PeerInbound(Stream):
         self.close(refusal.message)
 
     def is_rival_of(self, newcomer: Hello) -> bool:
-        """Returns True if this is an open link from the newcomer's data directory or from a copy of it."""
-        hello = self.hello
-        if hello is None or not (hello.history and newcomer.history and self.is_open) or hello.destination != newcomer.destination:
-            return False
-        # A successor that the cluster has already accepted does not yield to a copy from before the repair.
-        is_related = not newcomer.claim and descent_of(hello.storage).original == descent_of(newcomer.storage).original
-        return hello.storage == newcomer.storage or is_related
+        return self.hello is not None and self.is_open and are_rivals(self.hello, newcomer)
 
     async def _challenge(self, rival: "PeerInbound", witness: Witness, request_id: int, hello: Hello) -> None:
-        """Admits this connection in the place of a dead one, or refuses it as a clone.
-
-        A process has one link to each peer. If both connections respond after both were opened, they belong to two processes.
-        """
+        """Admits this connection in the place of a dead one, or refuses it as a clone (rivals.py)."""
         try:
-            if not await rival.is_alive():
+            if not await rival._pings.is_alive(rival):
                 rival.report_position()
                 rival.abort("the peer has connected again")
                 self._admit(request_id, hello)
-            elif await self.is_alive():
+            elif await self._pings.is_alive(self):
                 assert rival.hello is not None
                 raise witness.refuse_clone(hello.source, rival.place(rival.hello), self.place(hello))
         except BadRequest as refusal:

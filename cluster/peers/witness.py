@@ -4,7 +4,7 @@ A link's `Hello` carries the history of the sender's log (storage/high_water.py)
 node therefore knows the position before it counts an acknowledgement or a vote. Followers exchange no messages, so a node also announces
 its position whenever it saves its marks.
 
-A clone of an idle node has everything too, and looks like a restart. It is recognized because the original still answers (peers.py).
+A clone of an idle node has everything too, and looks like a restart. It is recognized because the original still answers (rivals.py).
 """
 
 import asyncio
