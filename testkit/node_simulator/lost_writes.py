@@ -79,7 +79,7 @@ class LostWrites:
     def _use(self, host: Host, copy: _Copy, clones: bool) -> None:
         others = [other for other in self._cluster.hosts.values() if other is not host]
         is_outdated = all(_saved(other).marks.get(copy.storage, copy.mark) > copy.mark for other in others)
-        if not (self._is_on() and is_outdated and self._may_lose_writes(host) and _storage_of(host) == copy.storage):
+        if not (is_outdated and self._may_lose_writes(host) and _storage_of(host) == copy.storage):
             return
         self._cluster.trace.record(host.name, "is cloned" if clones else "is rolled back")
         if clones:
@@ -93,13 +93,16 @@ class LostWrites:
             self._kill(host)
             host.disk.restore(copy.image)
 
-    def _may_lose_writes(self, host: Host) -> bool:
+    def is_repaired(self) -> bool:
         if self._victim is not None:
             victim, storage = self._victim
             if _storage_of(victim) in ("", storage) or victim.disk.durable.exists(f"{victim.config.data}/damaged"):
                 return False
             self._victim = None
-        return host.node is not None and host.node.is_serving and _saved(host).is_replaceable
+        return True
+
+    def _may_lose_writes(self, host: Host) -> bool:
+        return self._is_on() and self.is_repaired() and host.node is not None and host.node.is_serving and _saved(host).is_replaceable
 
 
 def _saved(host: Host) -> HighWaterFile:

@@ -45,7 +45,7 @@ class Nemesis:
         target node.
         """
         self.on = True
-        self._lost_writes = LostWrites(cluster, self._kill, lambda: self.on)
+        self._lost_writes = LostWrites(cluster, self._kill, lambda: self.on and self.corruptions.is_repaired)
         self.corruptions = Corruptions(cluster)
         self.injection_count = 0
         self.counts: dict[str, int] = {}
@@ -151,7 +151,7 @@ class Nemesis:
         host.clock.drift(self._rng.randint(-DRIFT_MAX_PPM, DRIFT_MAX_PPM))
 
     def _corrupt_state(self, host: Host) -> bool:
-        return self.corruptions.inject(host)
+        return self._lost_writes.is_repaired() and self.corruptions.inject(host)
 
     # Links
 
