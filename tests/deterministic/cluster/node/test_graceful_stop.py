@@ -86,12 +86,13 @@ def test_a_single_node_finishes_the_writes_that_it_has_accepted() -> None:
     assert set() == failures_of_rolling_restart(1, RunSettings(nodes=1, fsync_ns=50 * MILLISECOND))
 
 
-@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.full)])
 def test_writes_fail_if_the_client_port_is_not_drained(nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Ports, "drain_clients", lambda *_: asyncio.sleep(0))
     assert {Uncertain} == failures_of_rolling_restart(1, RunSettings(nodes=nodes))
 
 
+@pytest.mark.full
 def test_a_client_of_an_earlier_release_has_time_to_find_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.client.connection.DRAINED_ID", None)
     assert set() == failures_of_rolling_restart(1, RunSettings())

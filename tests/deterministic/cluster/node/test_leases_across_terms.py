@@ -28,7 +28,7 @@ def surviving_keys(engine: str) -> list[str]:
         return do(cluster, work())
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", [each if each == "raft" else pytest.param(each, marks=pytest.mark.full) for each in CONSENSUS])
 def test_only_the_renewed_lease_survives(engine: str) -> None:
     assert ["renewed"] == surviving_keys(engine)
 
