@@ -127,16 +127,19 @@ class DiskReserve:
     async def _keep_transferring(self) -> None:
         await asyncio.sleep(3 * CHECK_S)  # Identical disks fill up together, so first learn which peers are low too.
         while self._config.engine not in UNSAFE:  # With an unsafe engine, an operator chooses the primary.
-            await asyncio.gather(*(self._transfer_leadership(replica) for replica in self._node.replicas if replica.is_leader))
-            await asyncio.sleep(TRANSFER_INTERVAL_S)
+            tried = await asyncio.gather(*(self._transfer_leadership(replica) for replica in self._node.replicas if replica.is_leader))
+            await asyncio.sleep(TRANSFER_INTERVAL_S if any(tried) else 3 * CHECK_S)
 
-    async def _transfer_leadership(self, replica: Replica) -> None:
+    async def _transfer_leadership(self, replica: Replica) -> bool:
+        """Returns False if there was no successor to try. One entry in flight can make all followers of an idle group seem behind."""
         status = replica.core.status
-        for name, progress in status.progress.items():
-            if name in status.configuration.voters - self._low and progress.recently_active and progress.caught_up:
-                with suppress(QuorateError):
-                    await replica.transfer(name, timeout=TRANSFER_TIMEOUT_S)
-                    return
+        voters = status.configuration.voters - self._low
+        successors = [name for name, peer in status.progress.items() if name in voters and peer.recently_active and peer.caught_up]
+        for name in successors:
+            with suppress(QuorateError):
+                await replica.transfer(name, timeout=TRANSFER_TIMEOUT_S)
+                break
+        return bool(successors)
 
     async def _keep_compacting(self) -> None:
         """Takes snapshots periodically to reclaim disk space.

@@ -104,7 +104,7 @@ ABLATIONS = {
     "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),
     "RetiredTokenStays": Ablation([AccessControl], "_has_secret", any_former_secret, 1, SERVED),
     "ConfirmsAtOnce": Ablation([NodeSecurity], "_catch_up", confirm_at_once, 0, SERVED),
-    "TrustsItsDisk": Ablation([NodeSecurity], "_load_users", trust_the_disk, 2, SERVED + "login"),
+    "TrustsItsDisk": Ablation([NodeSecurity], "_load_users", trust_the_disk, 0, SERVED + "login"),
     "RightsNeedQuorum": Ablation([NodeSecurity], "_login", only_with_a_leader, 4, "permissions lost"),
     "UsersReadAsKeys": Ablation([AccessService], "needs_to_query", Service.needs_to_query, 2, SERVED + "user list"),
     "UsersWrittenAsKeys": Ablation([AccessService], "needs_to_propose", Service.needs_to_propose, 2, SERVED + "role allow"),

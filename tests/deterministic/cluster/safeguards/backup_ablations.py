@@ -31,7 +31,10 @@ _rebuild = disk._rebuild
 
 class WithoutBarrier:
     def __init__(self, replica):
-        self.applier, self.group = replica.applier, replica.group
+        self._replica = replica
+
+    def __getattr__(self, name):
+        return getattr(self._replica, name)
 
     async def barrier(self, *, timeout):
         pass
@@ -77,7 +80,7 @@ def rebuild_across_gaps(machine, directory, group, recovered):
 ABLATIONS = {
     backups_hold_all_writes: {
         "BacksUpAtOnce": Ablation([BackupService], "_begin", begin_at_once, 1, "backup lacks a write"),
-        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 1, "inconsistent backup"),
+        "BacksUpNewestValues": Ablation([FrozenView], "pairs", newest_pairs, 0, "inconsistent backup"),
     },
     damaged_backups_are_refused: {
         "NoEndMark": Ablation([BackupReader], "_frame", frame_or_end, 0, "truncated backup accepted"),

@@ -97,7 +97,7 @@ ABLATIONS = {
     },
     only_members_come_back: {
         "AnyDiskComesBack": Ablation([PeerIdentity], "check_storage", lambda *_: None, 2, "wrong disk accepted"),
-        "TellsNoAddresses": Ablation([PeerNetwork], "announced", lambda _: {}, 5, "no progress"),
+        "TellsNoAddresses": Ablation([PeerNetwork], "announced", lambda _: {}, 2, "no progress"),
     },
     **disk_ablations.ABLATIONS,
     all_members_form: {
