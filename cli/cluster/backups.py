@@ -238,6 +238,8 @@ def _take_from_disk(
         "`quorate backup merge OUT FILE...`, and restore OUT.\n"
         "Acknowledged writes that only the lost nodes had are missing, and writes that were never acknowledged may be included."
     )
+    if taken.is_incomplete:
+        output.error_line(f"The end of the log of {taken.node} is missing, so this backup lacks its last writes.")
     for group, left in taken.left_out.items():
         output.error_line(f"Group {group}: omitted {counted(left, 'vote')} after the first gap in its log.")
     return taken.contents

@@ -1,6 +1,6 @@
 """`quorate replicas`: compares the states of the replicas, and rebuilds a replica that has diverged."""
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -44,11 +44,11 @@ def check(invocation: Invocation) -> None:
     """
 
     async def work(client: "Client") -> "list[ReplicaReport]":
-        await client.members(timeout=_contact_s(invocation))
-        groups = [invocation.group] if invocation.group else (await client.status(timeout=_contact_s(invocation))).groups
+        await client.members()
+        groups = [invocation.group] if invocation.group else (await client.status()).groups
         return [await _check(invocation, client, group) for group in groups]
 
-    _finish(invocation, invocation.with_client(work), {})
+    _finish(invocation, _contacting(invocation).with_client(work), {})
 
 
 @replicas_app.command("rebuild")
@@ -75,39 +75,41 @@ def rebuild(
     sources: dict[str, Json] = {}
 
     async def work(client: "Client") -> "list[ReplicaReport]":
-        await client.status(timeout=_contact_s(invocation))  # The client learns the names of the nodes.
-        status = await client.status(node, timeout=_contact_s(invocation))
+        await client.status()  # The client learns the names of the nodes.
+        status = await client.status(node)
         groups = [invocation.group] if invocation.group else [name for name, group in status.groups.items() if group.has_diverged]
-        if source and not groups:
+        if source:
+            await client.status(source)  # This reports a mistyped name.
+        if not groups and (source or any(alarm.kind == "replica_diverged" for alarm in status.alarms)):
             raise UsageError(f"no replica of {node} is out of service; name the group to overwrite with `quorate --group NAME`")
         for group in groups:
             try:
                 if source is None:
-                    await client.group(group).members(timeout=_contact_s(invocation))
+                    await client.group(group).members()
             except Unavailable as error:
                 raise Unavailable(f"no majority of group {group} can confirm a source ({error}); choose one with --from") from None
-            sources[group] = await rebuild_replica(client, group, status.node, source=source)
+            sources[group] = await rebuild_replica(client, group, status.node, source=source, timeout=invocation.timeout)
             if not invocation.json:
                 output.line(f"Rebuilt group {group} on {node} from {sources[group]}.")
         return [await _check(invocation, client, group) for group in groups]
 
-    reports = invocation.with_client(work)
+    reports = _contacting(invocation).with_client(work)
     if reports or invocation.json:
         _finish(invocation, reports, {"rebuilt_from": sources})
     else:
         output.line(f"No replica of {node} is out of service, so nothing was rebuilt.")
 
 
-def _contact_s(invocation: Invocation) -> float:
-    return min(invocation.timeout, CONTACT_TIMEOUT_S)
+def _contacting(invocation: Invocation) -> Invocation:
+    return replace(invocation, timeout=min(invocation.timeout, CONTACT_TIMEOUT_S))
 
 
 async def _check(invocation: Invocation, client: "Client", group: str) -> "ReplicaReport":
     from quorate.cluster.client.replicas import ReplicaReport, check_replicas
 
     try:
-        await client.group(group).members(timeout=_contact_s(invocation))
-        return await check_replicas(client, group)
+        await client.group(group).members()
+        return await check_replicas(client, group, timeout=invocation.timeout)
     except (Unavailable, Uncertain, NotLeader, BadRequest) as error:  # A leader of an older release does not have the method.
         return ReplicaReport(group, "incomplete", problems={"the leader": error.message})
 

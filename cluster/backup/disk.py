@@ -39,6 +39,8 @@ class DiskBackupResult:
     left_out: Mapping[str, int]
     """The number of entries omitted after a gap, by group. Groups without a gap are not listed."""
     contents: BackupContents
+    is_incomplete: bool = False
+    """True if the node is known to have acknowledged writes that its log no longer has."""
 
 
 class _NullLoop:
@@ -106,7 +108,7 @@ def take_from_disk(
             backup.write_group(groups[-1], machine.freeze()())
         backup.finish()
         journal.close()
-    return DiskBackupResult(identity.node, groups, left_out, contents)
+    return DiskBackupResult(identity.node, groups, left_out, contents, directory.missing_end(journal) is not None)
 
 
 def _rebuild(machine: GroupMachine, directory: DataDirectory, group: str, recovered: Recovered) -> tuple[int, int]:

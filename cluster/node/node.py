@@ -28,7 +28,7 @@ from quorate.cluster.peers.member_discovery import MemberDiscovery
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory
-from quorate.cluster.storage.errors import OutdatedDirectory, StorageError
+from quorate.cluster.storage.errors import StorageError
 from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.storage_ids import descent_of
@@ -142,9 +142,6 @@ class Node(WiredNode):
                 self._opened.witness.close()
 
     def _on_disqualified(self, reason: StorageError) -> None:
-        if isinstance(reason, OutdatedDirectory) and self.is_serving:
-            reason = OutdatedDirectory(f"{reason.what}. {repair.NOTICED_LATE}")
-
         async def fail() -> None:
             raise reason
 
@@ -261,8 +258,8 @@ class Node(WiredNode):
         """Updates this node's membership state from the default group's configuration."""
         identity, mine = self.opened.network.identity, configuration.get(self.config.node)
         identity.member = mine is not None and mine.storage == self.opened.directory.storage
-        is_replaceable = identity.member and self.config.engine not in UNSAFE and repair.is_replaceable(self.name, configuration)
-        self.opened.directory.high_water.is_replaceable = is_replaceable
+        is_replaceable = repair.is_replaceable(self.name, configuration) if identity.member else bool(self.opened.directory.repair_reason)
+        self.opened.directory.high_water.is_replaceable = is_replaceable and self.config.engine not in UNSAFE
         if identity.member:
             self._bootstrapper = None
             node = self.config.node

@@ -21,6 +21,7 @@ from quorate.cluster.node.addresses import CHANGE_TIMEOUT_S, SCAN_DELAY_S
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.hello import Hello
 from quorate.cluster.peers.peers import PeerNetwork
+from quorate.cluster.peers.witness import NOTICED_LATE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.storage.directory import DataDirectory
@@ -32,7 +33,6 @@ from quorate.protocols.core import AddLearner, Configuration, MembershipChange, 
 from quorate.protocols.core.values import RetireStorage
 
 READY_POLL_S = 0.5
-NOTICED_LATE = "The node had already rejoined the others when this was noticed, so the cluster may have lost acknowledged writes"
 
 
 class MemberRepair:
@@ -126,8 +126,9 @@ async def await_repair(directory: DataDirectory, alarms: Alarms, is_ready: Calla
     )
     while not is_ready():  # noqa: ASYNC110  # Readiness depends on time, so there is no event to wait for.
         await asyncio.sleep(READY_POLL_S)
-    await asyncio.get_running_loop().run_in_executor(None, directory.remove_damaged)
     if NOTICED_LATE in directory.repair_reason:
-        alarms.set(AlarmKind.LOG_INCOMPLETE, f"This node has been rebuilt. Cause: {directory.repair_reason}. A restart clears this alarm.")
+        remedy = f"To clear this alarm, delete {directory.damaged_path} and restart the node."
+        alarms.set(AlarmKind.LOG_INCOMPLETE, f"This node has been rebuilt. Cause: {directory.repair_reason}. {remedy}")
     else:
+        await asyncio.to_thread(directory.remove_damaged)
         alarms.clear(AlarmKind.LOG_INCOMPLETE)

@@ -39,7 +39,7 @@ from quorate.cluster.peers.witness import Witness
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.turns import TurnScheduler
-from quorate.cluster.replicated_log import version_of_group
+from quorate.cluster.replicated_log import DEFAULT_GROUP, version_of_group
 from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.storage.background import DiskQueue
@@ -114,6 +114,7 @@ class WiredNode(ServingNode):
         """Creates the components that need the data directory. This does not open any ports or start any tasks."""
         config, environment = self.config, self.environment
         witness = Witness(config.node, directory, journal, self.alarms)
+        witness.is_in_quorum = partial(self.readiness.is_caught_up, DEFAULT_GROUP)
 
         def on_synced() -> None:
             self._outbox.flush()

@@ -6,6 +6,7 @@ from contextlib import suppress
 from quorate.cluster.peers.hello import ANY_NODE, OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION, Hello, Welcome
 from quorate.cluster.replicated_log import FIRST_COMMANDS_VERSION, FORMATS
 from quorate.cluster.security.tls.node import NodeTls
+from quorate.cluster.storage.storage_ids import supersedes
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, NodeId
 
@@ -210,6 +211,8 @@ class PeerIdentity:
         known = configuration.get(peer)
         if known is None or known.storage == storage or newest > configuration.place:
             return
+        if supersedes(storage, known.storage):
+            raise BadRequest(f"{peer} has lost writes, and is waiting for the leader to rebuild it", replaced=peer)
         raise BadRequest(
             f"{peer} presents storage id {storage}, but the cluster expects {known.storage}, so the node's disk was wiped or "
             f"replaced. The node's votes and acknowledgements do not count; run `quorate member replace {peer}` to bring it "

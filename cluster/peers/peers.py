@@ -26,7 +26,7 @@ from quorate.cluster.security.tls.listening import Port
 from quorate.cluster.security.tls.node import Listening, listen
 from quorate.cluster.storage.errors import StorageError
 from quorate.cluster.storage.high_water import Mark, decode_marks
-from quorate.cluster.storage.storage_ids import descent_of
+from quorate.cluster.storage.storage_ids import descent_of, supersedes
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
 from quorate.cluster.wire.tcp import Resolve, descriptor, hosts_to_listen_on, resolve, set_keepalive, split_address
@@ -194,10 +194,15 @@ class PeerInbound(Stream):
                 return
             welcome = identity.welcome(hello)
             if witness:
-                self._mark = witness.admit(hello)
+                voters = identity.configuration().voters
+                admitted = voters & {identity.node, *self._network.hellos()} - {hello.source}
+                self._mark = witness.admit(hello, has_majority=2 * len(admitted) > len(voters))
         except BadRequest as refusal:
             if witness and "replaced" in refusal.details:
                 self._network.on_other_storage(hello)
+                if (member := identity.configuration().get(hello.source)) and supersedes(member.storage, hello.storage):
+                    text = f"The process at {self.place(hello)} runs on a copy of {hello.source} from before its repair, and is refused."
+                    witness.raise_clone_alarm(hello.source, text)
             self._network.on_refused(hello.source, refusal.message)
             raise
         self.send(pack((RESPONSE, request_id, None, to_row(replace(welcome, connected=self._network.announced())))))

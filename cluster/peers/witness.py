@@ -29,6 +29,7 @@ SYNCS_PER_SAVE = 50
 """The interval between saves, in multiples of the log's mean sync time. It keeps the marks from slowing a slow disk further."""
 CLONE_ALARM_S = 900.0
 """How long the alarm about a clone lasts. The clone exits at once, so the alarm must outlast it to be seen."""
+NOTICED_LATE = "The copy had already been in use when this was noticed, so the cluster may have lost acknowledged writes"
 
 
 class Witness:
@@ -44,6 +45,8 @@ class Witness:
         self._saving = Lock()
         self._is_closed = self._has_warned = False
         self._log = logger().bind(node=node)
+        self.is_in_quorum: Callable[[], bool] = lambda: False
+        """Returns True if this node has caught up with a leader."""
         self.changed = asyncio.Event()
         """Set when the marks need to be saved."""
 
@@ -54,15 +57,21 @@ class Witness:
         """Returns the value of `Hello.history`."""
         return encode_marks([*self._directory.runs, self._own_mark()], self._directory.storage)
 
-    def admit(self, hello: Hello) -> Mark:
-        """Records and returns the peer's position. Raises BadRequest if the peer has gone back in time."""
+    def admit(self, hello: Hello, *, has_majority: bool) -> Mark:
+        """Records and returns the peer's position. Raises BadRequest if the peer has gone back in time.
+
+        `has_majority` is True if this node and the peers that it has admitted are a majority of the voters.
+        """
         history, seen = decode_marks(hello.history, hello.storage), self._file.marks.get(hello.storage)
         if seen is not None and not includes(history, seen):
+            fork = next((start for start in history if start.incarnation >= seen.incarnation and start.run != seen.run), history[-2:][0])
             raise BadRequest(
                 f"{self._node} saw the log of {hello.source} reach batch {seen.sequence} in incarnation {seen.incarnation}, which that log "
-                "no longer includes, so the data directory is an older copy or its disk has dropped synced writes",
+                "no longer includes, so the data directory is an older copy or its disk has dropped synced writes"
+                + (f". {NOTICED_LATE}" if history[-1].sequence > fork.sequence else ""),
                 witness=self._directory.storage,
                 history=self.history().hex(),
+                has_majority=has_majority,
             )
         self.observe(hello.storage, history[-1])
         return history[-1]
@@ -74,7 +83,7 @@ class Witness:
     def refuse_clone(self, name: str, original: str, clone: str) -> BadRequest:
         """Raises the alarm about two live processes with one identity, and returns the refusal for the second."""
         text = f"Two processes have the identity of {name}. The one at {original} stays, and the one at {clone} was refused."
-        self._raise_clone_alarm(name, f"{text} Delete the data directory of the copy.")
+        self.raise_clone_alarm(name, f"{text} Delete the data directory of the copy.")
         return BadRequest(f"{self._node} found another process with the identity of {name} at {original}", cloned=True)
 
     def verdict_in(self, peer: str, refusal: BadRequest) -> StorageError | None:
@@ -85,15 +94,18 @@ class Witness:
             case {"witness": str(storage), "history": str(history)}:
                 *runs, end = decode_marks(bytes.fromhex(history), storage)
                 seen = self._file.marks.get(storage)
-                if seen is None or seen.run == end.run or includes([*runs, end], seen):
+                is_credible = seen is None or seen.run == end.run or includes([*runs, end], seen)
+                # One disk from a copy of the cluster accuses all the sound nodes, so a minority cannot overrule a working majority.
+                if is_credible and (refusal.details.get("has_majority") or not self.is_in_quorum()):
                     return OutdatedDirectory(refusal.message)
-                # If each node believed the other, one disk from a copy of the cluster would disqualify all the sound nodes.
-                self._raise_clone_alarm(
-                    peer, f"{self._node} and {peer} refuse each other, because one has run in a copy of the cluster. Replace that node."
+                self.raise_clone_alarm(
+                    peer,
+                    f"{self._node} and {peer} have different histories. Either the disk of {peer} has run in a copy of the cluster, or "
+                    f"the disk of {self._node} has, or is an older copy.",
                 )
         return None
 
-    def _raise_clone_alarm(self, name: str, text: str) -> None:
+    def raise_clone_alarm(self, name: str, text: str) -> None:
         self._alarms.set(AlarmKind.NODE_CLONED, text, subject=name)
         if name in self._alarm_timers:
             self._alarm_timers[name].cancel()

@@ -3,8 +3,8 @@
     lock              held by the one process that uses the directory
     identity.json     the format, cluster, engine, node and storage id, which is durable before it is sent to any peer; also the
                       original addresses and, on a node that joined later, the cluster id
-    state.json        the incarnation, which is incremented durably at each start, whether the log has been created, and where
-                      in the log the recent runs began
+    state.json        the incarnation, which is incremented durably at each start, whether the log and bootstrap.json exist,
+                      and where in the log the recent runs began
     bootstrap.json    the cluster's initial configuration; absent if the node has not bootstrapped a cluster
     groups.json       the groups that were created through the default group's log, and the initial members of each
     restored.backup   the state from a backup, kept until the restored cluster first starts. Until the node is started, identity.json
@@ -87,7 +87,7 @@ class DataDirectory:
         self.incarnation = 0
         self.runs: list[Mark] = []
         """The position in the log at which each recent run began, oldest first."""
-        self.high_water: HighWaterFile
+        self.high_water = HighWaterFile(files, self._path("high-water"))
         self.repair_reason = ""
         """The reason why the files in `damaged_path` were given up, or an empty string if there were none at the start."""
         self.bootstrap: Configuration | None = None
@@ -164,7 +164,7 @@ class DataDirectory:
             assert identity is not None, where
             if state is None or not state.get("journal"):
                 raise WrongDirectory(f"{where} has no log, because its node has never been part of a cluster", path=where)
-            directory._has_journal, directory._identity = True, identity
+            directory._has_journal, directory._identity, directory.storage = True, identity, str(identity.get("storage"))
             directory._read_bootstrap()
             return directory, Identity(*(_text(identity, name, directory._path("identity.json")) for name in Identity._fields))
         except BaseException:
@@ -221,6 +221,7 @@ class DataDirectory:
             raise WrongDirectory(f"{self.path} was already bootstrapped with a different configuration: {self.bootstrap}")
         self._write("bootstrap.json", {"members": configuration.encode().decode(), "index": configuration.index})
         self.bootstrap = configuration
+        self._write_state(self.incarnation)
 
     def record_cluster_id(self, cluster_id: str) -> None:
         """Records the cluster id on a node that does not have the cluster's initial configuration."""
@@ -298,16 +299,23 @@ class DataDirectory:
             self._write_state(self.incarnation)
         return journal
 
-    def begin_run(self, journal: Journal) -> None:
-        """Durably records where this run begins in the log. Raises DamagedLog if the end of the log is missing."""
+    def missing_end(self, journal: Journal) -> DamagedLog | None:
+        """Returns the evidence that the end of a recovered log is missing, if there is any."""
         end, mark = journal.recovery.position, self.high_water.marks.get(self.storage)
-        if journal.recovery.cut_off is not None:
-            raise journal.recovery.cut_off
-        runs = [*self.runs, Mark(self.incarnation, self._rng.getrandbits(64), end.sequence)]
-        if mark is not None and not includes(runs, mark):
-            what = f"the log ends with batch {end.sequence}, but it had reached batch {mark.sequence} in incarnation {mark.incarnation}"
-            raise DamagedLog(self._path("wal"), end.offset, what)
-        self.runs = runs[-RUNS_MAX:]
+        if journal.recovery.cut_off or mark is None or includes([*self.runs, Mark(INCARNATION_MAX + 1, 0, end.sequence)], mark):
+            return journal.recovery.cut_off
+        what = f"the log ends with batch {end.sequence}, but it had reached batch {mark.sequence} in incarnation {mark.incarnation}"
+        return DamagedLog(self._path("wal"), end.offset, what)
+
+    def begin_run(self, journal: Journal) -> None:
+        """Durably records where this run begins in the log. Raises StorageError unless the log is known to be complete."""
+        if damage := self.missing_end(journal):
+            raise damage
+        if not self.high_water.is_stored:
+            if self.runs and not self.files.exists(self._path("clean.json")):
+                raise DamagedDirectory(self._path("high-water"), "the file is missing or corrupt, so the log might be incomplete")
+            self.high_water.save({})
+        self.runs = [*self.runs, Mark(self.incarnation, self._rng.getrandbits(64), journal.sequence)][-RUNS_MAX:]
         self._write_state(self.incarnation)
 
     def quarantine(self, reason: str, *, starts_again: bool) -> None:
@@ -326,7 +334,9 @@ class DataDirectory:
         if successor != self.storage:
             aside = os.path.join(self.damaged_path, str(descent_of(successor).generation))
             make_directory(self.files, aside)
-            replace_file(self.files, os.path.join(aside, "identity.json"), read_file(self.files, self._path("identity.json")))
+            for name in ("identity.json", "high-water"):
+                if self.files.exists(self._path(name)):
+                    replace_file(self.files, os.path.join(aside, name), read_file(self.files, self._path(name)))
             for name in DISCARDED_ENTRIES:
                 if self.files.exists(self._path(name)):
                     self.files.move(self._path(name), os.path.join(aside, name))
@@ -421,10 +431,11 @@ class DataDirectory:
                 self.runs = decode_marks(bytes.fromhex(_text(state, "runs", path)), "")
         elif self.files.exists(self._path("wal")):
             raise DamagedDirectory(path, "the file is missing, but the directory contains a log")
-        self.high_water = HighWaterFile(self.files, self._path("high-water"))
         if self.files.exists(self.damaged_path):
             self.repair_reason = str(self._identity.get("repair", ""))
         self._read_bootstrap()
+        if self.bootstrap is None and state is not None and state.get("bootstrap"):
+            raise DamagedDirectory(self._path("bootstrap.json"), "the file is missing, but this node has bootstrapped a cluster")
         created_groups, where = self._read("groups.json") or {}, self._path("groups.json")
         self.created_groups = {group: _configuration(created_groups, group, where) for group in created_groups}
         with suppress(DamagedDirectory):  # The time is only informational, so the file may be missing or damaged.
@@ -441,7 +452,9 @@ class DataDirectory:
 
     def _write_state(self, incarnation: int) -> None:
         runs = {"runs": encode_marks(self.runs, "").hex()} if self.runs else {}
-        self._write("state.json", {"incarnation": incarnation, "journal": int(self._has_journal), **runs})
+        self._write(
+            "state.json", {"incarnation": incarnation, "journal": int(self._has_journal), "bootstrap": bool(self.bootstrap), **runs}
+        )
         self.incarnation = incarnation
 
     def _path(self, name: str) -> str:

@@ -17,7 +17,8 @@ QuorateError
 from quorate.errors import QuorateError
 
 REPLACE_ADVICE = (
-    "If the disk is lost, wipe the data directory and run `quorate member replace` for this node. Never copy another node's files."
+    "If the other nodes have a leader, wipe the data directory and run `quorate member replace` for this node. Otherwise keep it, and see "
+    '"A majority is lost" in the runbooks. Never copy another node\'s files.'
 )
 
 
@@ -47,7 +48,6 @@ class OutdatedDirectory(StorageError):
 
     def __init__(self, what: str) -> None:
         super().__init__(f"{what}. {REPLACE_ADVICE}")
-        self.what = what
 
 
 class ClonedDirectory(StorageError):

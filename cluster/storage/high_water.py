@@ -68,7 +68,7 @@ class HighWaterFile:
         """The mark of each storage id, least recently updated first."""
         self.is_replaceable = False
         """True if the other members can rebuild this node. It is stored here because it is needed when the log is unreadable."""
-        with suppress(FileNotFoundError):
+        with suppress(OSError):  # An unreadable file counts as missing.
             data = read_file(files, path).ljust(2 * SLOT_BYTES, b"\0")
             for offset in (0, SLOT_BYTES):
                 length, checksum = SLOT_HEADER.unpack_from(data, offset)
@@ -80,6 +80,10 @@ class HighWaterFile:
         if serial > self._serial:
             self._serial, self.is_replaceable = serial, is_replaceable
             self.marks = {storage: Mark(*fields) for storage, fields in marks.items()}
+
+    @property
+    def is_stored(self) -> bool:
+        return self._serial > 0
 
     def raise_to(self, storage: str, mark: Mark) -> None:
         self.marks[storage] = max(mark, self.marks.pop(storage, mark))

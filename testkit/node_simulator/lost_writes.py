@@ -96,7 +96,7 @@ class LostWrites:
     def is_repaired(self) -> bool:
         if self._victim is not None:
             victim, storage = self._victim
-            if _storage_of(victim) in ("", storage) or victim.disk.durable.exists(f"{victim.config.data}/damaged"):
+            if _storage_of(victim) in ("", storage) or victim.node is None or not victim.node.is_serving:
                 return False
             self._victim = None
         return True

@@ -39,5 +39,13 @@ def test_an_operator_finds_and_rebuilds_a_diverged_replica(tmp_path: Path, engin
         assert "Rebuilt group default on n2" in done(terminal, "replicas rebuild n2")
         assert "nothing was rebuilt" in done(terminal, "replicas rebuild n2")
         done(terminal, "--group _access replicas rebuild n2 --from n1")
+
+        cluster.call("n2", "fault_state", "default")
+        assert 1 == terminal("replicas", "check").code
+        cluster.kill()
+        cluster.start("n1", "n2")  # The default group now has no leader.
+        wait_until(lambda: cluster.statuses()["n1"] and "quorate replicas rebuild n2" in terminal("status").out)
+        assert 2 == terminal("replicas", "rebuild", "n2", "--from", "n9").code
+        assert "Rebuilt group default on n2" in terminal("replicas", "rebuild", "n2", "--from", "n1").out
     finally:
         terminal.clean_up()

@@ -15,9 +15,10 @@ import pytest
 import uvloop
 
 from quorate import embedded
+from quorate.cluster.backup.disk import take_from_disk
 from quorate.cluster.node.services import groups_of_services
 from quorate.cluster.replicated_log import COMMANDS_VERSION
-from quorate.cluster.storage.errors import DirectoryInUse
+from quorate.cluster.storage.errors import DamagedLog, DirectoryInUse
 from tests.support.forks import in_child
 from tests.support.waiting import until
 
@@ -215,7 +216,7 @@ async def test_a_directory_of_an_earlier_release_is_upgraded_before_the_program_
     async def nothing(*_: object) -> None: ...
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("quorate.cluster.peers.bootstrap._commands_version_of", lambda protocol: version)
+        earlier_release.setattr("quorate.cluster.peers.bootstrap.commands_version_of", lambda protocol: version)
         earlier_release.setattr("quorate.cluster.embedded.EmbeddedClient._finish_upgrade", nothing)
         async with embedded(tmp_path) as client:
             await client.put("x", "1")
@@ -226,3 +227,17 @@ async def test_a_directory_of_an_earlier_release_is_upgraded_before_the_program_
         assert {COMMANDS_VERSION} == {replica.applier.machine.version for replica in client._node.replicas}
         assert (await client.status()).upgrade_finished
         assert "1" == (await client.get("x")).text
+
+
+async def test_a_shortened_log_is_refused_and_its_backup_is_reported_as_incomplete(tmp_path: Path) -> None:
+    async with embedded(tmp_path) as client:
+        await client.put("the last key", "1")
+    (tmp_path / "clean.json").unlink()
+    assert not take_from_disk(tmp_path, len, None, taken_unix_ms=0).is_incomplete
+    [segment] = (tmp_path / "wal").glob("segment-*")
+    data = segment.read_bytes()
+    segment.write_bytes(data[: data.index(b"the last key")].ljust(len(data), b"\0"))
+
+    with pytest.raises(DamagedLog, match="had reached batch"):
+        await embedded(tmp_path).start()
+    assert take_from_disk(tmp_path, len, None, taken_unix_ms=0).is_incomplete

@@ -180,13 +180,15 @@ def test_a_node_keeps_its_old_files_and_its_alarm_until_it_is_rebuilt():
         assert (None, False) == (cluster.leader(), n2.node.is_serving)
 
 
-def test_a_rollback_that_is_noticed_after_the_node_has_voted_leaves_an_alarm():
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_rollback_that_is_noticed_after_the_node_has_voted_leaves_an_alarm(restarts):
     with running() as cluster:
         n1, n2, n3 = cluster.hosts.values()
         rolled_back(cluster, is_witnessed=False)
         n3.start()
         assert cluster.run_until(lambda: n2.node is not None and n2.node.is_serving, LIMIT)
-        n1.start()
+        restart(cluster) if restarts else n1.start()
+        cluster.run_for(SAVED_NS)
 
         assert cluster.run_until(lambda: "has been rebuilt" in alarms(n2).get(AlarmKind.LOG_INCOMPLETE, ""), LIMIT)
         assert "may have lost acknowledged writes" in alarms(n2)[AlarmKind.LOG_INCOMPLETE]
@@ -225,7 +227,8 @@ def test_a_clone_exits_for_good_and_the_original_stays(is_damaged):
         assert not copy.is_up
 
 
-def test_one_disk_from_a_copy_of_the_cluster_does_not_disqualify_the_other_nodes():
+@pytest.mark.parametrize("has_run_in_both", [False, True])
+def test_one_disk_from_a_copy_of_the_cluster_does_not_disqualify_the_other_nodes(has_run_in_both):
     with running() as cluster:
         hosts = n1, n2, n3 = list(cluster.hosts.values())
         before, images = [storage(n2), storage(n3)], [host.disk.image() for host in hosts]
@@ -235,13 +238,14 @@ def test_one_disk_from_a_copy_of_the_cluster_does_not_disqualify_the_other_nodes
         cut_power(*hosts)
         for host, image in zip(hosts, images):
             host.disk.restore(image)
-        cluster.start()
+        restart(cluster, but="" if has_run_in_both else "n1")
         pay(cluster)
+        cluster.run_for(SECOND)
         cut_power(n1)
         n1.disk.restore(from_staging)
         n1.start()
 
-        assert cluster.run_until(lambda: "refuse each other" in alarms(n2).get(AlarmKind.NODE_CLONED, ""), LIMIT)
+        assert cluster.run_until(lambda: "different histories" in alarms(n2).get(AlarmKind.NODE_CLONED, ""), LIMIT)
         assert (PAYMENT_COUNT, before, False) == (payments(cluster), [storage(n2), storage(n3)], n1.node.is_serving)
 
 
@@ -315,3 +319,48 @@ def test_a_node_that_nobody_can_rebuild_refuses_every_start_and_keeps_its_files(
 
         assert "the file was shortened" in n1.failure
         assert not n1.disk.exists("/data/damaged")
+
+
+@pytest.mark.parametrize("name", ["high-water", "bootstrap.json"])
+def test_a_node_without_one_of_its_files_refuses_to_start(name):
+    with running(nodes=1) as cluster:
+        n1 = cluster.hosts["n1"]
+        cut_power(n1)
+        n1.disk.durable.remove(f"/data/{name}")
+        n1.start()
+        cluster.run_for(SAVED_NS)
+
+        assert f"{name}: the file is missing" in n1.failure
+
+
+def test_a_majority_that_started_without_its_logs_returns_when_the_files_are_put_back():
+    with running() as cluster:
+        pay(cluster)
+        cut_power(*cluster.hosts.values())
+        disks = [cluster.hosts[name].disk.durable for name in ("n1", "n2")]
+        for disk in disks:
+            disk.move("/data/wal", "/wal")
+        cluster.start()
+        cluster.run_for(SAVED_NS)
+        cut_power(*cluster.hosts.values())
+        for disk in disks:
+            disk.move("/data", "/empty")
+            disk.move("/empty/damaged/1", "/data")
+            disk.move("/wal", "/data/wal")
+        cluster.start()
+
+        assert PAYMENT_COUNT == payments(cluster)
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+
+
+def test_a_copy_from_before_a_repair_raises_the_clone_alarm():
+    with running() as cluster:
+        n1, n2, _ = cluster.hosts.values()
+        copy = clone(cluster, n2, n2.disk.image())
+        damage(cluster, n2)
+        n2.start()
+        assert cluster.run_until(lambda: is_whole(cluster), LIMIT)
+        assert not alarms(n1)
+        copy.start()
+
+        assert cluster.run_until(lambda: "from before its repair" in alarms(n1).get(AlarmKind.NODE_CLONED, ""), LIMIT)
