@@ -4,6 +4,7 @@ The dialing node sends `Hello`, and the peer responds with `Welcome`. After this
 """
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
@@ -26,7 +27,7 @@ On a healthy connection, heartbeats are acknowledged several times per second.
 class PeerOutbound(Stream):
     """An outbound peer connection. It sends `Hello` and waits for `Welcome`, and from then on is used only for sending."""
 
-    def __init__(self, identity: PeerIdentity, destination: NodeId, outbox: Outbox | None, history: bytes = b"") -> None:
+    def __init__(self, identity: PeerIdentity, destination: NodeId, outbox: Outbox | None, history: Callable[[], bytes] = bytes) -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX, outbox=outbox)
         self._identity = identity
         self._destination = destination
@@ -38,7 +39,7 @@ class PeerOutbound(Stream):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         set_keepalive(transport, PEER_TIMEOUT_S)
-        hello = replace(self._identity.hello_to(self._destination), history=self._history)
+        hello = replace(self._identity.hello_to(self._destination), history=self._history())
         self.send(pack((REQUEST, 0, "hello", to_row(hello))))
 
     def _on_frame(self, frame: object) -> None:
@@ -73,7 +74,7 @@ async def say_hello(
     address: str,
     outbox: Outbox | None = None,
     resolve: Resolve = resolve,
-    history: bytes = b"",
+    history: Callable[[], bytes] = bytes,
 ) -> tuple[PeerOutbound, Welcome]:
     """Connects to a peer and performs the handshake. Returns a pair: the open connection and the peer's `Welcome` message.
 

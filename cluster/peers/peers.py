@@ -294,7 +294,7 @@ class PeerLink:
 
     async def _connect_once(self) -> None:
         network = self._network
-        history = network.witness.history() if network.witness else b""
+        history = network.witness.history if network.witness else bytes
         try:
             stream, welcome = await say_hello(network.identity, self.peer, self.address, network.outbox, network.resolve, history)
         except BadRequest as refusal:
