@@ -23,7 +23,7 @@ from quorate.cluster.storage.journal import Journal
 from quorate.errors import BadRequest
 from quorate.logs import logger
 
-SAVE_INTERVAL_S, SAVE_INTERVAL_S_MAX = 0.1, 1.0
+SAVE_INTERVAL_S, SAVE_INTERVAL_S_MAX = 0.2, 1.0
 """The range of the time by which the marks on disk can be late."""
 SYNCS_PER_SAVE = 50
 """The interval between saves, in multiples of the log's mean sync time. It keeps the marks from slowing a slow disk further."""

@@ -97,5 +97,6 @@ class HighWaterFile:
         if not self._files.exists(self._path):
             replace_file(self._files, self._path, bytes(2 * SLOT_BYTES))
         with closing(self._files.open(self._path)) as file:
-            file.write_synced((SLOT_HEADER.pack(len(body), crc32(body)), body), serial % 2 * SLOT_BYTES)
+            file.write((SLOT_HEADER.pack(len(body), crc32(body)), body), serial % 2 * SLOT_BYTES)
+            file.sync()  # On a newly opened file, `write_synced` would first look up the type of the file system.
         self._serial = serial

@@ -22,8 +22,8 @@ Steps = Generator[int, None, None]
 STEP_BYTES = 512 << 10
 BATCH_COST_BYTES = 1 << 10
 """The cost of a batch in addition to its size. It limits how long a step with many small batches holds the GIL."""
-CHECK_PAUSE_FACTOR = 200
-"""After a check, the log thread skips the checks for this many times as long as the check took, so they use at most 0.5 % of its time."""
+CHECK_PAUSE_FACTOR = 500
+"""After a check, the log thread skips the checks for this many times as long as the check took, so they use at most 0.2 % of its time."""
 SHORTAGES = (EMFILE, ENFILE, ENOMEM)
 """The errors that say nothing about the state of a file."""
 

@@ -32,7 +32,7 @@ BYTES_PER_S = 8 << 20
 """The rate at which a file is read. It is a small part of the throughput of the slowest cloud volumes."""
 FILE_COST_BYTES = 64 << 10
 """The cost of opening a file, which spreads out the small snapshots of a thousand groups."""
-REST_FACTOR = 4
+REST_FACTOR = 20
 REST_S_MIN = 10.0
 """After a pass over all files, the node rests `REST_FACTOR` times as long as the pass took, but at least this long."""
 WATCH_S = 1.0

@@ -99,7 +99,8 @@ class StallDetector:
                 files.create(path).close()
                 files.sync_directory(self._directory.path)
             with closing(files.open(path)) as file:
-                file.write_synced((b"\n",), 0)
+                file.write((b"\n",), 0)
+                file.sync()
 
     def _measure(self) -> None:
         counters = self._journal.counters

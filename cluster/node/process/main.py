@@ -6,6 +6,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from threading import Thread
 
@@ -35,6 +36,8 @@ SWITCH_INTERVAL_S = 0.0005
 
 The log thread needs the GIL for a few microseconds after each sync.
 """
+DISK_THREADS_MAX = 64
+"""The number of disk operations outside the log that can run at once. Threads are started only when needed."""
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 STOP_WITHIN_S = 8.0
 """The maximum time from the stop signal until the process exits, even if the disk hangs. Docker kills a container after 10 s."""
@@ -80,6 +83,12 @@ def _reload_on_signal(node: Callable[[], Node], loop: asyncio.AbstractEventLoop)
     Thread(target=wait, name="hangups", daemon=True).start()
 
 
+def _disk_threads() -> Callable[[Callable[[], None]], None]:
+    """Returns a function that runs disk work on reused threads. A busy node would otherwise start more than ten threads a second."""
+    pool = ThreadPoolExecutor(DISK_THREADS_MAX, "disk")
+    return lambda work: pool.submit(work).add_done_callback(Future.result)  # The callback makes the pool log an exception.
+
+
 def check_log_file(config: NodeConfig) -> None:
     """Raises `ConfigError` if `logging.file` cannot be written. The check does not create the file."""
     if (file := config.logging.file) is None:
@@ -114,13 +123,13 @@ def run(
     gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
-        return uvloop.run(_run(config, environment, stop_within_s))
+        return uvloop.run(_run(config, environment or Environment(in_background=_disk_threads()), stop_within_s))
     except (QuorateError, OSError) as error:
         logs.logger().error("cannot run", reason=str(error))
         return 1
 
 
-async def _run(config: NodeConfig, environment: Environment | None, stop_within_s: float) -> int:
+async def _run(config: NodeConfig, environment: Environment, stop_within_s: float) -> int:
     try:
         node, loop = Node(config, environment), asyncio.get_running_loop()
         _stop_on_signal(lambda: loop.call_soon_threadsafe(lambda: node.stop()), stop_within_s)

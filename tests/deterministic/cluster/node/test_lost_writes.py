@@ -20,7 +20,7 @@ from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet, removed, restart
 
 PAYMENT_COUNT = 3
-SAVED_NS = SECOND // 3
+SAVED_NS = SECOND // 2
 """The time after which every node has saved its high-water marks."""
 
 
