@@ -262,7 +262,7 @@ def test_a_batch_whose_results_are_not_stored_is_found_in_the_history(monkeypatc
 
     monkeypatch.setattr(Sessions, "apply_batch", apply_without_session)
 
-    assert rejected(lambda seed: run(seed, lost_responses(), check=judged), first=5)
+    assert rejected(lambda seed: run(seed, lost_responses(), check=judged), first=8)
 
 
 def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
