@@ -42,9 +42,8 @@ def test_an_operator_finds_and_rebuilds_a_diverged_replica(tmp_path: Path, engin
 
         cluster.call("n2", "fault_state", "default")
         assert 1 == terminal("replicas", "check").code
-        cluster.kill()
-        cluster.start("n1", "n2")  # The default group now has no leader.
-        wait_until(lambda: cluster.statuses()["n1"] and "quorate replicas rebuild n2" in terminal("status").out)
+        cluster.kill("n3")
+        wait_until(lambda: cluster.leader() is None)
         assert 2 == terminal("replicas", "rebuild", "n2", "--from", "n9").code
         assert "Rebuilt group default on n2" in terminal("replicas", "rebuild", "n2", "--from", "n1").out
     finally:

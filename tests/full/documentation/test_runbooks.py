@@ -61,6 +61,10 @@ async def while_all_nodes_run(operator: Operator) -> None:
     assert "n2 is now the leader" in operator.follow("Leaders change often")
     assert "is now the leader" in operator.follow("A slow disk")
     assert "MATCH" in operator.follow("A node is behind")
+    for title in ("A disk is stalled", "A file is damaged", "A node has lost writes", "A node is cloned", "Clocks disagree"):
+        assert "is the leader" in operator.follow(title)
+    assert "nothing was rebuilt" in operator.follow("A replica has diverged")
+    assert "Rebuilt group default on n2" in operator.follow("A replica has diverged", 1)
     operator.follow("Corrupt frames")
     operator.follow("Transactions do not finish")
     assert "is intact" in operator.follow("No recent backup")
