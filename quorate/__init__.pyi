@@ -146,6 +146,7 @@ from .protocols.core import (
     PromoteLearner as PromoteLearner,
     ForcePrimary as ForcePrimary,
     RemoveMember as RemoveMember,
+    RetireStorage as RetireStorage,
 )
 from .protocols.gossip import (
     PeerChanged as PeerChanged,

@@ -343,7 +343,7 @@ RETIRED = "!"
 @dataclass(frozen=True, slots=True)
 class RetireStorage:
     """A membership change that takes the vote of a member that has lost writes. The member waits as a learner for `AddLearner` to give it
-    a new storage ID, and `Member.promote` records whether it should then vote again.
+    a new storage ID, and `Member.promote` records whether it should then vote again. Only nodes make this change.
     """
 
     name: NodeId

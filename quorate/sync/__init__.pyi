@@ -116,6 +116,7 @@ from quorate import (
     Readmitted as Readmitted,
     Refused as Refused,
     RemoveMember as RemoveMember,
+    RetireStorage as RetireStorage,
     Rendezvous as Rendezvous,
     RequestBlock as RequestBlock,
     Retry as Retry,

@@ -157,10 +157,10 @@ SEEDS = 300
 STRIKES_MIN = 6
 """A world in which fewer things went wrong says little about making it small."""
 
-LACKING = ("VotesTwice", "TermNotPersisted", "CommitsOldTermsByCounting", pytest.param("NoCheckQuorum", marks=pytest.mark.full))
+LACKING = ("TermNotPersisted", "CommitsOldTermsByCounting")
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.full if name == "VotesTwice" else ()) for name in LACKING])
+@pytest.mark.parametrize("name", [*LACKING, *(pytest.param(name, marks=pytest.mark.full) for name in ("VotesTwice", "NoCheckQuorum"))])
 def test_a_failing_world_becomes_small_and_fails_in_the_same_way(name: str) -> None:
     [row] = [row for row in rows_of("raft") if row.name == name]
     subject = SystemUnderTest(row.engine, row.node_class, row.disk_class, row.sessions)
