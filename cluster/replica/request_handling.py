@@ -152,6 +152,7 @@ class RequestHandler:
         self._log = logger().bind(group=group)
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, work_s)
         self.driver = Driver(core, storage, transport, scheduler, self)
+        self.scheduler = scheduler.jobs
         self.core = core
         self.snapshots = snapshots
         self.failure = ""

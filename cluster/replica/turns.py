@@ -13,6 +13,7 @@ from typing import Protocol
 from quorate.clock import Clock, perf_counter
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.applying import SLICE_S
+from quorate.cluster.scheduler import Scheduler
 
 # Larger clock jumps, such as a pause of several hours, are capped at this value. It is longer than any timeout.
 ELAPSED_TICKS_MAX = 1 << 20
@@ -55,6 +56,8 @@ class TurnScheduler:
         self._clock = clock
         self._flush = flush
         self._work_s = work_s
+        self.jobs = Scheduler(work_s)
+        """The scheduler of all other work of the node."""
         self._timer_ticks = timer_ticks
         self._loop = asyncio.get_running_loop()
         self._read_ms = clock.now_ms()

@@ -1,0 +1,18 @@
+"""Long computations, written as generators that yield whenever other work should run."""
+
+from collections.abc import Generator
+from typing import TypeVar
+
+T = TypeVar("T")
+Steps = Generator[None, None, T]
+"""A computation that does less than a millisecond of work between two yields, and returns its result."""
+
+
+def run_at_once(steps: Generator[object, None, T]) -> T:
+    """Runs a computation without pausing, and returns its result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        result: T = end.value
+        return result
