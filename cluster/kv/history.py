@@ -8,7 +8,7 @@ Changes are stored in segments. Full segments are immutable, so a frozen view ca
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
@@ -59,6 +59,8 @@ class History:
         self.tail: Segment = []
         """The segment that is still being filled, which is the last one in `_segments`. The store appends to it directly."""
         self.tail_bytes = 0
+        self.before_discarding: list[Callable[[], None]] = []
+        """Callbacks that run between two revisions, before segments may be discarded. Watches use them to see every change."""
         self._segments: list[Segment] = [self.tail]
         self._firsts: list[int] = []
         """The first revision of each full segment."""
@@ -103,6 +105,8 @@ class History:
 
     def limit(self, limits: HistoryLimits) -> list[Segment]:
         """Sets the limits, evicts the oldest segments until the history is within them, and returns the evicted segments."""
+        for callback in self.before_discarding:
+            callback()
         self.limits, evicted = limits, []
         while self._full_bytes > limits.bytes_max or self._full_events > limits.changes_max:
             evicted.append(self._drop_oldest())
@@ -113,6 +117,8 @@ class History:
         kept until all of its changes can be discarded.
         """
         assert revision >= self.compacted, (revision, self.compacted)
+        for callback in self.before_discarding:
+            callback()
         self.compacted, discarded = revision, []
         while self._firsts and self._segments[0][-1][0] <= revision:
             discarded.append(self._drop_oldest())
