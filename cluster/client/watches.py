@@ -11,6 +11,8 @@ If a node reports "not ready" twice in a row, the client moves its watches to an
 import asyncio
 from collections import deque
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 from itertools import repeat
 from types import TracebackType
 from weakref import WeakValueDictionary
@@ -78,7 +80,7 @@ class Watch:
         self._seen = 0
         """The number of events received for revision `_partial`."""
         self._skip = 0
-        """The number of duplicate events to skip after the watch resumes. The node resends revision `_partial` from its first event."""
+        """The number of duplicate events to skip after resuming on an older node, which resends all of revision `_partial`."""
         self._events: deque[WatchEvent] = deque()
         self._sizes: deque[int] = deque()
         """The number of bytes that reading each buffered event frees. The last event of a batch accounts for the whole batch."""
@@ -197,10 +199,8 @@ class Watch:
     async def _subscribe(self) -> None:
         """Starts or resumes the watch on a node. Starting has a timeout, whereas resuming is retried indefinitely."""
         deadline_ms = None if self._has_started else self._watches.timing.now_ms() + self._timeout_ms
-        self._skip = self._seen
-        request = commands.encode(commands.watch(self._start, self._end, from_revision=self.revision + 1, previous=self._previous))
         try:
-            _, first = await self._watches.subscribe(self, request, avoid=self._lost, deadline_ms=deadline_ms)
+            first = await self._request(deadline_ms)
         except DeadlinePassed:
             raise Unavailable("timed out starting the watch") from None
         except FutureRevision as error:
@@ -217,6 +217,17 @@ class Watch:
             self._watches.unsubscribe(self)
         self._has_started, self._lost = True, None
         self.revision = max(self.revision, first - 1)
+
+    async def _request(self, deadline_ms: int | None) -> int:
+        """Sends the watch request, and returns the first revision that the watch will see."""
+        request = commands.watch(self._start, self._end, from_revision=self.revision + 1, previous=self._previous)
+        subscribe = partial(self._watches.subscribe, self, avoid=self._lost, deadline_ms=deadline_ms)
+        if self._seen and self._partial > self.revision:
+            self._skip = 0
+            with suppress(BadRequest):  # An older node cannot skip events.
+                return (await subscribe(commands.encode((*request, self._seen))))[1]
+        self._skip = self._seen
+        return (await subscribe(commands.encode(request)))[1]
 
 
 class Watches:

@@ -119,7 +119,7 @@ class EtcdApi:
         return not problem, "" if self._requires_users else problem
 
     def samples(self) -> Iterator[Sample]:
-        counts = self._port.connection_count, self._watches.count if self._watches is not None else 0
+        counts = self._port.connection_count, len(self._watches.hub) if self._watches is not None else 0
         for (name, text), count in zip(GAUGES.items(), counts, strict=True):
             yield Sample(name, "gauge", text, {}, count)
         for name, count in self._call_counts.items():

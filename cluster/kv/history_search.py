@@ -1,56 +1,146 @@
-"""Finds the changes to a range of keys in the history, for watchers that are catching up.
+"""Finds the changes to a range of keys in the history, a bounded part at a time.
 
-When a node fails, all of its watches resume at once and read the same part of the history. A scan for each of them would cost the number
-of watches times the number of changes. A segment that is scanned repeatedly is therefore indexed by key.
+Many watchers read the same part of the history, for example when a node fails and all of its watches resume. A scan for each of them would
+cost the number of watches times the number of changes. A segment that is scanned repeatedly is therefore indexed by key.
 """
 
 from array import array
 from bisect import bisect_left, bisect_right
-from operator import itemgetter
+from collections import deque
+from collections.abc import Sequence
+from operator import attrgetter, itemgetter
 
-from quorate.cluster.kv.history import Event, Segment
+from quorate.cluster.kv.history import Event, History, Segment, event_size
+from quorate.cluster.kv_api.limits import WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX
 
 SCANS_PER_INDEX = 8
 """The cost of indexing a segment, in scans of that segment. A segment is indexed once this much work has been spent on scanning it."""
 LOOKUP_COST = 30
 """The cost of one lookup in an index, in scanned changes."""
+GRACE_SEGMENTS = 16
+"""The number of new segments after which compacted changes are dropped even if they are still being read. It bounds their memory."""
 
-_revision, _key = itemgetter(0), itemgetter(1)
+Position = tuple[int, int, int]
+"""A place in the history: a revision, the number of later changes that precede the place, and the number of further changes that the reader
+already has. The last number counts only the reader's keys.
+"""
+
+_revision, _key, _offset, _last_revision = itemgetter(0), itemgetter(1), attrgetter("offset"), attrgetter("last_revision")
 
 
 class SegmentSearch:
-    """Searches one segment, which may still grow."""
+    """Searches one segment, which may still grow and which follows `offset` earlier changes."""
 
-    __slots__ = ("_keys", "_positions", "_scanned_count", "_segment")
+    __slots__ = ("_indexes", "_scanned_count", "events", "keys", "last_revision", "offset")
 
-    def __init__(self, segment: Segment) -> None:
-        self._segment = segment
-        self._keys: list[bytes] = []
+    def __init__(self, segment: Segment, offset: int = 0) -> None:
+        self.events, self.offset, self.last_revision = segment, offset, 0
+        self.keys: list[bytes] = []
         """The keys of the indexed changes, in sorted order. The indexed changes are the first ones of the segment."""
-        self._positions = array("L")
-        """The position in the segment of the change that belongs to each entry of `_keys`."""
+        self._indexes: Sequence[int] = ()
+        """The index in the segment of the change that belongs to each entry of `keys`."""
         self._scanned_count = 0
-        """The number of changes that have been scanned since the index was built."""
 
-    def find(self, start: bytes, end: bytes, revision: int) -> tuple[list[Event], int]:
-        """Returns the changes to [start, end) after `revision` in their original order, and the cost of the search in scanned changes."""
-        segment, cost = self._segment, LOOKUP_COST
-        if self._scanned_count >= SCANS_PER_INDEX * len(segment):
-            cost += self._scanned_count
-            self._build_index()
-        first, keys = bisect_right(segment, revision, key=_revision), self._keys
-        found: list[Event] = []
+    def find(self, start: bytes, end: bytes, first: int) -> tuple[Sequence[int], int]:
+        """Returns the ascending indexes from `first` on of the changes to [start, end), and the cost of the search in scanned changes."""
+        events, cost = self.events, LOOKUP_COST
+        if self._scanned_count >= SCANS_PER_INDEX * len(events):
+            keys = list(map(_key, events))
+            self._indexes = array("I", sorted(range(len(keys)), key=keys.__getitem__))
+            self.keys = list(map(keys.__getitem__, self._indexes))
+            cost, self._scanned_count = self._scanned_count, 0
+        keys, found = self.keys, []
         if first < len(keys):
-            positions = self._positions[bisect_left(keys, start) : bisect_left(keys, end) if end else None]
-            found = [segment[position] for position in sorted(positions) if position >= first]
-            cost += len(positions)
-        unindexed = segment[max(first, len(keys)) :]
-        found += [event for event in unindexed if start <= event[1] and (not end or event[1] < end)]
-        self._scanned_count += len(unindexed)
-        return found, cost + len(unindexed)
+            indexes = self._indexes[bisect_left(keys, start) : bisect_left(keys, end) if end else None]
+            if len(indexes) == len(events):
+                return range(first, len(events)), cost
+            found = [index for index in sorted(indexes) if index >= first]
+            cost, first = cost + len(indexes), len(keys)
+        found += [index for index, event in enumerate(events[first:], first) if start <= event[1] and (not end or event[1] < end)]
+        self._scanned_count += len(events) - first
+        return found, cost + len(events) - first
 
-    def _build_index(self) -> None:
-        keys = list(map(_key, self._segment))
-        self._positions = array("L", sorted(range(len(keys)), key=keys.__getitem__))
-        self._keys = list(map(keys.__getitem__, self._positions))
-        self._scanned_count = 0
+
+class HistorySearch:
+    """Follows a history with its own references to the segments, so that a compaction does not overtake the watchers that keep up."""
+
+    def __init__(self, history: History) -> None:
+        self.history = history
+        self.compacted = self._revision = history.compacted
+        self.segments: list[SegmentSearch] = []
+        self._compactions = deque([history.compacted], maxlen=GRACE_SEGMENTS)
+        """The compacted revision of the history at each of the last times that it began a segment."""
+        history.before_discarding.append(self.update)
+        self.update()
+
+    def update(self) -> None:
+        """Adds the history's new changes."""
+        history, segments = self.history, self.segments
+        if segments and segments[-1].events is history.tail:
+            self._revision = segments[-1].last_revision = history.tail[-1][0]
+        elif new := history.segments_after(self._revision):
+            if not segments or segments[-1].events is not new[-1]:
+                self._compactions.append(history.compacted)
+            for segment in new:
+                if not segments or segments[-1].events is not segment:
+                    segments.append(SegmentSearch(segment, segments[-1].offset + len(segments[-1].events) if segments else 0))
+                self._revision = segments[-1].last_revision = segment[-1][0]
+
+    def compact(self, *, is_in_use: bool) -> list[SegmentSearch]:
+        """Follows the history's compaction, with a delay while it is in use. Returns the dropped segments."""
+        self.compacted = max(self.compacted, self._compactions[0] if is_in_use else self.history.compacted)
+        dropped = self.segments[: bisect_right(self.segments, self.compacted, key=_last_revision)]
+        del self.segments[: len(dropped)]
+        return dropped
+
+    def scan(self, position: Position, count_max: int) -> tuple[list[Event], Position | None]:
+        """Returns the next changes to any key, and the position after them, which is None at the end of the history."""
+        at, first = self._locate(position)
+        if at == len(self.segments):
+            return [], None
+        events, stop = self.segments[at].events, first + count_max
+        return events[first:stop], self._position(at, stop) if stop < len(events) else self._position(at + 1, 0)
+
+    def read(self, start: bytes, end: bytes, position: Position) -> tuple[list[Event], Position | None, int]:
+        """Like `scan`, for one batch of changes to [start, end). It also returns the cost in scanned changes."""
+        found: list[Event] = []
+        (at, first), known_count, size, cost = self._locate(position), position[2], 0, LOOKUP_COST
+        while at < len(self.segments) and cost < WATCH_SCAN_MAX:
+            segment = self.segments[at]
+            events, keys = segment.events, segment.keys
+            if len(keys) < len(events) or (start <= keys[-1] and (not end or keys[0] < end)):
+                indexes, search_cost = segment.find(start, end, first)
+                cost += search_cost
+                for index in indexes[known_count:]:
+                    size += event_size(events[index])
+                    if len(found) == WATCH_EVENTS_MAX or (size > WATCH_BYTES_MAX and found):
+                        return _in_whole_revisions(found, self._position(at, index), cost)
+                    found.append(events[index])
+                known_count = max(0, known_count - len(indexes))
+            at, first, cost = at + 1, 0, cost + 2
+        return _in_whole_revisions(found, self._position(at, 0, known_count), cost)
+
+    def _locate(self, position: Position) -> tuple[int, int]:
+        """Returns the index of the segment that holds the next change, and the index of that change in the segment."""
+        segments, (revision, skip, _) = self.segments, position
+        at = bisect_right(segments, revision, key=_last_revision)
+        index = bisect_right(segments[at].events, revision, key=_revision) if at < len(segments) else 0
+        if not skip:
+            return at, index
+        offset = segments[at].offset + index + skip
+        at = bisect_right(segments, offset, key=_offset) - 1
+        return at, offset - segments[at].offset
+
+    def _position(self, at: int, index: int, known_count: int = 0) -> Position | None:
+        if at == len(self.segments):
+            return None
+        revision = self.segments[at].events[index][0] - 1
+        first_at, first = self._locate((revision, 0, 0))
+        return revision, self.segments[at].offset + index - self.segments[first_at].offset - first, known_count
+
+
+def _in_whole_revisions(events: list[Event], position: Position | None, cost: int) -> tuple[list[Event], Position | None, int]:
+    """Leaves an incomplete revision to the next batch, unless the batch has no other."""
+    if position and events and events[0][0] <= position[0] < events[-1][0]:
+        return events[: bisect_right(events, position[0], key=_revision)], (position[0], 0, 0), cost
+    return events, position, cost

@@ -1,37 +1,35 @@
 """The watches of one group on the client connections of a node.
 
-Watch events are sent as soon as they are applied. A client that does not read its events delays only its own watches.
-
 A batch of events is sent in the notification watch_events [watch ID, batch]. After a client has called `watch_share`, a batch that is meant
 for several watches of its connection is sent only once, in the notification watch_events_shared [watch IDs, batch].
 """
 
-import asyncio
+from collections import Counter
 from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.watches import Watcher, WatchHub
+from quorate.cluster.kv.watches import BYTES_PER_SCANNED_CHANGE, DELIVERY_COST, Batch, Sink, Watcher, WatchHub
 from quorate.cluster.kv_api.decoding import error_of
-from quorate.cluster.kv_api.limits import INTEGER_MAX, WATCHERS_MAX, Refusal, checked_bound, checked_number, decoded
+from quorate.cluster.kv_api.limits import INTEGER_MAX, Refusal, checked_bound, checked_number, decoded
 from quorate.cluster.kv_api.results import FutureRevision
 from quorate.cluster.replicated_log import Consistency
-from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, ServerConnection
-from quorate.errors import BadRequest, Overloaded, QuorateError, to_wire
+from quorate.cluster.wire.rpc import ServerConnection
+from quorate.errors import BadRequest, QuorateError, to_wire
 from quorate.protocols.core import HearsPrimary
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
     from quorate.cluster.replica.replica import Replica
 
-BLOCKED_POLL_S = 0.02
-"""The interval for checking whether a watch that was paused by a full send buffer can resume."""
 PROGRESS_S = 1.0
 """The interval at which idle watches receive the current revision when the store changes slowly."""
 PROGRESS_WATCHES_MAX = 1_000
 """The target number of progress notifications per PROGRESS_S. If a group has more watches than this number, each watch is notified less
 often.
 """
-WATCHES_PER_USER_MAX = WATCHERS_MAX // 2
-"""The maximum number of watches per user, so that one user cannot exhaust the node's limit."""
+
+_counts: WeakKeyDictionary[object, Counter[bytes | None]] = WeakKeyDictionary()
+"""The numbers of watches of each node in this process, keyed by the node's scheduler."""
 
 
 def machine_of(replica: "Replica") -> KeyValueMachine:
@@ -41,51 +39,50 @@ def machine_of(replica: "Replica") -> KeyValueMachine:
     return replica.machine
 
 
+def new_hub(replica: "Replica") -> WatchHub:
+    """Returns a hub that follows the replica, and that shares the limits on watches with all other hubs of the node."""
+    hub = WatchHub(machine_of(replica), replica.scheduler.add, _counts.setdefault(replica.scheduler, Counter()))
+    replica.on_applied.append(hub.advance)
+    return hub
+
+
 class GroupWatches:
     """Serves the watches of one group on this node."""
 
     def __init__(self, replica: "Replica") -> None:
         self._replica = replica
-        self._machine = machine_of(replica)
-        self.hub = WatchHub(self._machine)
+        self.hub = new_hub(replica)
         self._clients: dict[ServerConnection, _ConnectionWatches] = {}
-        self._blocked: dict[_Sink, None] = {}
-        self.unsent: dict[_ConnectionWatches, None] = {}
-        """The connections that hold back a batch until the current call of `WatchHub.advance` returns."""
-        self._loop = asyncio.get_running_loop()
-        self._advance_due = False
         self._tick_count = 0
         """The number of `tick` calls since progress was last reported."""
         self._may_roll_back = isinstance(replica.core, HearsPrimary)
-        replica.on_applied.append(self._advance)
+        replica.on_applied.append(self._report_urgent_progress)
 
     def watch(self, connection: ServerConnection, id: int, watch_id: int, request: bytes) -> None:
         """Starts a watch. The response contains the first revision that the watch will see, and the events follow as notifications."""
-        start, end, from_revision, previous = parse_watch_request(request)
+        start, end, from_revision, previous, known_count = parse_watch_request(request)
         if not 0 <= watch_id <= INTEGER_MAX:
             raise BadRequest(f"watch ID must be from 0 to 2**63 - 1, got {watch_id}")
-        self._check_user_limit(connection)
         client = self._client(connection)
-        if watch_id in client.pending or watch_id in client.sinks:
+        if watch_id in client.pending or watch_id in client.watchers:
             raise BadRequest(f"watch ID {watch_id} is already in use on this connection")
+        needed_revision = from_revision if known_count else from_revision - 1
 
         def begin() -> int:
             if client.pending.get(watch_id) is not pending:
                 raise BadRequest("the watch was cancelled before it started")
             del client.pending[watch_id]
-            revision = self._machine.revision
-            if from_revision > revision + 1:
+            revision = self.hub.machine.revision
+            if needed_revision > revision:
                 raise FutureRevision(f"revision {from_revision} does not exist yet; the current revision is {revision}", revision=revision)
-            sink = _Sink(self, client, watch_id)
-            sink.watcher = self.hub.watch(start, end, from_revision, sink, previous=previous)
-            client.sinks[watch_id] = sink
-            self._schedule_advance()
-            return sink.watcher.cursor + 1
+            watcher = Watcher(watch_id, start, end, previous=previous, user=connection.caller.owner if connection.caller else b"")
+            client.watch(watcher, from_revision, known_count)
+            return watcher.reported + 1
 
         pending = client.pending[watch_id] = _PendingWatch(connection, client, watch_id)
         # A watch that starts at the current revision needs a read barrier, because this node might lag behind the other nodes. A watch that
         # starts at a revision that this node has not reached also needs the barrier, because the revision might exist on other nodes.
-        is_known = 0 < from_revision <= self._machine.revision + 1
+        is_known = from_revision and needed_revision <= self.hub.machine.revision
         try:
             self._replica.read_for(pending, id, begin, Consistency.LOCAL if is_known else Consistency.LINEARIZABLE)
         except QuorateError:
@@ -100,62 +97,29 @@ class GroupWatches:
     def _client(self, connection: ServerConnection) -> "_ConnectionWatches":
         client = self._clients.get(connection)
         if client is None:
-            client = self._clients[connection] = _ConnectionWatches(connection)
-            connection.at_end.append(lambda: self._on_disconnect(connection))
+            client = self._clients[connection] = _ConnectionWatches(self.hub, connection)
+            connection.at_end.append(lambda: self._clients.pop(connection).close())
         return client
-
-    def _check_user_limit(self, connection: ServerConnection) -> None:
-        caller = connection.caller
-        if caller is None or len(self.hub) < WATCHES_PER_USER_MAX:
-            return
-        own = [client for other, client in self._clients.items() if other.caller is not None and other.caller.owner == caller.owner]
-        if sum(len(client.sinks) for client in own) >= WATCHES_PER_USER_MAX:
-            raise Overloaded(f"this user has reached the limit of {WATCHES_PER_USER_MAX} watches per node")
 
     def unwatch(self, connection: ServerConnection, id: int, watch_id: int) -> None:
         """Cancels a watch, even if it has not started yet."""
-        client = self._clients.get(connection)
-        if client is not None:
-            client.pending.pop(watch_id, None)
-            sink = client.sinks.pop(watch_id, None)
-            if sink is not None:
-                self._forget(sink)
+        client = self._client(connection)
+        client.pending.pop(watch_id, None)
+        if watch_id in client.watchers:
+            client.cancel(client.watchers[watch_id])
         connection.reply(id, None)
 
     def progress(self, connection: ServerConnection, id: int, watch_id: int) -> None:
-        client = self._clients.get(connection)
-        sink = client.sinks.get(watch_id) if client is not None else None
-        if sink is None:
+        """Sends a batch to a watch once it has caught up, even if there are no events."""
+        client = self._client(connection)
+        if watch_id not in client.watchers:
             raise BadRequest(f"watch {watch_id} does not exist on this connection")
-        sink.watcher.progress()
-        self._schedule_advance()
+        client.request_progress(client.watchers[watch_id])
         connection.reply(id, None)
 
-    def _on_disconnect(self, connection: ServerConnection) -> None:
-        client = self._clients.pop(connection)
-        client.pending.clear()
-        while client.sinks:
-            self._forget(client.sinks.popitem()[1])
-
-    def _forget(self, sink: "_Sink") -> None:
-        sink.watcher.cancel()
-        self._release(sink)
-
-    def _schedule_advance(self) -> None:
-        if not self._advance_due:
-            self._advance_due = True
-            self._loop.call_soon(self._advance)
-
-    def _advance(self) -> None:
-        self._advance_due = False
-        if self.hub.advance():
-            self._schedule_advance()
-        if self.unsent:
-            for client in self.unsent:
-                client.send_batch()
-            self.unsent.clear()
-        if len(self.hub) and self.hub.is_progress_urgent:
-            self._report_progress()
+    def _report_urgent_progress(self) -> None:
+        if self.hub.watchers and self.hub.is_progress_urgent:
+            self.hub.report_progress()
 
     def tick(self) -> None:
         """Sends the current revision to idle watches if a progress report is due. This method is called every PROGRESS_S."""
@@ -164,62 +128,48 @@ class GroupWatches:
         if self._may_roll_back:
             return
         self._tick_count += 1
-        if self.hub.has_progress and self._tick_count * PROGRESS_WATCHES_MAX >= len(self.hub):
-            self._report_progress()
-
-    def _report_progress(self) -> None:
-        self._tick_count = 0
-        self.hub.report_progress()
-        self._advance()
-
-    def block(self, sink: "_Sink") -> None:
-        if not self._blocked:
-            self._loop.call_later(BLOCKED_POLL_S, self._unblock)
-        self._blocked[sink] = None
-
-    def _unblock(self) -> None:
-        """Resumes the watches whose send buffer has drained below half of the high-water mark."""
-        for sink in [sink for sink in self._blocked if sink.client.connection.unsent_size < WRITE_HIGH_WATER // 2]:
-            self._blocked.pop(sink, None)
-            sink.watcher.resume()
-            self._schedule_advance()
-        if self._blocked:
-            self._loop.call_later(BLOCKED_POLL_S, self._unblock)
-
-    def end(self, sink: "_Sink") -> None:
-        sink.client.sinks.pop(sink.id, None)
-        self._release(sink)
-
-    def _release(self, sink: "_Sink") -> None:
-        self._blocked.pop(sink, None)
-        # Break the reference cycle, because a node rarely runs the cyclic garbage collector (see node/process/main.py).
-        del sink.watcher
+        if self._tick_count * PROGRESS_WATCHES_MAX >= len(self.hub) > 0 and self.hub.scanned[0] > self.hub.progress_revision:
+            self._tick_count = 0
+            self.hub.report_progress()
+        self._report_urgent_progress()
 
 
-class _ConnectionWatches:
+class _ConnectionWatches(Sink):
     """The watches of one connection, and the batch that is about to be sent to some of them."""
 
-    __slots__ = ("batch", "connection", "has_room", "pending", "recipients", "shares_batches", "sinks")
-
-    def __init__(self, connection: ServerConnection) -> None:
-        self.connection = connection
+    def __init__(self, hub: WatchHub, connection: ServerConnection) -> None:
+        super().__init__(hub, connection)
         self.pending: dict[int, _PendingWatch] = {}
         """The watches that are waiting for their read barrier, keyed by watch ID."""
-        self.sinks: dict[int, _Sink] = {}
         self.shares_batches = False
-        self.batch = b""
-        self.recipients: list[int] = []
-        """The IDs of the watches that `batch` is meant for."""
-        self.has_room = True
-        """True if the send buffer can take more data after `batch`."""
+        self._connection = connection
+        self._data = b""
+        self._recipients: list[int] = []
 
-    def send_batch(self) -> None:
-        if len(self.recipients) > 1:
-            self.connection.notify("watch_events_shared", [self.recipients, self.batch])
-        elif self.recipients:
-            self.connection.notify("watch_events", [self.recipients[0], self.batch])
-        self.batch = b""
-        self.recipients.clear()
+    def deliver(self, watcher: Watcher, batch: Batch) -> bool:
+        if not self.shares_batches or batch.encodings.get(watcher.with_previous) is not self._data:
+            self.flush()
+            if not self._connection.takes_more:
+                self._connection.defer(self.resume)
+                return False
+            self._data = batch.encoded(watcher.with_previous)
+        self._recipients.append(watcher.id)
+        return True
+
+    def flush(self) -> None:
+        if ids := self._recipients:
+            method, recipients = ("watch_events_shared", ids) if len(ids) > 1 else ("watch_events", ids[0])
+            self._connection.notify(method, [recipients, self._data])
+            self.cost += DELIVERY_COST + len(self._data) // BYTES_PER_SCANNED_CHANGE
+            self._data, self._recipients = b"", []
+
+    def end(self, watcher: Watcher, error: QuorateError) -> None:
+        self.flush()
+        self._connection.notify("watch_end", [watcher.id, to_wire(error)])
+
+    def close(self) -> None:
+        self.pending.clear()
+        super().close()
 
 
 class _PendingWatch:
@@ -242,39 +192,13 @@ class _PendingWatch:
         self._connection.fail(request_id, error)
 
 
-class _Sink:
-    """Sends the events of one watch to the client that started the watch."""
-
-    def __init__(self, watching: GroupWatches, client: _ConnectionWatches, id: int) -> None:
-        self._watching = watching
-        self.client = client
-        self.id = id
-        self.watcher: Watcher
-
-    def deliver(self, batch: bytes) -> bool:
-        client = self.client
-        if batch is not client.batch or not client.shares_batches:
-            client.send_batch()
-            client.batch = batch
-            client.has_room = client.connection.unsent_size + len(batch) < WRITE_HIGH_WATER
-            self._watching.unsent[client] = None
-        client.recipients.append(self.id)
-        if not client.has_room:
-            self._watching.block(self)
-        return client.has_room
-
-    def end(self, error: QuorateError) -> None:
-        self._watching.end(self)
-        self.client.send_batch()
-        self.client.connection.notify("watch_end", [self.id, to_wire(error)])
-
-
-def parse_watch_request(request: bytes) -> tuple[bytes, bytes, int, bool]:
+def parse_watch_request(request: bytes) -> tuple[bytes, bytes, int, bool, int]:
     try:
         match decoded(request):
-            case [start, end, from_revision, bool(previous)]:
-                return checked_bound(start), checked_bound(end), checked_number(from_revision, "a revision"), previous
+            case [start, end, from_revision, bool(previous), *known] if len(known) <= 1:
+                known_count = checked_number(known[0], "a number of events") if known else 0
+                return checked_bound(start), checked_bound(end), checked_number(from_revision, "a revision"), previous, known_count
             case _:
-                raise BadRequest("a watch request must be [start, end, from_revision, previous]")
+                raise BadRequest("a watch request must be [start, end, from_revision, previous], and may add a number of events to skip")
     except Refusal as refusal:
         raise error_of(refusal.result) or BadRequest("invalid watch request") from None

@@ -1,483 +1,465 @@
 """Server-side watches, which deliver every change to a range exactly once and in order, starting at a given revision.
 
-Events are never skipped silently. A watcher is a cursor into the store's history and does not buffer events. A watcher that has caught up
-is called synced, and receives changes as they are applied. A watcher whose sink is full is paused for as long as necessary, and then
-catches up from the history. If that part of the history has been compacted, the watch ends with Compacted. A slow client therefore affects
-only its own watch.
+Events are never skipped silently. A watcher is a position in the store's history and does not buffer events. It waits while its connection
+has no room, and ends with Compacted if the history no longer has its next event by then.
 
-This module uses no sockets and no clock. The caller invokes `advance` after applying each batch of log entries, and repeats the call as
-long as it returns True. Events are delivered in batches. A batch is the packed array [revision, events], and means that all changes up to
-`revision` have been delivered. An event is [revision, key, record or nil, previous record or nil]. Every node sends the events of a
-revision in the same order, so a client can resume in the middle of a revision by skipping the events that it has seen.
-`decoding.decode_batch` decodes a batch.
-
-Synced watchers of the same range form an audience. A new change is matched against audiences instead of watchers, and the watchers that
-get the same changes are passed the same batch object, which is encoded once.
+The hub scans each new change once, and only wakes the audiences that the change may concern. Reading, encoding and sending are the work of
+each connection's sink, which takes turns with all other work of the node. A client with expensive watches therefore delays only itself.
 
 A client resumes from the revision of its last batch. If the watched keys do not change, that revision could be evicted from the history. To
 prevent this, `report_progress` sends an empty batch to every watcher that has not been sent the current revision.
 """
 
-from collections import deque
-from collections.abc import Iterable, Iterator
-from functools import lru_cache
-from itertools import islice
-from typing import NamedTuple, Protocol
+from abc import ABC, abstractmethod
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterator
+from itertools import chain, islice
+from os.path import commonprefix
+from typing import Any
 
 from quorate.cluster.kv.encoding import NIL, pack_pairs
 from quorate.cluster.kv.history import Event, event_size
-from quorate.cluster.kv.history_search import SegmentSearch
+from quorate.cluster.kv.history_search import HistorySearch, Position, SegmentSearch
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import pack
 from quorate.cluster.kv_api.commands import prefix, single
-from quorate.cluster.kv_api.limits import (
-    WATCH_BYTES_MAX,
-    WATCH_EVENTS_MAX,
-    WATCH_SCAN_MAX,
-    WATCHERS_MAX,
-)
+from quorate.cluster.kv_api.limits import WATCH_BYTES_MAX, WATCH_SCAN_MAX, WATCHERS_MAX
 from quorate.cluster.kv_api.results import LimitReached
-from quorate.errors import Compacted, QuorateError
+from quorate.errors import Compacted, Overloaded, QuorateError, Unavailable
 
+WATCHES_PER_USER_MAX = WATCHERS_MAX // 2
+"""The maximum number of watches per user, so that one user cannot exhaust the node's limit."""
+WATCHER_BYTES = 1_024
+"""The memory of an ordinary watcher. A watcher counts once more against the limits for each time that its bounds take this much."""
 PROGRESS_PER_HISTORY = 4
-"""The number of progress reports that are sent while new events replace the entire history once. With four reports, a disconnected client
-can still resume until three quarters of the history has been overwritten.
-"""
-PROGRESS_BATCHES_MAX = 500
-"""The maximum number of empty batches that one call of `advance` sends. Sending this many takes about 1 ms."""
-BYTES_PER_SCANNED_CHANGE = 50
-"""The size of the events that can be delivered in the time that it takes to scan one change."""
+"""The number of progress reports while new events replace the history once. A client can resume until three quarters are overwritten."""
+VISITS_MAX = 100
+"""The number of watchers that one step wakes, cancels or notifies of progress."""
+DELIVERY_COST, BYTES_PER_SCANNED_CHANGE = 8, 50
+"""The cost of serving one watcher, in scanned changes, and the size of the events that can be sent in the time of one scanned change."""
+STEM_BYTES_MAX = 256
+"""The length to which stems are cut. Each distinct length costs the hub one lookup for each change."""
 
 
-class Sink(Protocol):
-    """The destination of a watcher's event batches. A sink must not call back into the `WatchHub`."""
+class Batch:
+    """Consecutive events, after which all changes up to `revision` have been delivered. Watchers at the same position share the object."""
 
-    def deliver(self, batch: bytes) -> bool:
-        """Accepts a batch. Returns False to pause further deliveries until `Watcher.resume` is called."""
+    __slots__ = ("encodings", "events", "position", "revision", "size")
 
-    def end(self, error: QuorateError) -> None:
-        """Ends the watch with an error. No more batches follow."""
+    def __init__(self, events: list[Event], position: Position) -> None:
+        self.events, self.position, self.revision = events, position, position[0]
+        self.size = WATCHER_BYTES + sum(map(event_size, events))
+        self.encodings: dict[Hashable, Any] = {}
+
+    def encoded(self, with_previous: bool) -> bytes:
+        """Returns the packed array [revision, events], in which an event is [revision, key, record or nil, previous record or nil]."""
+        data: bytes | None = self.encodings.get(with_previous)
+        if data is None:
+            rows = [b"\x94" + pack(at) + pack(key) + (new or NIL) + ((with_previous and old) or NIL) for at, key, new, old in self.events]
+            data = self.encodings[with_previous] = b"\x92" + pack(self.revision) + pack_pairs(rows)
+        return data
 
 
 class Watcher:
-    """One watch, created by WatchHub.watch."""
+    """One watch of [start, end). An empty `end` means no upper bound."""
 
-    __slots__ = ("_hub", "blocked", "cursor", "end", "reported", "sink", "skip", "start", "synced", "with_previous")
+    __slots__ = ("audience", "end", "id", "is_synced", "position", "reported", "start", "user", "with_previous")
 
-    def __init__(self, hub: "WatchHub", start: bytes, end: bytes, cursor: int, sink: Sink, with_previous: bool) -> None:
-        self._hub = hub
-        self.start = start
-        self.end = end
-        self.cursor = cursor
-        """The revision up to which all changes have been delivered."""
-        self.skip = 0
-        """The number of events that have already been delivered from a partly delivered revision. That revision is later than `cursor`."""
-        self.reported = cursor
-        """The revision of the last batch that was sent. The client would resume from this revision."""
-        self.sink = sink
-        self.with_previous = with_previous
-        self.synced = False
-        self.blocked = False
+    def __init__(self, id: int, start: bytes, end: bytes, *, previous: bool = False, user: bytes = b"") -> None:
+        self.id, self.start, self.end, self.with_previous, self.user = id, start, end, previous, user
+        self.audience: _Audience
+        self.position: Position = 0, 0, 0
+        self.reported = 0
+        """The revision of the last batch that was sent, from which the client would resume, or -1 if the client has asked for a batch."""
+        self.is_synced = False
+        """True if the watcher has caught up. Its position then stays unchanged until its audience is woken."""
 
-    def __repr__(self) -> str:
-        state = "blocked" if self.blocked else "synced" if self.synced else "behind"
-        return f"<Watcher {self.start!r}..{self.end!r} at {self.cursor}+{self.skip} {state}>"
+
+class _Audience:
+    """The watchers of one sink that watch the same key, or ranges whose keys all begin with the same stem."""
+
+    __slots__ = ("is_key", "rollback_count", "since", "sink", "stem", "unserved", "until", "watchers", "woken_at")
+
+    def __init__(self, sink: "Sink", is_key: bool, stem: bytes, rollback_count: int) -> None:
+        self.sink, self.is_key, self.stem, self.rollback_count = sink, is_key, stem, rollback_count
+        self.watchers: dict[Watcher, None] = {}
+        self.unserved: list[Watcher] = []
+        """The watchers that have yet to read the changes from `since` to `until`."""
+        self.since = self.until = 0, 0, 0
+        self.woken_at: Position | None = None
+        """The position from which all watchers read in their next round."""
+
+
+class Sink(ABC):
+    """The watchers of one connection or stream, whose work is charged to `owner`. A subclass sends their events."""
+
+    def __init__(self, hub: "WatchHub", owner: Hashable = None) -> None:
+        self.hub, self.owner = hub, owner
+        self.watchers: dict[int, Watcher] = {}
+        self.cost = 0
+        """The work of the current step, in scanned changes. A subclass adds the cost of its copies."""
+        self.exclusive: Watcher | None = None
+        """While a subclass sets this attribute, no other watcher is served, and this watcher also gets the batches without events."""
+        self._audiences: dict[tuple[bool, bytes, int], _Audience] = {}
+        self._due: OrderedDict[_Audience | Watcher, None] = OrderedDict()
+        self._refused: OrderedDict[Watcher, None] = OrderedDict()
+        self._is_full = self._is_closed = False
+
+    @abstractmethod
+    def deliver(self, watcher: Watcher, batch: Batch) -> bool:
+        """Sends a batch. If there is no room, it returns False without copying anything, and arranges for `resume` to be called."""
+
+    @abstractmethod
+    def end(self, watcher: Watcher, error: QuorateError) -> None:
+        """Reports that a watch has ended with an error."""
+
+    def flush(self) -> None:  # noqa: B027
+        """Is called after each step."""
+
+    def watch(self, watcher: Watcher, from_revision: int, known_count: int = 0) -> None:
+        """Starts a watcher at a past or future revision, or at the next one for 0. The first `known_count` events are left out."""
+        hub, start, end = self.hub, watcher.start, watcher.end
+        if not hub.is_following:
+            hub.advance()
+        if from_revision and from_revision <= hub.machine.history.compacted:
+            raise _compacted(from_revision, hub.machine.history.compacted)
+        hub.add(watcher)
+        self.watchers[watcher.id] = watcher
+        watcher.reported = from_revision - 1 if from_revision else hub.machine.revision
+        watcher.position = watcher.reported, 0, known_count
+        is_key = (start, end) == single(start)
+        stem = start if is_key else commonprefix([start[:STEM_BYTES_MAX], start if (start, end) == prefix(start) else end])
+        if (name := (is_key, stem, len(hub.rollbacks))) not in self._audiences:
+            self._audiences[name] = _Audience(self, *name)
+            hub.index.add(self._audiences[name])
+        watcher.audience = self._audiences[name]
+        watcher.audience.watchers[watcher] = None
+        self.wake(watcher)
+
+    def cancel(self, watcher: Watcher) -> None:
+        """Stops all deliveries to a watcher without calling `end`."""
+        audience, watcher.is_synced = watcher.audience, False
+        del self.watchers[watcher.id], audience.watchers[watcher]
+        self._due.pop(watcher, None)
+        self._refused.pop(watcher, None)
+        self.hub.remove(watcher)
+        if not audience.watchers:
+            del self._audiences[audience.is_key, audience.stem, audience.rollback_count]
+            self.hub.index.remove(audience)
+
+    def close(self) -> None:
+        """Stops all deliveries, and cancels the watchers in steps."""
+        self._is_closed, self.exclusive = True, None
+        self.wake()
 
     def resume(self) -> None:
-        """Resumes deliveries to a sink that was full. The caller must call `WatchHub.advance` soon after this method."""
-        self._hub._resume(self)
+        """Continues after `deliver` has found no room."""
+        self._is_full = False
+        self.wake()
 
-    def progress(self) -> None:
-        """Requests a progress report. Once the watcher has caught up, it receives a batch even if there are no events. The caller must call
-        `WatchHub.advance` soon after this method.
-        """
-        self._hub._request_progress(self)
+    def wake(self, due: _Audience | Watcher | None = None) -> None:
+        if due is not None:
+            self._due[due] = None
+        if self not in self.hub.busy:
+            self.hub.busy.add(self)
+            self.hub.schedule(self._step, self.owner)
 
-    def cancel(self) -> None:
-        """Stops all deliveries without calling the sink's `end`."""
-        self._hub._cancel(self)
+    def request_progress(self, watcher: Watcher) -> None:
+        watcher.reported = -1
+        self.refresh(watcher)
 
+    def refresh(self, watcher: Watcher) -> None:
+        """Serves a watcher although it has no new events, so that it reports its progress."""
+        if self.hub.is_current(watcher):
+            watcher.position, watcher.is_synced = max(watcher.position, self.hub.scanned), False
+            self.wake(watcher)
 
-class _Batch(NamedTuple):
-    """An encoded batch, with the values that a watcher's `cursor` and `skip` attributes have once the batch is delivered."""
+    @property
+    def is_current(self) -> bool:
+        """True if all watchers are known to have been sent every change up to the store's revision."""
+        hub, audiences = self.hub, self._audiences.values()
+        if self._due or self._refused or hub.scanned[0] != hub.machine.revision:
+            return False
+        return not hub.woken or (len(audiences) <= WATCH_SCAN_MAX and all(map(hub.index.is_waiting, audiences)))
 
-    data: bytes
-    cursor: int
-    skip: int
+    def _step(self) -> None:
+        hub, self.cost = self.hub, 0
+        if not hub.is_following:
+            hub.advance()
+        while self.cost < WATCH_SCAN_MAX:
+            self.cost += DELIVERY_COST
+            if self._is_closed and self.watchers:
+                for _ in range(min(VISITS_MAX, len(self.watchers))):
+                    self.cancel(self.watchers.setdefault(*self.watchers.popitem()))  # Iterating would pass all deleted slots again.
+                    self.cost += WATCH_SCAN_MAX // VISITS_MAX
+            elif self.exclusive is not None:
+                if self._is_full:
+                    break
+                self._due.pop(self.exclusive, None)
+                self._refused.pop(self.exclusive, None)
+                self._serve([self.exclusive])
+            elif self._refused and not self._is_full:
+                self._serve([self._refused.popitem(last=False)[0]])
+            elif not self._due:
+                break
+            elif isinstance(due := self._due.popitem(last=False)[0], Watcher):
+                self._serve([due])
+            else:
+                if due.woken_at and not due.unserved:
+                    due.since, due.until, due.woken_at, due.unserved = due.woken_at, hub.scanned, None, list(reversed(due.watchers))
+                    if due.watchers:
+                        hub.index.wait(due)
+                self._serve(due.unserved, due.since)
+                if due.unserved or due.woken_at:
+                    self._due[due] = None
+        has_more = self.cost >= WATCH_SCAN_MAX
+        hub.busy.remove(self)
+        self.flush()
+        if has_more:
+            self.wake()
+        elif not hub.busy:
+            hub.release()
+
+    def _serve(self, watchers: list[Watcher], since: Position | None = None) -> None:
+        """Sends one batch each to watchers of one audience, and removes them from the list. With `since`, it serves only synced ones."""
+        hub, start, end, position = self.hub, None, None, None
+        while watchers:
+            watcher = watchers.pop()
+            if since is None or watcher.is_synced:
+                if watcher.position is not position or watcher.start != start or watcher.end != end:
+                    start, end, position = watcher.start, watcher.end, watcher.position
+                    first = since if since and since > position else position
+                    if error := hub.problem(watcher, first):
+                        self.cancel(watcher)
+                        self.cost += WATCH_SCAN_MAX // VISITS_MAX
+                        return self.end(watcher, error)
+                    batch = hub.read(self, start, end, first)
+                    is_last = batch.position >= hub.scanned and not batch.position[2]
+                if batch.events or self.exclusive or (is_last and watcher.reported < hub.progress_revision):
+                    if not self._is_full and self.deliver(watcher, batch):
+                        watcher.reported = batch.revision
+                        if watcher not in hub.watchers:
+                            return None
+                    else:
+                        self._is_full = True
+                        if batch.events or self.exclusive or watcher.reported < 0:
+                            watcher.position, watcher.is_synced, self._refused[watcher] = first, False, None
+                            return None
+                watcher.position, watcher.is_synced = batch.position, is_last
+                if not is_last or self.exclusive:
+                    watcher.is_synced, self._due[watcher] = False, None
+                    return None
+            self.cost += DELIVERY_COST
+            if self.cost >= WATCH_SCAN_MAX:
+                break
+        return None
 
 
 class WatchHub:
-    """Delivers changes to all watchers of one state machine on one node."""
+    """Wakes the watchers of one state machine. `schedule` is `Scheduler.add`, and `counts` has the node's watches by user and in total."""
 
-    def __init__(self, machine: KeyValueMachine) -> None:
-        self._machine = machine
-        self._seen = machine.revision
-        """The revision up to which all caught-up watchers have received every change."""
-        self._watchers: dict[Watcher, None] = {}
-        """All watchers, as an ordered set, so that a simulation sends batches in the same order in every run."""
-        self._index = _WatcherIndex()
-        self._behind: deque[Watcher] = deque()
-        """The lagging watchers that are ready to catch up from the history. Each watcher appears at most once."""
-        self._searches: dict[int, SegmentSearch] = {}
-        """The searches of the history's segments, keyed by the identity of the segment. Each progress report discards them, so that they
-        do not keep evicted segments in memory.
-        """
-        self._progress_requests: dict[Watcher, None] = {}
-        self._progress_revision = 0
-        """The revision of the last progress report. Every caught-up watcher has either received at least this revision or is queued in
-        `_idle` to receive it.
-        """
-        self._idle: dict[Watcher, None] = {}
-        self._unreported_count = self._unreported_bytes = 0
-        """The number and size of the events added to the history since `_progress_revision`."""
+    def __init__(
+        self, machine: KeyValueMachine, schedule: Callable[[Callable[[], None], Hashable], None], counts: Counter[bytes | None]
+    ) -> None:
+        self.machine, self.schedule, self._counts = machine, schedule, counts
+        self.watchers: dict[Watcher, None] = {}
+        self.index = _Index()
+        self.scanned = self._end = machine.revision, 0, 0
+        self.woken: deque[tuple[Position, Iterator[_Audience]]] = deque()
+        """The audiences that have left the index but whose sinks do not know it yet."""
+        self.busy: set[Sink | WatchHub] = set()
+        """The owners of the scheduled steps."""
+        self.rollbacks: list[int] = []
+        """The revisions to which failovers of the log shipping engine have reset the store. Later revisions are then reused."""
+        self.progress_revision = self._unreported_count = self._unreported_bytes = 0
+        self._unreported: list[Watcher] = []
+        self._search = HistorySearch(machine.history)
+        self._dropped: list[SegmentSearch] = []
+        self._batches: dict[tuple[bytes, bytes, Position], Batch] = {}
+        self._batch_bytes = 0
 
     def __len__(self) -> int:
-        return len(self._watchers)
+        return len(self.watchers)
 
-    def watch(self, start: bytes, end: bytes, from_revision: int, sink: Sink, *, previous: bool = False) -> Watcher:
-        """Creates a watcher for [start, end). An empty `end` means no upper bound.
+    def add(self, watcher: Watcher) -> None:
+        if self._counts[None] >= WATCHERS_MAX:
+            raise LimitReached(f"this node has reached its limit of {WATCHERS_MAX} watches")
+        if watcher.user and self._counts[watcher.user] >= WATCHES_PER_USER_MAX:
+            raise Overloaded(f"this user has reached the limit of {WATCHES_PER_USER_MAX} watches per node")
+        self.watchers[watcher] = None
+        self._count(watcher, 1)
 
-        If `from_revision` is 0, only future changes are delivered. If this node has not reached `from_revision` yet, the watcher waits for
-        it. Raises Compacted if the revision has been compacted, and LimitReached if there are already WATCHERS_MAX watchers.
-        """
-        machine = self._machine
-        if len(self._watchers) >= WATCHERS_MAX:
-            raise LimitReached(f"this node has reached its limit of {WATCHERS_MAX} watchers")
-        if 0 < from_revision <= machine.history.compacted:
-            raise _compacted(from_revision, machine.history.compacted)
-        watcher = Watcher(self, start, end, from_revision - 1 if from_revision else machine.revision, sink, previous)
-        self._watchers[watcher] = None
-        self._behind.append(watcher)
-        return watcher
+    def remove(self, watcher: Watcher) -> None:
+        del self.watchers[watcher]
+        self._count(watcher, -1)
 
-    def advance(self) -> bool:
-        """Delivers a bounded amount of pending events. Returns True if work remains and the caller should call again in the next loop
-        iteration.
-        """
-        if not self._watchers:
-            self._behind.clear()
-            self._searches.clear()
-            self._seen = self._machine.revision
-            return False
-        if self._machine.revision != self._seen:
-            self._fan_out()
-        self._catch_up()
-        self._send_requested_progress()
-        if self._idle:
-            self._report_to_idle()
-        return bool(self._behind or self._idle)
+    def _count(self, watcher: Watcher, sign: int) -> None:
+        for account in None, watcher.user:
+            self._counts[account] += sign * (1 + (len(watcher.start) + len(watcher.end)) // WATCHER_BYTES)
 
     @property
-    def has_progress(self) -> bool:
-        """True if the store has changed since progress was last reported."""
-        return self._seen > self._progress_revision
+    def is_following(self) -> bool:
+        """False if the store has changed since the last call of `advance`."""
+        store = self.machine.store
+        return store.revision == self._end[0] and store.history is self._search.history
+
+    def advance(self) -> None:
+        """Does one step of the hub's work, and schedules the others. It must be called after the store has changed."""
+        if not self.is_following:
+            self._follow()
+        if not self.watchers or self.scanned[0] < self._search.compacted:
+            self._wake_all()
+        elif self.scanned < self._end:
+            events, position = self._search.scan(self.scanned, WATCH_SCAN_MAX // (1 + len(self.index.lengths)))
+            self._unreported_count += len(events)
+            self._unreported_bytes += sum(map(event_size, events))
+            for audiences in self.index.take({event[1] for event in events}):
+                self.woken.append((self.scanned, iter(audiences)))
+            self.scanned = position or self._end
+        count = 0
+        while self.woken and count < VISITS_MAX:
+            position, woken = self.woken.popleft()
+            for audience in islice(woken, VISITS_MAX - count):
+                audience.woken_at, count = position, count + 1
+                audience.sink.wake(audience)
+            if count == VISITS_MAX:
+                self.woken.append((position, woken))
+        for _ in range(min(VISITS_MAX, len(self._unreported))):
+            if (watcher := self._unreported.pop()).reported < self.progress_revision:
+                watcher.audience.sink.refresh(watcher)
+        del self._dropped[-2:]
+        if self.woken or self._unreported or self.scanned < self._end:
+            self._schedule()
+        self.release()
+
+    def _follow(self) -> None:
+        store, previous = self.machine.store, self._end
+        if store.history is not self._search.history:
+            self._dropped += self._search.segments
+            self._search.segments.clear()
+            self._search.history.before_discarding.clear()
+            self._search = HistorySearch(store.history)
+        self._search.update()
+        self._end, self._batches, self._batch_bytes = (store.revision, 0, 0), {}, 0
+        if self._end < previous:
+            self.rollbacks.append(store.revision)
+            self.progress_revision = min(self.progress_revision, store.revision)
+            self._wake_all()
+
+    def _wake_all(self) -> None:
+        if self.watchers:
+            self.woken.append((self.scanned, self.index.take_all()))
+        self.scanned = self._end
+
+    def _schedule(self) -> None:
+        if self not in self.busy:
+            self.busy.add(self)
+            self.schedule(self._step, self)
+
+    def _step(self) -> None:
+        self.busy.remove(self)
+        self.advance()
+
+    def release(self) -> None:
+        """Frees the batches and the compacted changes that no scheduled step needs."""
+        if not self.busy:
+            self._batches, self._batch_bytes = {}, 0
+        if self._search.compacted != self._search.history.compacted:
+            self._dropped += self._search.compact(is_in_use=bool(self.busy))
+        if self._dropped:
+            self._schedule()
+
+    def read(self, sink: Sink, start: bytes, end: bytes, position: Position) -> Batch:
+        batch = self._batches.get((start, end, position))
+        if batch is None:
+            events, reached, cost = self._search.read(start, end, position)
+            sink.cost += cost + 4 * len(events)
+            reached, batch = reached or max(self._end, (position[0], 0, 0)), next(reversed(self._batches.values()), None)
+            # Different ranges can match the same events, such as a key and a prefix of that key.
+            if batch is None or batch.position != reached or batch.events != events:
+                batch = Batch(events, reached)
+            if self._batch_bytes > WATCH_BYTES_MAX:
+                self._batches, self._batch_bytes = {}, 0
+            self._batches[start, end, position] = batch
+            self._batch_bytes += batch.size
+        return batch
+
+    def problem(self, watcher: Watcher, position: Position) -> QuorateError | None:
+        """Returns the reason why a watcher cannot continue at a position, if there is one."""
+        if rollbacks := self.rollbacks[watcher.audience.rollback_count :]:
+            message = f"this node rolled back to revision {(revision := min(rollbacks))}"
+            if watcher.position <= (revision, 0, 0):
+                return Unavailable(message)
+            return Compacted(f"{message}, so the later changes that this watch received were lost; {_ADVICE}", revision=revision + 1)
+        return _compacted(position[0] + 1, self.machine.history.compacted) if position[0] < self._search.compacted else None
+
+    def is_current(self, watcher: Watcher) -> bool:
+        """Returns True if the watcher has been sent all of its events among the scanned changes."""
+        return watcher.is_synced and watcher.position >= watcher.audience.until and self.index.is_waiting(watcher.audience)
 
     @property
     def is_progress_urgent(self) -> bool:
         """True if the revision in the last progress report is about to be evicted from the history, or has already been compacted."""
-        history = self._machine.history
+        history = self._search.history
         return (
             self._unreported_count * PROGRESS_PER_HISTORY >= history.limits.changes_max
             or self._unreported_bytes * PROGRESS_PER_HISTORY >= history.limits.bytes_max
-            or self._progress_revision < min(history.compacted, self._seen)
+            or self.progress_revision < history.compacted
         )
 
     def report_progress(self) -> None:
-        """Schedules a progress report for every watcher that has not been sent the current revision. A lagging watcher receives the report
-        once it has caught up.
-
-        The caller must call `advance` soon afterwards.
-        """
-        self._progress_revision = revision = self._seen
-        self._unreported_count = self._unreported_bytes = 0
-        self.release_searches()
-        self._idle.update((watcher, None) for watcher in self._watchers if watcher.synced and watcher.reported < revision)
-
-    def release_searches(self) -> None:
-        """Frees the search indexes, which keep evicted history in memory. A caller that never reports progress must call it regularly."""
-        self._searches.clear()
-
-    def _fan_out(self) -> None:
-        """Delivers new changes to the watchers that have caught up."""
-        history, revision = self._machine.history, self._machine.revision
-        seen, self._seen = self._seen, revision
-        if revision < seen:
-            self._end_after_rollback(revision)
-        if revision < seen or seen < history.compacted:
-            # The state was replaced by a snapshot, or more changes were applied at once than the history retains. Every watcher has to
-            # catch up from the history.
-            for watcher in self._index.clear():
-                watcher.cursor = max(watcher.cursor, seen)
-                self._fall_behind(watcher)
-            return
-        matched: dict[_Audience, list[Event]] = {}
-        for event in history.since(seen):
-            self._unreported_count += 1
-            self._unreported_bytes += event_size(event)
-            for audience in self._index.matching(event[1]):
-                matched.setdefault(audience, []).append(event)
-        # Different ranges can match the same events, such as a key and a prefix of that key.
-        recipients: dict[tuple[int, ...], tuple[list[Event], list[Watcher]]] = {}
-        for audience, events in matched.items():
-            recipients.setdefault(tuple(map(id, events)), (events, []))[1].extend(audience.watchers)
-        for events, watchers in recipients.values():
-            self._broadcast(watchers, events, seen, revision)
-
-    def _broadcast(self, watchers: list[Watcher], events: list[Event], seen: int, revision: int) -> None:
-        """Delivers the same events, which happened after `seen` and up to `revision`, to synced watchers."""
-        first = events[0][0]
-        by_format: tuple[list[Watcher], list[Watcher]] = [], []
-        for watcher in watchers:
-            if watcher.cursor < first:
-                by_format[watcher.with_previous].append(watcher)
-            # A watcher that starts at a future revision gets only some of the events.
-            elif not self._deliver(watcher, [event for event in events if event[0] > watcher.cursor], revision):
-                self._unsync(watcher)
-        for with_previous, ready in zip((False, True), by_format, strict=True):
-            for batch in _batches(events, revision, seen, 0, with_previous) if ready else ():
-                if full := self._send(batch, ready):
-                    for watcher in full:
-                        self._unsync(watcher)
-                    ready = [watcher for watcher in ready if watcher.synced]
-
-    def _end_after_rollback(self, revision: int) -> None:
-        """Ends the watches that have delivered changes that no longer exist. With the log shipping engine, a failover can roll back changes
-        that were already applied, and their revisions are then reused for other changes.
-        """
-        self._progress_revision = min(self._progress_revision, revision)
-        for watcher in [watcher for watcher in self._watchers if watcher.cursor > revision]:
-            self._cancel(watcher)
-            watcher.sink.end(_rolled_back(revision))
-
-    def _catch_up(self) -> None:
-        """Delivers changes from the history to one lagging watcher after another, until WATCH_SCAN_MAX changes have been
-        scanned in total. Delivered events count by their size.
-        """
-        scanned = 0
-        for _ in range(len(self._behind)):
-            if scanned >= WATCH_SCAN_MAX:
-                return
-            watcher = self._behind.popleft()
-            if watcher not in self._watchers or watcher.blocked:
-                continue
-            history = self._machine.history
-            if watcher.cursor < history.compacted:
-                self._cancel(watcher)
-                watcher.sink.end(_compacted(watcher.cursor + 1, history.compacted))
-                continue
-            events, upto, cost = self._read(watcher)
-            scanned += cost + sum(map(event_size, events)) // BYTES_PER_SCANNED_CHANGE
-            if not self._deliver(watcher, events, upto):
-                self._fall_behind(watcher)
-            elif watcher.cursor >= self._seen:
-                watcher.synced = True
-                self._index.add(watcher)
-                if watcher.reported < self._progress_revision:
-                    self._idle[watcher] = None
-            else:
-                self._behind.append(watcher)
-
-    def _read(self, watcher: Watcher) -> tuple[list[Event], int, int]:
-        """Returns the watcher's undelivered changes, the revision up to which they are complete, and the number of changes scanned."""
-        found: list[Event] = []
-        cost, upto = 0, watcher.cursor
-        for segment in self._machine.history.segments_after(watcher.cursor):
-            if cost >= WATCH_SCAN_MAX:
-                return found[watcher.skip :], upto, cost
-            search = self._searches.get(id(segment)) or self._searches.setdefault(id(segment), SegmentSearch(segment))
-            events, search_cost = search.find(watcher.start, watcher.end, watcher.cursor)
-            cost += search_cost
-            for event in events:
-                if len(found) >= WATCH_EVENTS_MAX and event[0] != found[-1][0]:
-                    return found[watcher.skip :], found[-1][0], cost
-                found.append(event)
-            upto = segment[-1][0]
-        return found[watcher.skip :], max(self._machine.revision, watcher.cursor), cost
-
-    def _deliver(self, watcher: Watcher, events: list[Event], upto: int) -> bool:
-        """Delivers events in batches. Returns False as soon as the sink is full."""
-        upto = max(upto, watcher.cursor)
-        for batch in _batches(events, upto, watcher.cursor, watcher.skip, watcher.with_previous):
-            if self._send(batch, (watcher,)):
-                return False
-        watcher.cursor, watcher.skip = upto, 0
-        return True
-
-    def _send(self, batch: _Batch, watchers: Iterable[Watcher]) -> list[Watcher]:
-        """Delivers one batch to the watchers, and returns those whose sink is now full."""
-        data, cursor, skip = batch
-        full = []
-        for watcher in watchers:
-            watcher.cursor = watcher.reported = cursor
-            watcher.skip = skip
-            if not watcher.sink.deliver(data):
-                watcher.blocked = True
-                full.append(watcher)
-        return full
-
-    def _send_requested_progress(self) -> None:
-        """Sends a progress report to each watcher that has requested one and has caught up."""
-        for watcher in [watcher for watcher in self._progress_requests if watcher.synced]:
-            del self._progress_requests[watcher]
-            self._deliver_progress(watcher)
-
-    def _report_to_idle(self) -> None:
-        for watcher in list(islice(self._idle, PROGRESS_BATCHES_MAX)):
-            del self._idle[watcher]
-            if watcher.synced and watcher.reported < self._seen:
-                self._deliver_progress(watcher)
-
-    def _deliver_progress(self, watcher: Watcher) -> None:
-        assert watcher.synced, watcher
-        watcher.reported = watcher.cursor = max(watcher.cursor, self._seen)
-        if not watcher.sink.deliver(_empty_batch(watcher.cursor)):
-            watcher.blocked = True
-            self._unsync(watcher)
-
-    def _unsync(self, watcher: Watcher) -> None:
-        self._index.remove(watcher)
-        self._fall_behind(watcher)
-
-    def _fall_behind(self, watcher: Watcher) -> None:
-        watcher.synced = False
-        if not watcher.blocked:
-            self._behind.append(watcher)
-
-    def _resume(self, watcher: Watcher) -> None:
-        if watcher.blocked and watcher in self._watchers:
-            watcher.blocked = False
-            self._behind.append(watcher)
-
-    def _request_progress(self, watcher: Watcher) -> None:
-        if watcher in self._watchers:
-            self._progress_requests[watcher] = None
-
-    def _cancel(self, watcher: Watcher) -> None:
-        self._watchers.pop(watcher, None)
-        self._progress_requests.pop(watcher, None)
-        self._idle.pop(watcher, None)
-        if watcher.synced:
-            self._index.remove(watcher)
-            watcher.synced = False
+        """Schedules an empty batch for every watcher that has not been sent the scanned revision, unless a report is still running."""
+        if self.scanned[0] > self.progress_revision and not self._unreported:
+            self.progress_revision, self._unreported_count, self._unreported_bytes = self.scanned[0], 0, 0
+            self._unreported = list(self.watchers)
+            self._schedule()
 
 
-class _Audience:
-    """The synced watchers of one range."""
-
-    __slots__ = ("watchers",)
+class _Index:
+    """The audiences that wait for a change. An audience leaves when it is woken, so a busy one costs the hub nothing."""
 
     def __init__(self) -> None:
-        self.watchers: dict[Watcher, None] = {}
+        self.lengths: Counter[int] = Counter()
+        """The number of audiences of ranges for each length of the stem."""
+        self._tables: list[dict[bytes, dict[_Audience, None]]] = [{}, {}]
+        """The waiting audiences of ranges and those of single keys."""
 
+    def add(self, audience: _Audience) -> None:
+        if not audience.is_key:
+            self.lengths[len(audience.stem)] += 1
+        self.wait(audience)
 
-class _WatcherIndex:
-    """An index of the audiences. The audience of a single key or a prefix is found by lookup, and other ranges are scanned linearly."""
+    def remove(self, audience: _Audience) -> None:
+        table, stem = self._tables[audience.is_key], audience.stem
+        table.setdefault(stem, {}).pop(audience, None)
+        if not table[stem]:
+            del table[stem]
+        if not audience.is_key and (count := self.lengths.pop(len(stem)) - 1):
+            self.lengths[len(stem)] = count
 
-    def __init__(self) -> None:
-        self._prefixes: dict[int, dict[bytes, _Audience]] = {}
-        """The audiences of prefixes, keyed by prefix length and then by prefix."""
-        self._keys: dict[bytes, _Audience] = {}
-        self._ranges: dict[bytes, dict[bytes, _Audience]] = {}
-        """The audiences of other ranges, keyed by the end of the range and then by its start."""
+    def wait(self, audience: _Audience) -> None:
+        self._tables[audience.is_key].setdefault(audience.stem, {})[audience] = None
 
-    def matching(self, key: bytes) -> list[_Audience]:
-        found = [self._keys[key]] if key in self._keys else []
-        for length, prefixes in self._prefixes.items():
-            if (audience := prefixes.get(key[:length])) is not None:
-                found.append(audience)
-        for end, starts in self._ranges.items():
-            if not end or key < end:
-                for start, audience in starts.items():
-                    if start <= key:
-                        found.append(audience)
+    def is_waiting(self, audience: _Audience) -> bool:
+        return audience in self._tables[audience.is_key].get(audience.stem, ())
+
+    def take(self, keys: set[bytes]) -> list[dict[_Audience, None]]:
+        """Removes and returns the audiences that the keys may concern, in an order that does not depend on hashes."""
+        stems, singles = self._tables
+        found = list(map(singles.pop, sorted(singles.keys() & keys)))
+        for length in sorted(self.lengths, reverse=True) if stems else ():
+            keys = {key[:length] for key in keys}
+            found += map(stems.pop, sorted(stems.keys() & keys))
         return found
 
-    def add(self, watcher: Watcher) -> None:
-        self._table(watcher).setdefault(watcher.start, _Audience()).watchers[watcher] = None
-
-    def remove(self, watcher: Watcher) -> None:
-        table, start = self._table(watcher), watcher.start
-        del table[start].watchers[watcher]
-        if table[start].watchers:
-            return
-        del table[start]
-        if table or table is self._keys:
-            return
-        if table is self._prefixes.get(len(start)):
-            del self._prefixes[len(start)]
-        else:
-            del self._ranges[watcher.end]
-
-    def clear(self) -> list[Watcher]:
-        """Removes and returns all watchers."""
-        tables = [self._keys, *self._prefixes.values(), *self._ranges.values()]
-        self._keys, self._prefixes, self._ranges = {}, {}, {}
-        return [watcher for table in tables for audience in table.values() for watcher in audience.watchers]
-
-    def _table(self, watcher: Watcher) -> dict[bytes, _Audience]:
-        """Returns the table in which the start of the watcher's range identifies its audience."""
-        start, end = watcher.start, watcher.end
-        if (start, end) == single(start):
-            return self._keys
-        if (start, end) == prefix(start):
-            return self._prefixes.setdefault(len(start), {})
-        return self._ranges.setdefault(end, {})
+    def take_all(self) -> Iterator[_Audience]:
+        tables, self._tables = self._tables, [{}, {}]
+        return chain.from_iterable(table.popitem()[1] for table in tables for _ in range(len(table)))
 
 
-def _batches(events: list[Event], upto: int, cursor: int, skip: int, with_previous: bool) -> Iterator[_Batch]:
-    """Splits the events that follow the position (`cursor`, `skip`) into batches. The events are complete up to the revision `upto`."""
-    position = 0
-    while position < len(events):
-        stop = _batch_end(events, position)
-        part, revision = events[position:stop], events[stop - 1][0]
-        if stop == len(events):
-            cursor, skip = upto, 0
-        elif events[stop][0] != revision:
-            cursor, skip = revision, 0
-        else:
-            # The previous batch may have ended within the same revision.
-            cursor, skip = revision - 1, sum(event[0] == revision for event in part) + (skip if cursor == revision - 1 else 0)
-        yield _Batch(_encoded(part, cursor, with_previous), cursor, skip)
-        position = stop
-
-
-def _batch_end(events: list[Event], position: int) -> int:
-    """Returns the end index of the batch that starts at `position`. The batch respects the size limits but has at least one event."""
-    size = 0
-    last = min(len(events), position + WATCH_EVENTS_MAX)
-    for at in range(position, last):
-        size += event_size(events[at])
-        if size > WATCH_BYTES_MAX and at > position:
-            return at
-    return last
-
-
-@lru_cache(maxsize=1)
-def _empty_batch(revision: int) -> bytes:
-    """Returns an empty batch. It is cached so that it is encoded only once for all idle watchers."""
-    return _encoded([], revision, False)
-
-
-def _encoded(events: list[Event], revision: int, with_previous: bool) -> bytes:
-    parts: list[bytes] = []
-    for at, key, record, previous in events:
-        before = previous if with_previous else None
-        parts.append(b"\x94" + pack(at) + pack(key) + (record or NIL) + (before or NIL))
-    head: bytes = b"\x92" + pack(revision)
-    return head + pack_pairs(parts)
-
-
-def _rolled_back(revision: int) -> Compacted:
-    message = (
-        f"this node rolled back to revision {revision}, so the later changes that this watch received were lost; read the "
-        "current state and start a new watch"
-    )
-    return Compacted(message, revision=revision + 1)
+_ADVICE = "read the current state and start a new watch"
 
 
 def _compacted(wanted: int, compacted: int) -> Compacted:
-    message = (
-        f"revision {wanted} has been compacted, and the oldest revision that can be watched is {compacted + 1}; read the "
-        "current state and start a new watch"
-    )
+    message = f"revision {wanted} has been compacted, and the oldest revision that can be watched is {compacted + 1}; {_ADVICE}"
     return Compacted(message, revision=compacted + 1)

@@ -130,8 +130,8 @@ WATCH_EVENTS_MAX = 1_000
 WATCH_BYTES_MAX = 1_048_576
 """The maximum size of a watch batch. A single larger event is still delivered."""
 
-WATCH_SCAN_MAX = 20_000
-"""The maximum number of history events that are read for lagging watchers in one step. Reading this many takes about 2 ms."""
+WATCH_SCAN_MAX = 4_000
+"""The maximum number of history events that are scanned for watchers in one step. Scanning this many takes about 0.3 ms."""
 
 INTEGER_MAX = (1 << 63) - 1
 """The largest revision, limit or ID. These are signed 64-bit integers, for clients in other languages."""

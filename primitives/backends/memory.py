@@ -4,7 +4,7 @@ The backend runs the key-value state machine without a replicated log, so the pr
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from random import Random
@@ -16,7 +16,7 @@ from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
 from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.watches import WatchHub
+from quorate.cluster.kv.watches import Batch, Sink, Watcher, WatchHub
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
@@ -97,7 +97,8 @@ class MemoryStore:
         self.background = BackgroundTasks()
         self.leases: list[MemoryLease] = []
         self._machine = KeyValueMachine()
-        self._hub = WatchHub(self._machine)
+        self._jobs: deque[Callable[[], None]] = deque()
+        self._hub = WatchHub(self._machine, lambda job, _: self._jobs.append(job), Counter())
         self._tracker = TurnTracker(self._machine)
         self._index = 0
 
@@ -107,10 +108,14 @@ class MemoryStore:
     def write(self, operation: Operation) -> bytes:
         self._index += 1
         result = self._machine.apply(Entry(self._index, 1, self._index, Kind.COMMAND, commands.encode(operation)))
-        while self._hub.advance():
-            pass
+        self._hub.advance()
         self._tracker.advance()
+        self._run_jobs()
         return result
+
+    def _run_jobs(self) -> None:
+        while self._jobs:
+            self._jobs.popleft()()
 
     async def transaction(
         self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
@@ -135,7 +140,9 @@ class MemoryStore:
         return decoding.decode_range(self._machine.query(commands.encode(query)))
 
     def watch(self, *, start: Text = "", end: Text = "", from_revision: int = 0, from_leader: bool = False) -> "MemoryWatch":
-        return MemoryWatch(self._hub, commands.to_bytes(start), commands.to_bytes(end), from_revision)
+        watch = MemoryWatch(self._hub, commands.to_bytes(start), commands.to_bytes(end), from_revision)
+        self._run_jobs()
+        return watch
 
     async def lease(self, *, ttl: float) -> MemoryLease:
         for earlier in self.leases:
@@ -201,20 +208,21 @@ class MemorySubscription(MemoryStream[list[object]]):
         self._close = partial(tracker.unsubscribe, lease, notify)
 
 
-class MemoryWatch(MemoryStream[WatchEvent]):
+class MemoryWatch(MemoryStream[WatchEvent], Sink):
     """A watch on a range of keys."""
 
     def __init__(self, hub: WatchHub, start: bytes, end: bytes, from_revision: int) -> None:
         super().__init__()
-        self._close = hub.watch(start, end, from_revision, self).cancel
-        hub.advance()
+        Sink.__init__(self, hub)
+        self._close = self.close
+        self.watch(Watcher(0, start, end), from_revision)
 
-    def deliver(self, batch: bytes) -> bool:
-        self._items += decoding.decode_batch(batch).events
+    def deliver(self, watcher: Watcher, batch: Batch) -> bool:
+        self._items += decoding.decode_batch(batch.encoded(False)).events
         self._has_items.set()
         return True
 
-    def end(self, error: QuorateError) -> None:
+    def end(self, watcher: Watcher, error: QuorateError) -> None:
         raise AssertionError(f"an in-memory watch cannot fall behind: {error}")
 
 

@@ -6,10 +6,12 @@ from pathlib import Path
 from quorate.cluster.etcd.api import EtcdApi
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.messages import METHODS, pb
+from quorate.cluster.etcd.transport.encoding import protobuf_slices
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node.services import HostingNode
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared.sessions import Sessions, plain
+from quorate.steps import run_at_once
 from tests.deterministic.cluster.kv.serving import Served
 from tests.support.cluster.node.world import World
 
@@ -63,7 +65,8 @@ class RecordedCall(Call):
 
     def send(self, response, *, is_large=False) -> None:
         if self.is_open:
-            self.responses.append(type(response).FromString(response.SerializeToString()))
+            data = b"".join(run_at_once(protobuf_slices(response))) if is_large else response.SerializeToString()
+            self.responses.append(self.method.response.FromString(data))
             self.room_count -= 1
             self.large_count += is_large
 

@@ -86,13 +86,13 @@ async def test_a_watch_that_is_paused_within_a_revision_repeats_that_whole_revis
 async def test_a_large_change_reaches_only_some_streams_at_once_and_the_others_in_their_turns(node, is_split):
     await fill(node, WATCH_EVENTS_MAX + 5 if is_split else 1)
     calls, turns = [await node.watch(**EVERYTHING) for _ in range(24)], []
-    for call in calls:
-        call.when_room = turns.append
+    node.api._watches.hub.schedule = lambda job, owner: turns.append(job)
     await node.do(commands.delete_range(prefix="k") if is_split else commands.put("a", b"v" * 1_000_000))
-    assert 0 < sum(len(call.responses) for call in calls) < 20
 
     while turns:
+        count = sum(len(call.responses) for call in calls)
         turns.pop(0)()
+        assert sum(len(call.responses) for call in calls) <= count + 1
     assert [[WATCH_EVENTS_MAX + 5 if is_split else 1]] * 24 == [[len(each.events) for each in call.responses] for call in calls]
 
 
@@ -101,7 +101,7 @@ async def test_watches_catch_up_with_large_values_one_in_each_step(node):
     call = await node.call("Watch")
     await call.request(*[pb.WatchRequest(create_request={"key": b"a", "start_revision": 2})] * 3, PROGRESS)
 
-    assert [(0, 1), (1, 1), (2, 1)] == [(each.watch_id, len(each.events)) for each in call.responses[3:]]
+    assert [(0, 1), (1, 1), (2, 1), (-1, 0)] == [(each.watch_id, len(each.events)) for each in call.responses[3:]]
 
 
 async def test_a_paused_watch_is_cancelled_if_its_events_are_compacted(node):

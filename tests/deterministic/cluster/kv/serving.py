@@ -35,6 +35,11 @@ class Wire(asyncio.Transport):
     def close(self) -> None:
         self.closed = True
 
+    def pause_reading(self) -> None:
+        pass
+
+    resume_reading = pause_reading
+
     def get_write_buffer_size(self) -> int:
         return self.unsent
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from quorate.cluster.kv import history_search, watches
-from quorate.cluster.kv.watches import PROGRESS_BATCHES_MAX
+from quorate.cluster.kv.watches import VISITS_MAX, Watcher
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import HISTORY_EVENTS_MAX, WATCH_BYTES_MAX, WATCH_EVENTS_MAX, WATCH_SCAN_MAX, WATCHERS_MAX
 from quorate.cluster.kv_api.results import LimitReached, WatchBatch
@@ -80,8 +80,7 @@ def test_a_watch_sees_its_range_only(world: World, bounds: tuple[bytes, bytes], 
 
 
 def test_previous_values_come_only_if_asked_for(world: World) -> None:
-    client = Client()
-    world.hub.watch(b"", b"", 0, client)
+    client, _ = world.watch(previous=False)
     world.puts(2)
     world.settle()
 
@@ -89,7 +88,7 @@ def test_previous_values_come_only_if_asked_for(world: World) -> None:
 
 
 def test_a_full_sink_gets_nothing_until_it_resumes_and_then_everything(world: World) -> None:
-    client, watcher = world.watch(room=1)
+    client, _ = world.watch(room=1)
     world.puts(1)
     world.settle()
     world.puts(5)
@@ -97,7 +96,7 @@ def test_a_full_sink_gets_nothing_until_it_resumes_and_then_everything(world: Wo
     assert client.seen == [(1, b"k")]
 
     client.room = 10
-    watcher.resume()
+    client.resume()
     world.settle()
     world.puts(1)
     world.settle()
@@ -105,7 +104,7 @@ def test_a_full_sink_gets_nothing_until_it_resumes_and_then_everything(world: Wo
 
 
 def test_a_slow_client_whose_history_is_gone_is_told_so(world: World) -> None:
-    client, watcher = world.watch(room=1)
+    client, _ = world.watch(room=1)
     world.puts(10)
     world.settle()
     world.puts(10)
@@ -114,7 +113,7 @@ def test_a_slow_client_whose_history_is_gone_is_told_so(world: World) -> None:
     assert len(world.hub) == 1, "it is not disturbed before it asks"
 
     client.room = 1
-    watcher.resume()
+    client.resume()
     world.settle()
     assert isinstance(client.error, Compacted)
     assert client.error.revision == 16
@@ -123,12 +122,13 @@ def test_a_slow_client_whose_history_is_gone_is_told_so(world: World) -> None:
 
 
 def test_eviction_under_a_slow_client_is_an_error_not_a_gap(world: World) -> None:
-    client, watcher = world.watch(room=1)
+    client, _ = world.watch(room=1)
     world.puts(1)
     world.settle()
     world.puts(HISTORY_EVENTS_MAX + 2_000)
+    world.settle()
     client.room = 1_000
-    watcher.resume()
+    client.resume()
     world.settle()
 
     assert isinstance(client.error, Compacted)
@@ -169,7 +169,7 @@ def test_progress_tells_an_idle_watch_where_to_resume(world: World) -> None:
     world.settle()
     assert client.batches == []
 
-    watcher.progress()
+    client.request_progress(watcher)
     world.settle()
     assert client.batches == [WatchBatch(10, ())]
 
@@ -177,9 +177,9 @@ def test_progress_tells_an_idle_watch_where_to_resume(world: World) -> None:
 def test_progress_of_a_watch_that_is_behind_comes_when_it_has_caught_up(world: World) -> None:
     world.puts(3 * WATCH_SCAN_MAX)
     client, watcher = world.watch(commands.single(b"quiet"), from_revision=1)
-    watcher.progress()
+    client.request_progress(watcher)
 
-    assert world.hub.advance()
+    assert world.step()
     assert client.batches == []
     world.settle()
     assert client.batches == [WatchBatch(3 * WATCH_SCAN_MAX, ())]
@@ -190,11 +190,10 @@ def test_a_cancelled_watch_is_silent_and_forgotten(world: World) -> None:
     blocked, other = world.watch(room=1)
     world.puts(1)
     world.settle()
-    for one in (watcher, other):
-        one.cancel()
-        one.cancel()
-        one.resume()
-        one.progress()
+    for sink, one in ((client, watcher), (blocked, other)):
+        sink.cancel(one)
+        sink.resume()
+        sink.request_progress(one)
     world.puts(1)
     world.settle()
 
@@ -206,7 +205,7 @@ def test_a_cancelled_watch_is_silent_and_forgotten(world: World) -> None:
 def test_one_step_reads_a_bounded_part_of_history(world: World) -> None:
     world.puts(3 * WATCH_SCAN_MAX)
     client, _ = world.watch(commands.single(b"k"), from_revision=1)
-    world.hub.advance()
+    world.step()
     assert len(client.events) <= WATCH_SCAN_MAX + WATCH_EVENTS_MAX
 
     world.settle()
@@ -217,7 +216,7 @@ def test_watches_that_are_behind_take_turns(world: World) -> None:
     world.puts(3 * WATCH_SCAN_MAX)
     clients = [world.watch(commands.single(b"k"), from_revision=1)[0] for _ in range(3)]
     for _ in range(60):
-        world.hub.advance()
+        world.step()
 
     counts = [len(client.events) for client in clients]
     assert max(counts) - min(counts) <= WATCH_SCAN_MAX
@@ -227,7 +226,7 @@ def test_a_revision_larger_than_a_batch_is_split_and_can_be_resumed_within(world
     """The events of a revision stand in one order everywhere: who saw n of them asks for that revision and skips n."""
     for number in range(3_500):
         world.do(commands.put(b"%04d" % number, b""))
-    client, watcher = world.watch(room=2)
+    client, _ = world.watch(room=2)
     world.settle()
     world.do(commands.delete_range(b"", b""), commands.put(b"after", b""))
     world.settle()
@@ -236,7 +235,7 @@ def test_a_revision_larger_than_a_batch_is_split_and_can_be_resumed_within(world
 
     again, _ = world.watch(from_revision=3_501)
     client.room = 100
-    watcher.resume()
+    client.resume()
     world.settle()
     assert client.seen == [*((3_501, b"%04d" % number) for number in range(3_500)), (3_502, b"after")]
     assert again.seen[2 * WATCH_EVENTS_MAX :] == client.seen[2 * WATCH_EVENTS_MAX :]
@@ -310,11 +309,12 @@ def test_a_state_that_is_rolled_back_ends_the_watches_that_were_told_of_more(wor
 
 
 def test_watchers_are_bounded(world: World) -> None:
-    client = Client()
-    watchers = [world.hub.watch(b"k", b"k\0", 0, client) for _ in range(WATCHERS_MAX)]
+    client = Client(world.hub)
+    for id in range(WATCHERS_MAX):
+        client.watch(Watcher(id, b"k", b"k\0"), 0)
     with pytest.raises(LimitReached):
         world.watch()
-    watchers[0].cancel()
+    client.cancel(client.watchers[0])
 
     assert world.watch()
 
@@ -322,7 +322,7 @@ def test_watchers_are_bounded(world: World) -> None:
 def test_without_watchers_nothing_is_read(world: World) -> None:
     world.puts(10)
 
-    assert world.hub.advance() is False
+    assert world.step() is False
     client, _ = world.watch()
     world.puts(1)
     world.settle()
@@ -331,14 +331,14 @@ def test_without_watchers_nothing_is_read(world: World) -> None:
 
 def test_progress_goes_to_idle_watchers_in_bounded_steps_and_not_to_those_that_have_it() -> None:
     world = World()
-    idle = [world.watch((b"quiet", b"quiet\0"))[0] for _ in range(PROGRESS_BATCHES_MAX + 1)]
+    idle = [world.watch((b"quiet", b"quiet\0"))[0] for _ in range(2 * VISITS_MAX)]
     busy, _ = world.watch()
     world.settle()
     world.puts(3)
     world.settle()
     world.hub.report_progress()
 
-    assert world.hub.advance() and PROGRESS_BATCHES_MAX == sum(len(client.batches) for client in idle)
+    assert world.step() and VISITS_MAX >= len(world.jobs)
     world.settle()
     assert {(3,)} == {tuple(batch.revision for batch in client.batches) for client in (*idle, busy)}
 
@@ -347,13 +347,13 @@ def test_an_event_is_encoded_once_for_each_format_however_many_watchers_and_rang
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ranges = [commands.single(b"k"), commands.prefix(b"k"), (b"a", b"x"), (b"b", b"x"), (b"", b"")]
-    clients = {(bounds, previous, copy): Client() for bounds in ranges for previous in (False, True) for copy in range(3)}
     world.puts(1)
-    for (bounds, previous, _), client in clients.items():
-        world.hub.watch(*bounds, 0, client, previous=previous)
+    clients = {
+        (bounds, previous, copy): world.watch(bounds, previous=previous)[0] for bounds in ranges for previous in (False, True) for copy in range(3)
+    }
     world.settle()
-    encodings, encode = [], watches._encoded
-    monkeypatch.setattr(watches, "_encoded", lambda *arguments: encodings.append(arguments) or encode(*arguments))
+    encodings, encode = [], watches.pack_pairs
+    monkeypatch.setattr(watches, "pack_pairs", lambda *arguments: encodings.append(arguments) or encode(*arguments))
     world.puts(1)
     world.settle()
 
@@ -365,8 +365,8 @@ def test_an_event_is_encoded_once_for_each_format_however_many_watchers_and_rang
 def test_watchers_of_one_range_keep_their_own_positions_when_some_are_full_or_start_later(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watches, "WATCH_EVENTS_MAX", 2)
-    (slow, paused), (quick, _), (late, _) = world.watch(room=2), world.watch(), world.watch(from_revision=2)
+    monkeypatch.setattr(history_search, "WATCH_EVENTS_MAX", 2)
+    (slow, _), (quick, _), (late, _) = world.watch(room=2), world.watch(), world.watch(from_revision=2)
     world.settle()
     keys = [b"k%d" % number for number in range(5)]
     world.do(commands.transaction([], [commands.put(key, b"v") for key in keys]), commands.put(b"last", b"v"))
@@ -376,7 +376,7 @@ def test_watchers_of_one_range_keep_their_own_positions_when_some_are_full_or_st
     assert (expected[:4], expected, expected[5:]) == (slow.seen, quick.seen, late.seen)
 
     slow.room = 10
-    paused.resume()
+    slow.resume()
     world.settle()
 
     assert expected == slow.seen
@@ -386,11 +386,12 @@ def test_many_watches_that_resume_together_do_not_each_scan_the_history(world: W
     keys = [b"%03d" % number for number in range(200)]
     world.do(*(commands.put(key, b"v") for _ in range(25) for key in keys))
     clients = [world.watch(commands.single(key), from_revision=1)[0] for key in keys]
-    step_count = 1
-    while world.hub.advance():
-        step_count += 1
+    cost = 0
+    while world.jobs:
+        (job := world.jobs.popleft())()
+        cost += getattr(job.__self__, "cost", 0)
 
-    assert step_count * WATCH_SCAN_MAX < len(clients) * world.machine.revision / 5
+    assert cost < len(clients) * world.machine.revision / 5
     assert [[(revision, key) for revision in range(first, 5_001, 200)] for first, key in enumerate(keys, 1)] == [
         client.seen for client in clients
     ]
@@ -406,16 +407,17 @@ def test_the_index_of_a_growing_segment_finds_what_a_scan_finds() -> None:
             start, end, after = rng.choice(bounds), rng.choice(bounds), rng.randint(0, revision)
             expected = [event for event in segment if event[0] > after and start <= event[1] and (not end or event[1] < end)]
 
-            assert expected == search.find(start, end, after)[0]
-    assert search._keys
+            assert expected == [segment[index] for index in search.find(start, end, sum(event[0] <= after for event in segment))[0]]
+    assert search.keys
 
 
-def test_a_search_of_the_history_is_forgotten_with_the_next_progress_report(world: World) -> None:
+def test_the_search_of_a_segment_is_forgotten_with_the_segment(world: World) -> None:
     world.puts(3)
     world.watch(from_revision=1)
     world.settle()
-    assert world.hub._searches
+    assert world.hub._search.segments
 
-    world.hub.report_progress()
+    world.do(commands.compact(3))
+    world.settle()
 
-    assert not world.hub._searches
+    assert [] == world.hub._search.segments == world.hub._dropped

@@ -47,19 +47,18 @@ def test_every_watch_sees_what_a_naive_store_saw(run: list[tuple[object, ...]]) 
     for act in run:
         match act:
             case ("watch", (bytes() as start, bytes() as end), int() as first, int() as room):
-                client = Client(room)
                 if 0 < first <= model.compacted:
                     with pytest.raises(Compacted):
-                        world.hub.watch(start, end, first, client, previous=True)
+                        world.watch((start, end), first, room)
                     continue
-                watcher = world.hub.watch(start, end, first, client, previous=True)
+                client, watcher = world.watch((start, end), first, room)
                 tried.append(Tried((start, end), first or model.revision + 1, client, watcher))
             case ("resume", int() as which, int() as room) if tried:
                 one = tried[which % len(tried)]
                 one.client.room = max(one.client.room, room)
-                one.watcher.resume()
+                one.client.resume()
             case ("advance",):
-                world.hub.advance()
+                world.step()
             case ("report progress",):
                 world.hub.report_progress()
             case ("move",):
@@ -69,7 +68,7 @@ def test_every_watch_sees_what_a_naive_store_saw(run: list[tuple[object, ...]]) 
                 model.outcome(act, world.index)
     for one in tried:
         one.client.room = 1_000_000
-        one.watcher.resume()
+        one.client.resume()
     world.settle()
 
     for one in tried:
@@ -92,4 +91,4 @@ def test_every_watch_sees_what_a_naive_store_saw(run: list[tuple[object, ...]]) 
             assert isinstance(one.client.error, Compacted)
             assert events == expected[: len(events)]
             missed = expected[len(events) :]
-            assert not missed or one.watcher.cursor + 1 <= model.compacted
+            assert not missed or one.watcher.position[0] + 1 <= model.compacted

@@ -11,7 +11,6 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watch_rpc import GroupWatches
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import FutureRevision
-from quorate.cluster.wire.rpc import WRITE_HIGH_WATER
 from quorate.errors import BadRequest, Compacted, NotLeader
 from quorate.protocols.core import Entry, Kind
 from tests.deterministic.cluster.kv.serving import Client, Served
@@ -120,6 +119,7 @@ async def test_one_id_names_one_watch_of_a_connection_even_when_two_wait_togethe
 
     client.close()
     other.close()
+    await served.world.turn()
 
     assert 0 == len(watching.hub)
 
@@ -128,15 +128,14 @@ async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_fro
     slow, quick = Client(), Client()
     for client in (slow, quick):
         watching.watch(client.connection, 1, 7, every(1))
-    slow.wire.unsent = WRITE_HIGH_WATER
     await served.do(*puts(3))
+    slow.connection.pause_writing()
     await served.do(*puts(3))
 
     assert [1, 2, 3, 4, 5, 6] == quick.revisions
     assert [1, 2, 3] == slow.revisions, "what was given to it, and nothing more"
 
-    slow.wire.unsent = 0
-    watching._unblock()
+    slow.connection.resume_writing()
     await served.world.turn()
 
     assert [1, 2, 3, 4, 5, 6] == slow.revisions
@@ -145,12 +144,11 @@ async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_fro
 async def test_a_client_that_was_away_for_longer_than_history_is_told_so(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every(1))
-    client.wire.unsent = WRITE_HIGH_WATER
+    client.connection.pause_writing()
     await served.do(*puts(3))
     await served.do(*puts(3))
     await served.do(commands.compact(5))
-    client.wire.unsent = 0
-    watching._unblock()
+    client.connection.resume_writing()
     await served.world.turn()
     client.take()
     [(id, error)] = client.ends
@@ -202,14 +200,14 @@ async def test_watches_that_end_are_freed_without_the_garbage_collector(served: 
     for id in (7, 8, 9):
         watching.watch(client.connection, id, id, every(1))
     await served.do(*puts(1))
-    sinks = [ref(sink) for sink in watching._clients[client.connection].sinks.values()]
+    sink = ref(watching._clients[client.connection])
     gc.disable()
     try:
         watching.unwatch(client.connection, 1, 7)
         client.close()
         await served.do(*puts(1))
 
-        assert [None, None, None] == [sink() for sink in sinks]
+        assert sink() is None, "each watcher refers to its sink"
     finally:
         gc.enable()
 
@@ -270,14 +268,13 @@ async def test_only_a_client_that_asks_gets_one_notification_for_all_its_watches
 
 async def test_a_shared_notification_that_fills_the_connection_pauses_all_its_watches(served: Served, watching: GroupWatches) -> None:
     client = await three_watches(served, watching, shares=True)
-    client.wire.unsent = WRITE_HIGH_WATER
     await served.do(*puts(1))
+    client.connection.pause_writing()
     await served.do(*puts(1))
 
     assert [1, 1, 1] == client.revisions
 
-    client.wire.unsent = 0
-    watching._unblock()
+    client.connection.resume_writing()
     await served.world.turn()
 
     assert [1, 1, 1, 2, 2, 2] == client.revisions

@@ -6,7 +6,7 @@ import hmac
 from quorate.cluster.http import guard
 from quorate.cluster.http.guard import HttpGuard
 from quorate.cluster.http.server import AdminServer
-from quorate.cluster.kv import permissions, watch_rpc
+from quorate.cluster.kv import permissions, watches
 from quorate.cluster.node.rpc import log_permissions
 from quorate.cluster.node.security import NodeSecurity
 from quorate.cluster.security.access import secrets
@@ -102,7 +102,7 @@ ABLATIONS = {
             [log_permissions], "SESSIONS_PER_USER_MAX", log_permissions.SESSIONS_MAX, 0, "pool exhausted: sessions"
         ),
         "TakesAllLeases": Ablation([permissions], "LEASES_PER_USER_MAX", permissions.LEASES_MAX, 0, "pool exhausted: leases"),
-        "TakesAllWatches": Ablation([watch_rpc], "WATCHES_PER_USER_MAX", watch_rpc.WATCHERS_MAX, 0, "pool exhausted: watches"),
+        "TakesAllWatches": Ablation([watches], "WATCHES_PER_USER_MAX", watches.WATCHERS_MAX, 0, "pool exhausted: watches"),
         "StrangerStays": Ablation([ConnectedCaller], "_end_without_user", lambda _: None, 0, "anonymous connection kept"),
     },
     ObserveCampaign.run: {

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack
 from functools import partial
 
-from quorate.cluster.kv import permissions, watch_rpc
+from quorate.cluster.kv import permissions, watches
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node import security
 from quorate.cluster.node.ports import CONNECTIONS_MAX
@@ -28,7 +28,7 @@ LOGIN_S_MAX = 0.5
 SHARES = {
     (log_permissions, "SESSIONS_PER_USER_MAX"): log_permissions.SESSIONS_MAX,
     (permissions, "LEASES_PER_USER_MAX"): permissions.LEASES_MAX,
-    (watch_rpc, "WATCHES_PER_USER_MAX"): watch_rpc.WATCHERS_MAX,
+    (watches, "WATCHES_PER_USER_MAX"): watches.WATCHERS_MAX,
 }
 """And of how many places each is a share."""
 

@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from quorate.cluster.etcd import access, status, watches
+from quorate.cluster.etcd import access, status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.kv import permissions
+from quorate.cluster.kv import permissions, watches
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.owners import tag_of
 from quorate.cluster.security.access.signed_tokens import KEY_LIFE_S, TOKEN_LIFE_S

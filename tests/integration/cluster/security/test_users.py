@@ -198,7 +198,7 @@ async def test_a_session_or_lease_that_is_being_made_is_not_reached_by_guessing_
     [
         ("node.rpc.log_permissions.SESSIONS", lambda number: ("propose", "default", sessions.open_session(bytes([number]) * 16, 60_000))),
         ("kv.permissions.LEASES", lambda _: ("propose", "default", sessions.plain(commands.encode(commands.lease_grant(60_000))))),
-        ("kv.watch_rpc.WATCHES", lambda number: ("watch", "default", number, commands.encode(commands.watch(b"app/a", b"app/b")))),
+        ("kv.watches.WATCHES", lambda number: ("watch", "default", number, commands.encode(commands.watch(b"app/a", b"app/b")))),
     ],
     ids=["sessions", "leases", "watches"],
 )

@@ -5,7 +5,7 @@ lose replies, fall silent, crash and come back. Time is a `VirtualClock` that mo
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TypeVar
@@ -14,10 +14,10 @@ from msgpack import unpackb
 
 from quorate.cluster.client import Client
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.watches import Watcher, WatchHub
+from quorate.cluster.kv.watches import Batch, Sink, Watcher, WatchHub
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
-from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
+from quorate.errors import BadRequest, LeaseNotFound, NotLeader, QuorateError, Unavailable, to_wire
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared.sessions import IN_SESSION, PLAIN, Sessions
 from tests.support.clocks import VirtualClock, spin
@@ -49,11 +49,14 @@ class FakeNode:
         self._held: list[Callable[[], None]] = []
         self._server: asyncio.Server | None = None
         self.connections: list[ServerConnection] = []
-        self.hub = WatchHub(cluster.store)
-        self.watchers: dict[tuple[ServerConnection, int], Watcher] = {}
+        self._jobs = deque()
+        self.hub = WatchHub(cluster.store, lambda job, _: self._jobs.append(job), Counter())
+        self.watchers: dict[tuple[ServerConnection, int], Sink] = {}
         self.followers: dict[tuple[ServerConnection, int], str] = {}
         """Of a service: who follows what, with the client's number for it."""
         self.lags = False
+        self.skips_events = True
+        self.sent_event_count = 0
         self.is_ready = True
 
     @property
@@ -113,7 +116,7 @@ class FakeNode:
     def _on_closed(self, connection: ServerConnection) -> None:
         self.connections.remove(connection)
         for key in [key for key in self.watchers if key[0] is connection]:
-            self.watchers.pop(key).cancel()
+            self.watchers.pop(key).close()
 
     def _wrap(self, method: str, handler: Callable[..., None]) -> Callable[..., None]:
         def handle(connection: ServerConnection, id: int, *params: object) -> None:
@@ -199,16 +202,19 @@ class FakeNode:
         connection.reply(id, {"id": f"s-{self.name}", "index": self.cluster.index, "term": self.cluster.term, "size": 10})
 
     def _watch(self, connection: ServerConnection, id: int, group: str, watch: int, request: bytes) -> None:
-        start, end, from_revision, previous = unpackb(request)
-        watcher = self.hub.watch(start, end, from_revision, _Sink(self, connection, watch), previous=previous)
-        self.watchers[connection, watch] = watcher
-        connection.reply(id, watcher.cursor + 1)
+        start, end, from_revision, previous, *known = unpackb(request)
+        if known and not self.skips_events:
+            raise BadRequest("a watch request must be [start, end, from_revision, previous]")
+        sink, watcher = _Sink(self, connection), Watcher(watch, start, end, previous=previous)
+        sink.watch(watcher, from_revision, *known)
+        self.watchers[connection, watch] = sink
+        connection.reply(id, watcher.reported + 1)
         self.feed()
 
     def _unwatch(self, connection: ServerConnection, id: int, group: str, watch: int) -> None:
         watcher = self.watchers.pop((connection, watch), None)
         if watcher is not None:
-            watcher.cancel()
+            watcher.close()
         connection.reply(id, None)
 
     def _follow(self, connection: ServerConnection, id: int, number: int, what: str) -> None:
@@ -228,27 +234,30 @@ class FakeNode:
 
     def feed(self) -> None:
         """Send watchers what there is, unless this node lags."""
-        while not self.lags and self.hub.advance():
-            pass
+        self.hub.advance()
+        while not self.lags and self._jobs:
+            self._jobs.popleft()()
 
 
-class _Sink:
+class _Sink(Sink):
     """A watcher's way to its connection."""
 
-    def __init__(self, node: FakeNode, connection: ServerConnection, watch: int) -> None:
+    def __init__(self, node: FakeNode, connection: ServerConnection) -> None:
+        super().__init__(node.hub)
         self._batches_left = node.cluster.watches_break_after.popleft() if node.cluster.watches_break_after else 0
         self._connection = connection
-        self._watch = watch
+        self._node = node
 
-    def deliver(self, batch: bytes) -> bool:
-        self._connection.notify("watch_events", [self._watch, batch])
+    def deliver(self, watcher: Watcher, batch: Batch) -> bool:
+        self._node.sent_event_count += len(batch.events) * self._connection.is_open
+        self._connection.notify("watch_events", [watcher.id, batch.encoded(watcher.with_previous)])
         self._batches_left -= 1
         if self._batches_left == 0:
             self._connection.close("broken")
         return True
 
-    def end(self, error: QuorateError) -> None:
-        self._connection.notify("watch_end", [self._watch, to_wire(error)])
+    def end(self, watcher: Watcher, error: QuorateError) -> None:
+        self._connection.notify("watch_end", [watcher.id, to_wire(error)])
 
 
 class FakeCluster:

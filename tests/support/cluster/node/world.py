@@ -201,7 +201,7 @@ class World:
         self.tasks: list[asyncio.Task[None]] = []
         self.store = SnapshotStore(path, files=files, in_background=lambda work: work())
         self.work = ReplicaSnapshots(self.store, self, self._start, SNAPSHOT_BYTES)
-        self.scheduler = TurnScheduler(self.clock, lambda: None)
+        self.scheduler = TurnScheduler(self.clock, lambda: None, lambda: 0.0)
         self.replica = Replica(
             "default",
             "n1",
