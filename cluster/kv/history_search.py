@@ -25,18 +25,19 @@ Position = tuple[int, int, int]
 already has. The last number counts only the reader's keys.
 """
 
-_revision, _key, _offset, _last_revision = itemgetter(0), itemgetter(1), attrgetter("offset"), attrgetter("last_revision")
+_revision, _offset, _last_revision = itemgetter(0), attrgetter("offset"), attrgetter("last_revision")
 
 
 class SegmentSearch:
     """Searches one segment, which may still grow and which follows `offset` earlier changes."""
 
-    __slots__ = ("_indexes", "_scanned_count", "events", "keys", "last_revision", "offset")
+    __slots__ = ("_indexed", "_indexes", "_scanned_count", "events", "keys", "last_revision", "offset")
 
     def __init__(self, segment: Segment, offset: int = 0) -> None:
         self.events, self.offset, self.last_revision = segment, offset, 0
         self.keys: list[bytes] = []
-        """The keys of the indexed changes, in sorted order. The indexed changes are the first ones of the segment."""
+        """The keys of the indexed changes, in sorted order."""
+        self._indexed = range(0)
         self._indexes: Sequence[int] = ()
         """The index in the segment of the change that belongs to each entry of `keys`."""
         self._scanned_count = 0
@@ -44,18 +45,21 @@ class SegmentSearch:
     def find(self, start: bytes, end: bytes, first: int) -> tuple[Sequence[int], int]:
         """Returns the ascending indexes from `first` on of the changes to [start, end), and the cost of the search in scanned changes."""
         events, cost = self.events, LOOKUP_COST
-        if self._scanned_count >= SCANS_PER_INDEX * len(events):
-            keys = list(map(_key, events))
-            self._indexes = array("I", sorted(range(len(keys)), key=keys.__getitem__))
-            self.keys = list(map(keys.__getitem__, self._indexes))
-            cost, self._scanned_count = self._scanned_count, 0
+        if self._scanned_count >= SCANS_PER_INDEX * len(rest := range(first, len(events))) and (
+            first < self._indexed.start or self._indexed.stop < len(events)
+        ):
+            self._indexed, self._indexes = rest, array("I", sorted(rest, key=lambda index: events[index][1]))
+            self.keys = [events[index][1] for index in self._indexes]
+            cost, self._scanned_count = SCANS_PER_INDEX * len(rest), 0
         keys, found = self.keys, []
-        if first < len(keys):
+        if first in self._indexed:
             indexes = self._indexes[bisect_left(keys, start) : bisect_left(keys, end) if end else None]
             if len(indexes) == len(events):
                 return range(first, len(events)), cost
             found = [index for index in sorted(indexes) if index >= first]
-            cost, first = cost + len(indexes), len(keys)
+            cost, first = cost + len(indexes), self._indexed.stop
+            if first == len(events):
+                return found, cost
         found += [index for index, event in enumerate(events[first:], first) if start <= event[1] and (not end or event[1] < end)]
         self._scanned_count += len(events) - first
         return found, cost + len(events) - first

@@ -143,13 +143,14 @@ class Sink(ABC):
         self._due.pop(watcher, None)
         self._refused.pop(watcher, None)
         self.hub.remove(watcher)
+        self.cost += WATCH_SCAN_MAX // VISITS_MAX
         if not audience.watchers:
             del self._audiences[audience.is_key, audience.stem, audience.rollback_count]
             self.hub.index.remove(audience)
 
     def close(self) -> None:
-        """Stops all deliveries, and cancels the watchers in steps."""
-        self._is_closed, self.exclusive = True, None
+        """Stops all deliveries, and cancels the watchers in steps. All closed sinks together count as one owner."""
+        self._is_closed, self.exclusive, self.owner = True, None, Sink
         self.wake()
 
     def resume(self) -> None:
@@ -189,9 +190,7 @@ class Sink(ABC):
         while self.cost < WATCH_SCAN_MAX:
             self.cost += DELIVERY_COST
             if self._is_closed and self.watchers:
-                for _ in range(min(VISITS_MAX, len(self.watchers))):
-                    self.cancel(self.watchers.setdefault(*self.watchers.popitem()))  # Iterating would pass all deleted slots again.
-                    self.cost += WATCH_SCAN_MAX // VISITS_MAX
+                self.cancel(self.watchers.setdefault(*self.watchers.popitem()))  # Iterating would pass all deleted slots again.
             elif self.exclusive is not None:
                 if self._is_full:
                     break
@@ -202,11 +201,11 @@ class Sink(ABC):
                 self._serve([self._refused.popitem(last=False)[0]])
             elif not self._due:
                 break
-            elif isinstance(due := self._due.popitem(last=False)[0], Watcher):
+            elif not isinstance(due := self._due.popitem(False)[0], _Audience):
                 self._serve([due])
             else:
                 if due.woken_at and not due.unserved:
-                    due.since, due.until, due.woken_at, due.unserved = due.woken_at, hub.scanned, None, list(reversed(due.watchers))
+                    due.since, due.until, due.woken_at, due.unserved = due.woken_at, hub.scanned, None, [*due.watchers][::-1]
                     if due.watchers:
                         hub.index.wait(due)
                 self._serve(due.unserved, due.since)
@@ -229,9 +228,8 @@ class Sink(ABC):
                 if watcher.position is not position or watcher.start != start or watcher.end != end:
                     start, end, position = watcher.start, watcher.end, watcher.position
                     first = since if since and since > position else position
-                    if error := hub.problem(watcher, first):
+                    if (hub.rollbacks or first[0] < hub.search.compacted) and (error := hub.problem(watcher, first)):
                         self.cancel(watcher)
-                        self.cost += WATCH_SCAN_MAX // VISITS_MAX
                         return self.end(watcher, error)
                     batch = hub.read(self, start, end, first)
                     is_last = batch.position >= hub.scanned and not batch.position[2]
@@ -273,7 +271,7 @@ class WatchHub:
         """The revisions to which failovers of the log shipping engine have reset the store. Later revisions are then reused."""
         self.progress_revision = self._unreported_count = self._unreported_bytes = 0
         self._unreported: list[Watcher] = []
-        self._search = HistorySearch(machine.history)
+        self.search = HistorySearch(machine.history)
         self._dropped: list[SegmentSearch] = []
         self._batches: dict[tuple[bytes, bytes, Position], Batch] = {}
         self._batch_bytes = 0
@@ -301,16 +299,16 @@ class WatchHub:
     def is_following(self) -> bool:
         """False if the store has changed since the last call of `advance`."""
         store = self.machine.store
-        return store.revision == self._end[0] and store.history is self._search.history
+        return store.revision == self._end[0] and store.history is self.search.history
 
     def advance(self) -> None:
         """Does one step of the hub's work, and schedules the others. It must be called after the store has changed."""
         if not self.is_following:
             self._follow()
-        if not self.watchers or self.scanned[0] < self._search.compacted:
+        if not self.watchers or self.scanned[0] < self.search.compacted:
             self._wake_all()
         elif self.scanned < self._end:
-            events, position = self._search.scan(self.scanned, WATCH_SCAN_MAX // (1 + len(self.index.lengths)))
+            events, position = self.search.scan(self.scanned, WATCH_SCAN_MAX // (1 + len(self.index.lengths)))
             self._unreported_count += len(events)
             self._unreported_bytes += sum(map(event_size, events))
             for audiences in self.index.take({event[1] for event in events}):
@@ -334,12 +332,12 @@ class WatchHub:
 
     def _follow(self) -> None:
         store, previous = self.machine.store, self._end
-        if store.history is not self._search.history:
-            self._dropped += self._search.segments
-            self._search.segments.clear()
-            self._search.history.before_discarding.clear()
-            self._search = HistorySearch(store.history)
-        self._search.update()
+        if store.history is not self.search.history:
+            self._dropped += self.search.segments
+            self.search.segments.clear()
+            self.search.history.before_discarding.clear()
+            self.search = HistorySearch(store.history)
+        self.search.update()
         self._end, self._batches, self._batch_bytes = (store.revision, 0, 0), {}, 0
         if self._end < previous:
             self.rollbacks.append(store.revision)
@@ -364,15 +362,15 @@ class WatchHub:
         """Frees the batches and the compacted changes that no scheduled step needs."""
         if not self.busy:
             self._batches, self._batch_bytes = {}, 0
-        if self._search.compacted != self._search.history.compacted:
-            self._dropped += self._search.compact(is_in_use=bool(self.busy))
+        if self.search.compacted != self.search.history.compacted:
+            self._dropped += self.search.compact(is_in_use=bool(self.busy))
         if self._dropped:
             self._schedule()
 
     def read(self, sink: Sink, start: bytes, end: bytes, position: Position) -> Batch:
         batch = self._batches.get((start, end, position))
         if batch is None:
-            events, reached, cost = self._search.read(start, end, position)
+            events, reached, cost = self.search.read(start, end, position)
             sink.cost += cost + 4 * len(events)
             reached, batch = reached or max(self._end, (position[0], 0, 0)), next(reversed(self._batches.values()), None)
             # Different ranges can match the same events, such as a key and a prefix of that key.
@@ -391,7 +389,7 @@ class WatchHub:
             if watcher.position <= (revision, 0, 0):
                 return Unavailable(message)
             return Compacted(f"{message}, so the later changes that this watch received were lost; {_ADVICE}", revision=revision + 1)
-        return _compacted(position[0] + 1, self.machine.history.compacted) if position[0] < self._search.compacted else None
+        return _compacted(position[0] + 1, self.machine.history.compacted) if position[0] < self.search.compacted else None
 
     def is_current(self, watcher: Watcher) -> bool:
         """Returns True if the watcher has been sent all of its events among the scanned changes."""
@@ -400,7 +398,7 @@ class WatchHub:
     @property
     def is_progress_urgent(self) -> bool:
         """True if the revision in the last progress report is about to be evicted from the history, or has already been compacted."""
-        history = self._search.history
+        history = self.search.history
         return (
             self._unreported_count * PROGRESS_PER_HISTORY >= history.limits.changes_max
             or self._unreported_bytes * PROGRESS_PER_HISTORY >= history.limits.bytes_max

@@ -415,9 +415,9 @@ def test_the_search_of_a_segment_is_forgotten_with_the_segment(world: World) -> 
     world.puts(3)
     world.watch(from_revision=1)
     world.settle()
-    assert world.hub._search.segments
+    assert world.hub.search.segments
 
     world.do(commands.compact(3))
     world.settle()
 
-    assert [] == world.hub._search.segments == world.hub._dropped
+    assert [] == world.hub.search.segments == world.hub._dropped
