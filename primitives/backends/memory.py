@@ -26,6 +26,7 @@ from quorate.primitives.backends.interface import DESCRIBE, SUBSCRIBE
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.protocols.core import Entry, Kind
+from quorate.steps import run_at_once
 
 T = TypeVar("T")
 
@@ -99,7 +100,7 @@ class MemoryStore:
         self._machine = KeyValueMachine()
         self._jobs: deque[Callable[[], None]] = deque()
         self._hub = WatchHub(self._machine, lambda job, _: self._jobs.append(job), Counter())
-        self._tracker = TurnTracker(self._machine)
+        self._tracker = TurnTracker(self._machine, self._hub.schedule)
         self._index = 0
 
     def __repr__(self) -> str:
@@ -156,7 +157,7 @@ class MemoryStore:
     async def call(self, method: str, *params: object, repeatable: bool = False) -> object:
         _, prefix, key = params
         assert method == DESCRIBE and isinstance(prefix, bytes) and isinstance(key, bytes), (method, params)
-        return self._tracker.describe(prefix, key)
+        return run_at_once(self._tracker.describe(prefix, key))
 
     def notify(self, method: str, *params: object) -> None:
         """Does nothing. On a cluster, a release is announced to avoid waiting for the commit, but in-memory writes take effect
@@ -204,7 +205,7 @@ class MemorySubscription(MemoryStream[list[object]]):
             self._items.append(list(what))
             self._has_items.set()
 
-        self.reply: object = tracker.subscribe(lease, notify)
+        self.reply: object = run_at_once(tracker.subscribe(lease, notify))
         self._close = partial(tracker.unsubscribe, lease, notify)
 
 

@@ -6,12 +6,21 @@ leader.
 
 The tracker's state is not replicated. The next leader rebuilds the queues from the keys, and if an announcement is lost, the next holder
 merely waits until the release is committed. The work per change does not depend on the queue's length.
+
+The tracker does one piece of work after another, each in steps. The store can therefore be ahead of the queues, which is safe because a
+contender that is missing from the store has left for good.
 """
 
-from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from bisect import bisect_right
+from collections import OrderedDict, deque
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator
 from dataclasses import dataclass
+from heapq import heappop, heappush
+from itertools import islice
+from operator import itemgetter
+from typing import TypeVar
 
+from quorate.cluster.kv.history import event_size
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.store import fields
 from quorate.cluster.kv_api import commands
@@ -21,6 +30,12 @@ from quorate.primitives.backends.interface import DELETED, PREFIX, QueueState
 from quorate.primitives.backends.waiter import DESCRIPTION_START, contender_of
 
 _PREFIX = PREFIX.encode()
+STEP_BYTES, KEY_COST = 64_000, 1_000
+"""The work of one step, and that of handling one key apart from its value, in bytes of values that could be parsed in the same time."""
+
+T = TypeVar("T")
+Work = Generator[int, None, T]
+"""A computation that yields the cost of each part. Two of them must not overlap, which `TurnTracker.submit` ensures."""
 
 Notify = Callable[..., None]
 """A subscriber's callback, which is called in one of three ways.
@@ -37,6 +52,11 @@ class _Member:
     permits: int
     is_shared: bool
     is_released: bool = False
+
+    @classmethod
+    def of(cls, description: bytes, token: int) -> "_Member":
+        contender = contender_of(description, token)
+        return cls(token, max(1, contender.permits), contender.is_shared)
 
 
 class LockQueue:
@@ -56,10 +76,9 @@ class LockQueue:
     def __contains__(self, key: bytes) -> bool:
         return key in self.admitted or key in self.waiting
 
-    def append(self, key: bytes, description: bytes, token: int) -> None:
-        contender = contender_of(description, token)
-        self.waiting[key] = _Member(token, max(1, contender.permits), contender.is_shared)
-        self._exclusive_count += not contender.is_shared
+    def append(self, key: bytes, member: _Member) -> None:
+        self.waiting[key] = member
+        self._exclusive_count += not member.is_shared
 
     def release(self, key: bytes) -> None:
         """Stops counting a contender as a holder. The contender stays in the queue until its key is deleted."""
@@ -76,9 +95,8 @@ class LockQueue:
         if member is not None:
             self._exclusive_count -= not member.is_shared
 
-    def admit(self) -> list[bytes]:
-        """Admits the waiters that can now acquire the lock, and returns their keys."""
-        keys = []
+    def admit(self) -> Iterator[tuple[bytes, _Member]]:
+        """Admits and yields the waiters that can now acquire the lock, including those that have already announced their release."""
         while self.waiting:
             key, member = next(iter(self.waiting.items()))
             if not member.is_released:
@@ -86,9 +104,8 @@ class LockQueue:
                     break
                 self._holder_count += 1
                 self._exclusive_holder_count += not member.is_shared
-                keys.append(key)
             self.admitted[key] = self.waiting.pop(key)
-        return keys
+            yield key, member
 
     def state(self, revision: int, key: bytes, description_of: Callable[[bytes], bytes]) -> QueueState:
         first = next(iter(self.admitted), None)
@@ -102,9 +119,9 @@ def state_of(items: Iterable[KeyValue], revision: int, key: bytes) -> QueueState
     """Computes the state of a queue from the list of all its contenders, which must be sorted oldest first."""
     queue, descriptions = LockQueue(), {}
     for item in items:
-        queue.append(item.key, item.value, item.create_revision)
+        queue.append(item.key, _Member.of(item.value, item.create_revision))
         descriptions[item.key] = item.value
-    queue.admit()
+    list(queue.admit())
     return queue.state(revision, key, descriptions.__getitem__)
 
 
@@ -115,7 +132,9 @@ class TurnTracker:
     queue is tracked.
     """
 
-    def __init__(self, machine: KeyValueMachine) -> None:
+    def __init__(self, machine: KeyValueMachine, schedule: Callable[[Callable[[], None], Hashable], None]) -> None:
+        self._schedule = schedule
+        self._work: deque[Work[None]] = deque()
         self._machine = machine
         self._subscribers: dict[int, Notify] = {}
         """The subscriber callbacks, keyed by lease ID."""
@@ -123,24 +142,46 @@ class TurnTracker:
         self._revision = 0
         """The revision up to which changes have been processed."""
 
-    def subscribe(self, lease: int, notify: Notify) -> tuple[int, list[bytes]]:
+    def submit(self, work: Work[None]) -> None:
+        """Runs `work` after all earlier work. If there is none, its first step runs at once."""
+        self._work.append(work)
+        if len(self._work) == 1:
+            self._step()
+
+    def _step(self) -> None:
+        cost = 0
+        while self._work:
+            for part_cost in self._work[0]:
+                if (cost := cost + KEY_COST + part_cost) >= STEP_BYTES:
+                    self._schedule(self._step, self)
+                    return
+            self._work.popleft()
+            if not self._work and self._revision != self._machine.revision:
+                self._work.append(self._catch_up())
+
+    def subscribe(self, lease: int, notify: Notify) -> Work[tuple[int, list[bytes]]]:
         """Subscribes to notifications about all current and future contenders whose keys are attached to a lease.
 
         Returns a pair: the current revision and the keys of the current contenders.
         """
+        yield from self._catch_up()
         found = self._machine.leases.get(lease)
         if found is None:
             raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
-        self.advance()
         if (replaced := self._subscribers.pop(lease, None)) is not None:
             # If this request is a late duplicate from an abandoned connection, the client still uses the replaced subscription and must be
             # notified that it has ended.
             replaced()
-        keys = sorted(key for key in found.keys if _is_contender(key, self._description(key)))
-        for key in keys:
-            member = self._queue(_prefix_of(key)).admitted.get(key)
-            if member is not None:
-                notify(key, member.token)
+        keys = []
+        for key in sorted(found.keys):
+            description = self._description(key)
+            if _is_contender(key, description):
+                member = (yield from self._queue(_prefix_of(key))).admitted.get(key)
+                if member is None or self._lease_of(key, member):
+                    keys.append(key)
+                    if member is not None:
+                        notify(key, member.token)
+            yield len(description)
         self._subscribers[lease] = notify
         return self._revision, keys
 
@@ -153,51 +194,71 @@ class TurnTracker:
         """Records that the key's holder has released the lock and is about to delete the key."""
         self.advance()
         queue = self._queues.get(_prefix_of(key))
-        if queue is not None:
+        # A busy tracker drops the announcement. If it were handled later, the key might belong to a new contender.
+        if queue is not None and not self._work:
             queue.release(key)
-            self._admit(queue)
+            self.submit(self._admit(queue))
 
-    def describe(self, prefix: bytes, key: bytes) -> QueueState:
+    def describe(self, prefix: bytes, key: bytes) -> Work[QueueState]:
         """Returns the state of the wait queue under `prefix`, from the point of view of the contender that owns `key`."""
         if not prefix.startswith(_PREFIX) or _prefix_of(prefix) != prefix:
             raise BadRequest(
                 f"prefix must start with {PREFIX!r} and end with a NUL byte, and must contain no other NUL byte, got {prefix!r:.100}"
             )
-        self.advance()
-        return self._queue(prefix).state(self._revision, key, self._description)
+        yield from self._catch_up()
+        return (yield from self._queue(prefix)).state(self._revision, key, self._description)
 
     def advance(self) -> None:
         """Updates the tracked queues with the key changes that have been applied since the last call."""
+        if not self._work and self._revision != self._machine.revision and (self._subscribers or self._queues):
+            self.submit(self._catch_up())
+
+    def _catch_up(self) -> Work[None]:
         history = self._machine.history
         seen, self._revision = self._revision, self._machine.revision
         if seen == self._revision or not (self._subscribers or self._queues):
             return
         if not history.compacted <= seen < self._revision:
-            self.end()
+            yield from self._end()
             return
         changed: dict[bytes, None] = {}
-        for revision, key, record, previous in history.since(seen):
-            if key.startswith(_PREFIX) and self._on_change(revision, key, record, previous):
-                changed[_prefix_of(key)] = None
+        segments = history.segments_after(seen)[::-1]
+        while segments:
+            segment = segments.pop()
+            events = segment[bisect_right(segment, seen, key=itemgetter(0)) :]
+            for event in [event for event in events if event[1].startswith(_PREFIX) and event[0] <= self._revision]:
+                if self._on_change(*event):
+                    changed[_prefix_of(event[1])] = None
+                yield event_size(event)
+            yield len(events) * KEY_COST // 32
         for prefix in changed:
-            queue = self._queue(prefix)
-            self._admit(queue)
+            queue = yield from self._queue(prefix)
+            yield from self._admit(queue)
             if not queue:
                 self._queues.pop(prefix, None)
+            yield 0
 
     def end(self) -> None:
         """Ends all subscriptions, which causes the clients to subscribe again."""
-        for notify in self._subscribers.values():
-            notify()
-        self._subscribers.clear()
-        self._queues.clear()
+        self.submit(self._end())
+
+    def _end(self) -> Work[None]:
+        for lease in list(self._subscribers):
+            if (notify := self._subscribers.pop(lease, None)) is not None:
+                notify()
+            yield 0
+        while self._queues:
+            queue = self._queues.popitem()[1]
+            while queue:
+                (queue.waiting or queue.admitted).popitem()
+                yield 0
 
     def _on_change(self, revision: int, key: bytes, record: bytes | None, previous: bytes | None) -> bool:
         """Processes one key change. Returns True if the key's queue must be checked for waiters that can now acquire the lock."""
         queue = self._queues.get(_prefix_of(key))
-        description, created, _, _, lease = fields(record) if record is not None else (b"", 0, 0, 0, 0)
+        description, created, _, _, lease = _fields(record)
         if not description or not lease:
-            if previous is not None and (queue is None or key in queue.waiting):
+            if previous is not None and (queue is None or key not in queue.admitted):
                 description, _, _, _, lease = fields(previous)
                 if lease in self._subscribers and _is_contender(key, description):
                     self._subscribers[lease](key, DELETED)
@@ -209,41 +270,57 @@ class TurnTracker:
         if key in queue:
             return False
         if created == revision:
-            queue.append(key, description, created)
+            queue.append(key, _Member.of(description, created))
         else:
             # A key with an empty value was overwritten. It belongs in the middle of the queue, so the queue must be rebuilt.
             del self._queues[_prefix_of(key)]
         return True
 
-    def _queue(self, prefix: bytes) -> LockQueue:
+    def _queue(self, prefix: bytes) -> Work[LockQueue]:
         """Returns the queue with this prefix, and reads it from the store if it is not being tracked."""
         queue = self._queues.get(prefix)
         if queue is None:
-            queue = LockQueue()
-            for created, key, description in self._contenders(prefix):
-                queue.append(key, description, created)
+            queue, contenders = LockQueue(), (yield from self._contenders(prefix))
+            while contenders:
+                queue.append(*heappop(contenders)[1:])
+                yield 0
             if queue:
                 self._queues[prefix] = queue
-                self._admit(queue)
+                yield from self._admit(queue)
         return queue
 
-    def _contenders(self, prefix: bytes) -> list[tuple[int, bytes, bytes]]:
-        """Returns the create revision, key and description of each contender, oldest first."""
-        store, found = self._machine.store, []
-        for key in store.index.ascending(*commands.prefix(prefix)):
-            description, created, _, _, lease = fields(store.records[key])
-            if description and lease:
-                found.append((created, key, description))
-        return sorted(found)
+    def _contenders(self, prefix: bytes) -> Work[list[tuple[int, bytes, _Member]]]:
+        """Returns the contenders as a heap, ordered by their create revisions. Those after `_revision` are left to `_catch_up`."""
+        found: list[tuple[int, bytes, _Member]] = []
+        start, end = commands.prefix(prefix)
+        while keys := list(islice(self._machine.store.index.ascending(start, end), STEP_BYTES // KEY_COST)):
+            for key in keys:
+                description, created, _, _, lease = _fields(self._machine.store.records.get(key))
+                if description and lease and created <= self._revision:
+                    heappush(found, (created, key, _Member.of(description, created)))
+                yield len(description)
+            start = keys[-1] + b"\0"
+        return found
 
-    def _admit(self, queue: LockQueue) -> None:
-        for key in queue.admit():
-            _, token, _, _, lease = fields(self._machine.store.records[key])
-            if lease in self._subscribers:
-                self._subscribers[lease](key, token)
+    def _admit(self, queue: LockQueue) -> Work[None]:
+        for key, member in queue.admit():
+            if not (lease := self._lease_of(key, member)):
+                queue.remove(key)  # The subscriber is notified when the deletion is processed.
+            elif lease in self._subscribers and not member.is_released:
+                self._subscribers[lease](key, member.token)
+            yield len(self._machine.store.records.get(key) or b"")
+
+    def _lease_of(self, key: bytes, member: _Member) -> int:
+        """Returns the lease of a contender, or 0 if the store no longer has the contender."""
+        _, created, _, _, lease = _fields(self._machine.store.records.get(key))
+        return lease if created == member.token else 0
 
     def _description(self, key: bytes) -> bytes:
-        return fields(self._machine.store.records[key])[0]
+        return _fields(self._machine.store.records.get(key))[0]
+
+
+def _fields(record: bytes | None) -> tuple[bytes, int, int, int, int]:
+    return fields(record) if record is not None else (b"", 0, 0, 0, 0)
 
 
 def _is_contender(key: bytes, value: bytes) -> bool:

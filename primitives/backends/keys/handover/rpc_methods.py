@@ -10,9 +10,9 @@ from quorate.cluster.kv_api.results import LimitReached
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
-from quorate.errors import BadRequest
+from quorate.errors import BadRequest, QuorateError
 from quorate.primitives.backends.interface import ANNOUNCE, DESCRIBE, SUBSCRIBE, UNSUBSCRIBE
-from quorate.primitives.backends.keys.handover.leader import TurnTracker
+from quorate.primitives.backends.keys.handover.leader import TurnTracker, Work
 
 SUBSCRIPTIONS_MAX = 1_000
 """The maximum number of subscriptions per connection.
@@ -61,9 +61,18 @@ class LockMethods:
             if not what or may_read(what[0]):
                 connection.notify(SUBSCRIBE, [number, *what])
 
-        revision, present = tracker.subscribe(lease, notify)
-        subscriptions[number] = partial(tracker.unsubscribe, lease, notify)
-        connection.reply(id, (revision, list(filter(may_read, present))))
+        def subscribe() -> Work[object]:
+            try:
+                revision, present = yield from tracker.subscribe(lease, notify)
+            except QuorateError:
+                subscriptions.pop(number, None)
+                raise
+            if subscriptions.get(number) is not end or not connection.is_open:
+                end()
+            return revision, list(filter(may_read, present))
+
+        end = subscriptions[number] = partial(tracker.unsubscribe, lease, notify)
+        tracker.submit(_respond(connection, id, subscribe()))
 
     def _unsubscribe(self, connection: ServerConnection, id: int, number: int) -> None:
         if (end := self._subscriptions.get(connection, {}).pop(number, None)) is not None:
@@ -80,7 +89,8 @@ class LockMethods:
         connection.reply(id, None)
 
     def _describe(self, connection: ServerConnection, id: int, group: str, prefix: bytes, key: bytes) -> None:
-        connection.reply(id, self._tracker(group).describe(prefix, key))
+        tracker = self._tracker(group)
+        tracker.submit(_respond(connection, id, tracker.describe(prefix, key)))
 
     def _tracker(self, group: str) -> TurnTracker:
         """Returns the tracker of a group. Raises NotLeader unless this node leads the group."""
@@ -90,10 +100,18 @@ class LockMethods:
         if group not in self._trackers:
             if not isinstance(replica.machine, KeyValueMachine):
                 raise BadRequest(f"group {group!r} is not a key-value group, so it cannot hold locks")
-            tracker = self._trackers[group] = TurnTracker(replica.machine)
+            tracker = self._trackers[group] = TurnTracker(replica.machine, replica.scheduler.add)
             replica.on_applied.append(tracker.advance)
             replica.on_leadership.append(tracker.end)
         return self._trackers[group]
+
+
+def _respond(connection: ServerConnection, id: int, work: Work[object]) -> Work[None]:
+    yield 0
+    try:
+        connection.reply(id, (yield from work) if connection.is_open else None)
+    except QuorateError as error:
+        connection.fail(id, error)
 
 
 def would_overtake(connection: ServerConnection) -> bool:

@@ -4,11 +4,14 @@ import asyncio
 
 import pytest
 
-from quorate.cluster.etcd import status
+from quorate.cluster.etcd import status, watches
 from quorate.cluster.etcd.messages import pb
+from quorate.cluster.kv.watch_rpc import new_hub
+from quorate.cluster.kv.watches import Watcher
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import WATCH_EVENTS_MAX
 from tests.deterministic.cluster.etcd.scripted import settle
+from tests.deterministic.cluster.kv.watched import Client
 
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 PROGRESS = pb.WatchRequest(progress_request={})
@@ -214,3 +217,50 @@ async def test_the_streams_of_a_stopped_replica_end(node):
 
     assert status.Code.UNAVAILABLE == call.error[0]
     assert "the disk is gone" in call.error[1]
+
+
+async def test_a_revision_that_is_too_large_to_join_cancels_only_the_watches_without_fragments(node, monkeypatch):
+    monkeypatch.setattr(watches, "JOINED_BYTES_MAX", 1_000)
+    await fill(node, WATCH_EVENTS_MAX + 5)
+    calls = [await node.watch(**EVERYTHING, fragment=fragment) for fragment in (False, False, True)]
+    await node.do(commands.delete_range(prefix="k"))
+
+    assert [0, 0, WATCH_EVENTS_MAX + 5] == [len(revisions(call.responses)) for call in calls]
+    assert all(call.responses[0].canceled and "option fragment" in call.responses[0].cancel_reason for call in calls[:2])
+
+
+async def test_only_one_stream_at_a_time_holds_a_joined_revision(node):
+    await fill(node, WATCH_EVENTS_MAX + 5)
+    first, full, last = [await node.watch(**EVERYTHING) for _ in range(3)]
+    first.send = lambda response, is_large: None  # Its transport never encodes the response.
+    await node.do(commands.delete_range(prefix="k"))
+    assert [] == last.responses
+
+    full.room_count = 0
+    await first.cancel()
+    assert (0, 1) == (len(full.responses), len(last.responses))
+
+    await full.make_room()
+    assert last.responses == full.responses
+
+
+async def test_fragments_wait_for_room_and_no_other_response_comes_between_them(node):
+    await fill(node, 8, b"v" * 500_000)
+    call = await node.watch(**EVERYTHING, prev_kv=True, fragment=True)
+    call.room_count = 1
+    await node.do(commands.delete_range(prefix="k"))
+    assert 1 == len(call.responses)
+
+    call.room_count = 5  # The stream has room, but has not been notified yet.
+    await call.request(pb.WatchRequest(cancel_request={"watch_id": 0}))
+    await call.make_room()
+    assert [(3, False), (3, False), (2, False), (0, True)] == [(len(each.events), each.canceled) for each in call.responses]
+
+
+async def test_the_watches_of_other_groups_and_ports_count_against_the_limit(node, monkeypatch):
+    monkeypatch.setattr("quorate.cluster.kv.watches.WATCHERS_MAX", 1)
+    Client(new_hub(node.world.replica)).watch(Watcher(0, b"", b""), 0)
+    call = await node.call("Watch")
+    await call.request(pb.WatchRequest(create_request={"key": b"a", "start_revision": 2}))
+
+    assert "this node has reached its limit of 1 watches" == call.responses[0].cancel_reason

@@ -278,3 +278,24 @@ async def test_a_shared_notification_that_fills_the_connection_pauses_all_its_wa
     await served.world.turn()
 
     assert [1, 1, 1, 2, 2, 2] == client.revisions
+
+
+async def test_nothing_is_encoded_for_a_connection_without_room(served: Served, watching: GroupWatches, monkeypatch) -> None:
+    client, encodings = await three_watches(served, watching, shares=False), []
+    monkeypatch.setattr("quorate.cluster.kv.watches.pack_pairs", encodings.append)
+    client.connection.pause_writing()
+    await served.do(*puts(1))
+
+    assert ([], []) == (encodings, client.revisions)
+
+
+async def test_a_request_can_skip_the_first_events_of_a_revision_that_exists(served: Served, watching: GroupWatches) -> None:
+    await served.do(commands.transaction([], [commands.put(key, "") for key in "abc"]))
+    client = Client()
+    for revision in (1, 2):
+        watching.watch(client.connection, revision, revision, commands.encode((b"", b"", revision, False, 2)))
+    await served.barrier()
+    client.take()
+
+    assert [b"c"] == [event.key for _, batch in client.batches for event in batch.events]
+    assert isinstance(client.errors[2], FutureRevision)

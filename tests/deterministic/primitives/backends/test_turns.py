@@ -157,7 +157,7 @@ def test_the_leader_keeps_nothing_once_nobody_waits(monkeypatch):
         client.abort()
 
     made, make = [], TurnTracker.__init__
-    monkeypatch.setattr(TurnTracker, "__init__", lambda heads, machine: made.append(heads) or make(heads, machine))
+    monkeypatch.setattr(TurnTracker, "__init__", lambda heads, *rest: made.append(heads) or make(heads, *rest))
     with queue_of_three() as (cluster, holder, second, third):
         (heads,) = made
         third.process.spawn(abort(third.client))
@@ -291,7 +291,11 @@ def test_locks_hold_under_faults_on_nodes_of_the_older_release(monkeypatch, perm
 
 def test_a_seed_finds_two_holders_if_the_leader_goes_by_the_order_of_keys_and_not_of_their_coming(monkeypatch):
     contenders = TurnTracker._contenders
-    monkeypatch.setattr(TurnTracker, "_contenders", lambda *arguments: sorted(contenders(*arguments), key=lambda each: each[1]))
+
+    def by_key(*arguments):
+        return sorted((0, key, member) for _, key, member in (yield from contenders(*arguments)))
+
+    monkeypatch.setattr(TurnTracker, "_contenders", by_key)
 
     with pytest.raises(AssertionError, match="comes in beside"):
         run_locks(1, 1, faults=10)
