@@ -1,71 +1,311 @@
 """Shares a node's event loop fairly between its clients and its background work.
 
+Connections are sorted into classes by the time that they usually need before they are idle again, and the node's own work is one more
+class. The classes share the time equally, and so do the members of a class, both by start-time fair queueing. A light client therefore does
+not queue behind heavy ones, however many they are, and nobody starves.
+
 Consensus messages and timers do not pass through the scheduler, so they wait for at most one turn.
 """
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Hashable
 from contextlib import closing
-from typing import TypeVar
+from functools import partial
+from heapq import heappop, heappush
+from itertools import count
+from typing import Generic, TypeVar
 
 from quorate.clock import perf_counter
 from quorate.steps import Steps
 
 T = TypeVar("T")
+Job = Callable[[], object]
 
-TURN_S_MAX = 0.002
-"""The time after which the scheduler gives the event loop back."""
+STEP_S = 0.00025
+"""The time for long work in one iteration of the event loop. A write needs about four iterations, and waits this long in each."""
+TURN_S_MAX = 0.004
+"""The time for requests in one iteration, unless a much lighter client is active. It lets about a hundred writes share a log record."""
+LIGHT_S, CLASS_COUNT = 0.0001, 6
+"""The time that the connections of class 0 need at most, and the number of classes. The time doubles from class to class."""
+ACTIVE_S = 0.1
+"""How long after its last request a light client keeps the turns of heavy ones short."""
+WAKE_S = 0.00005
+"""The least time that is charged for waking a task, whose work happens after the turn and so cannot be measured."""
+READS_MAX = 4
+"""The number of long reads that run at once. Each holds a frozen view, which slows every write, and its partial result."""
+SHORT_READ_S = 0.001
+"""A read that ends within this time does not wait for the long ones."""
+
+_HEAVY_S = LIGHT_S * 2 ** (CLASS_COUNT - 2)
+
+
+class Share:
+    """The jobs of one owner, and the time that they have used."""
+
+    __slots__ = ("busy_s", "is_connection", "jobs", "lead_s", "owner", "rank", "usual_s")
+
+    def __init__(self, owner: Hashable, *, is_connection: bool) -> None:
+        self.owner = owner
+        self.is_connection = is_connection
+        self.jobs: deque[Job] = deque()
+        """The jobs that wait, after the one that is running."""
+        self.busy_s = 0.0
+        """The time used since the owner was last idle."""
+        self.usual_s = LIGHT_S
+        """The moving average of `busy_s`. A new connection has yet to show that it is light."""
+        self.lead_s = 0.0
+        """The duration of the last job, which the others in the class may catch up with before the next one."""
+        self.rank = 1 if is_connection else CLASS_COUNT
+        """The number of the class."""
+
+
+class _Class:
+    """A heap of the shares that have jobs, by their virtual start time."""
+
+    __slots__ = ("shares", "start_s", "virtual_s")
+
+    def __init__(self) -> None:
+        self.shares: list[tuple[float, int, Share]] = []
+        self.virtual_s = 0.0
+        self.start_s = 0.0
+        """The virtual start time of this class among the classes."""
 
 
 class Scheduler:
-    """Runs short jobs for a bounded time in each iteration of the event loop. The owners of jobs take turns."""
+    """Runs short jobs for a bounded time in each iteration of the event loop. The owner of a client's job is its connection."""
 
     def __init__(self, work_s: Callable[[], float] = perf_counter) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._work_s = work_s
-        self._jobs: OrderedDict[Hashable, deque[Callable[[], None]]] = OrderedDict()
+        self.work_s = work_s
+        self._shares: dict[Hashable, Share] = {}
+        self._classes = [_Class() for _ in range(CLASS_COUNT + 1)]
+        self._waiting: list[_Class] = []
+        self._virtual_s = 0.0
+        self._numbers = count()
+        self._active_until_s = [0.0] * CLASS_COUNT
         self._is_scheduled = False
+        self._began_s = self._inline_s = self._charged_s = self._batch_end_s = 0.0
+        self._is_batching = False
+        self._readers: set[Hashable] = set()
+        self._reads: dict[Hashable, deque[Steps[None]]] = {}
 
-    def add(self, job: Callable[[], None], owner: Hashable = None) -> None:
+    def join(self, connection: Hashable) -> Share:
+        """Starts to keep track of the time that a connection uses."""
+        share = self._shares[connection] = Share(connection, is_connection=True)
+        return share
+
+    def leave(self, share: Share) -> None:
+        """Forgets an owner once its remaining jobs have run."""
+        share.is_connection = False
+        if not share.jobs:
+            del self._shares[share.owner]
+            share.owner = None
+
+    def add(self, job: Job, owner: Hashable = None) -> None:
         """Runs `job` once, after the earlier jobs of `owner`. A job that has more to do adds itself again."""
-        self._jobs.setdefault(owner, deque()).append(job)
+        share = self._shares.get(owner)
+        if share is None:
+            share = self._shares[owner] = Share(owner, is_connection=False)
+        if not share.jobs:
+            self._enqueue(share)
+        share.jobs.append(job)
         if not self._is_scheduled:
-            self._is_scheduled = True
-            self._loop.call_soon(self._turn)
+            self._schedule()
+
+    # Computations in steps
+
+    def start(self, steps: Steps[None], owner: Hashable = None) -> None:
+        """Runs the first step of a computation now, and each further step as a job."""
+        for _ in steps:
+            self.add(partial(self.start, steps, owner), owner)
+            break
 
     async def run(self, steps: Steps[T], owner: Hashable = None) -> T:
         """Runs each step of a computation as a job, and returns its result. Cancellation closes the generator."""
-        result: asyncio.Future[T] = self._loop.create_future()
+        outcome: Outcome[T] = Outcome()
+        with closing(steps), closing(outcome.of(steps)) as reporting:
+            self.add(partial(self.start, reporting, owner), owner)
+            return await outcome.result()
 
-        def step() -> None:
-            if result.done():
+    def read(self, build: Callable[[], Steps[None]], owner: Hashable = None) -> None:
+        """Does the same as `start` for a computation that holds a frozen view, of which only a few run at once and one for each owner.
+
+        If a long one has to wait, it is closed and built again, so it must have no effect before its last step.
+        """
+        steps, end_s = build(), self.work_s() + SHORT_READ_S
+        for _ in steps:
+            if len(self._readers) < READS_MAX and owner not in self._readers:
+                self._admit(steps, owner)
                 return
-            try:
-                next(steps)
-            except StopIteration as end:
-                result.set_result(end.value)
-            except Exception as error:
-                result.set_exception(error)
-            else:
-                self.add(step, owner)
+            if self.work_s() >= end_s:
+                steps.close()
+                self._reads.setdefault(owner, deque()).append(build())
 
-        with closing(steps):
-            self.add(step, owner)
-            return await result
+    def _admit(self, steps: Steps[None], owner: Hashable) -> None:
+        self._readers.add(owner)
+        self.add(partial(self._continue_read, steps, owner), owner)
+
+    def _continue_read(self, steps: Steps[None], owner: Hashable) -> None:
+        has_ended: bool | None = True
+        try:
+            has_ended = next(steps, True)
+        finally:
+            if has_ended:
+                self._end_read(owner)
+            else:
+                self._admit(steps, owner)
+
+    def _end_read(self, owner: Hashable) -> None:
+        self._readers.remove(owner)
+        if owner in self._reads:
+            self._reads[owner] = self._reads.pop(owner)
+        for other, reads in self._reads.items():
+            if other not in self._readers:
+                self._admit(reads.popleft(), other)
+                if not reads:
+                    del self._reads[other]
+                return
+
+    # Requests
+
+    def begin(self, share: Share) -> float:
+        """Returns the value of `work_s` until which a connection may work without a job and must then call `end`, or 0 if it may not."""
+        rank = share.rank
+        if self._is_scheduled and (self._inline_s >= TURN_S_MAX or self._classes[rank].shares):
+            return 0.0
+        now_s = self._began_s = self.work_s()
+        if rank < 2:
+            return now_s + STEP_S
+        return 0.0 if self._is_outweighed(rank, now_s) else now_s + TURN_S_MAX - self._inline_s
+
+    def end(self, share: Share) -> None:
+        now_s = self.work_s()
+        used_s = now_s - self._began_s
+        self._inline_s += used_s
+        if used_s < LIGHT_S and not share.rank:  # A shortcut for the most common request, which cannot change the class.
+            share.usual_s = share.lead_s = used_s
+            self._active_until_s[0] = now_s + ACTIVE_S
+        else:
+            self._record(share, used_s, now_s)
+        if self._inline_s > STEP_S and not self._is_scheduled:
+            self._schedule()  # Only a turn shows that the iteration has ended.
+
+    def now_s(self) -> float:
+        """Returns the time, including the work that the running job has been charged in advance."""
+        return self.work_s() + self._charged_s
+
+    def end_s(self) -> float:
+        """Returns the value of `now_s` at which a job has to stop one kind of work on a batch of requests."""
+        self._is_batching = True
+        end_s = self.work_s() + self._charged_s + STEP_S
+        return end_s if end_s > self._batch_end_s else self._batch_end_s
+
+    def wake(self, waiter: "asyncio.Future[None]", work_s: float = 0.0) -> None:
+        """Wakes the task that awaits `waiter`, and charges the running job for the task's work."""
+        if not waiter.done():
+            waiter.set_result(None)
+            self._charged_s += WAKE_S + work_s
+            self._is_batching = True
+
+    async def turn(self, owner: Hashable = None, work_s: float = 0.0) -> None:
+        """Waits until the calling task may do one step of work, which it expects to take `work_s`."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.add(partial(self.wake, waiter, work_s), owner)
+        await waiter
+
+    # Turns
+
+    def _is_outweighed(self, rank: int, now_s: float) -> bool:
+        """Returns True if a client is active that is at least two classes lighter. Similar clients often differ by one class."""
+        return rank == CLASS_COUNT or max(self._active_until_s[: rank - 1]) > now_s
+
+    def _record(self, share: Share, used_s: float, now_s: float) -> None:
+        share.lead_s = used_s
+        if not share.is_connection:
+            return
+        needed_s = share.busy_s = share.busy_s + used_s
+        if not share.jobs:
+            # A sample is capped, so that one pause of the process does not make a light client heavy.
+            needed_s = share.usual_s = 0.75 * share.usual_s + 0.25 * min(needed_s, 4 * share.usual_s + LIGHT_S, 4 * _HEAVY_S)
+            share.busy_s = 0.0
+        elif needed_s < share.usual_s:
+            needed_s = share.usual_s
+        share.rank = int(needed_s / LIGHT_S).bit_length() if needed_s < _HEAVY_S else CLASS_COUNT - 1
+        if not share.jobs and used_s < 2 * needed_s:
+            self._active_until_s[share.rank] = now_s + ACTIVE_S
+
+    def _enqueue(self, share: Share) -> None:
+        chosen = self._classes[share.rank]
+        if not chosen.shares:
+            if chosen.start_s < self._virtual_s:
+                chosen.start_s = self._virtual_s
+            self._waiting.append(chosen)
+        heappush(chosen.shares, (chosen.virtual_s + share.lead_s, next(self._numbers), share))
+
+    def _schedule(self) -> None:
+        self._is_scheduled = True
+        asyncio.get_running_loop().call_soon(self._turn)
 
     def _turn(self) -> None:
-        end_s = self._work_s() + TURN_S_MAX
+        # Long work gets as much time as the requests that needed no job, so that it keeps up with them.
+        long_s, left_s, self._inline_s = max(STEP_S, self._inline_s), TURN_S_MAX, 0.0
         try:
-            while self._jobs:
-                owner, jobs = self._jobs.popitem(last=False)
-                job = jobs.popleft()
-                if jobs:
-                    self._jobs[owner] = jobs
-                job()
-                if self._work_s() >= end_s:
-                    break
+            while self._waiting and long_s > 0 and left_s > 0:
+                used_s = self._run_next(left_s)
+                left_s -= used_s
+                if not (self._is_batching and self._batch_end_s):
+                    long_s -= used_s
         finally:
-            self._is_scheduled = bool(self._jobs)
-            if self._is_scheduled:
-                self._loop.call_soon(self._turn)
+            self._is_scheduled = False
+            if self._waiting:
+                self._schedule()
+
+    def _run_next(self, left_s: float) -> float:
+        waiting = self._waiting
+        chosen = waiting[0] if len(waiting) == 1 else min(waiting, key=lambda each: each.start_s)
+        self._virtual_s = chosen.start_s
+        chosen.virtual_s, _, share = heappop(chosen.shares)
+        if not chosen.shares:
+            waiting.remove(chosen)
+        began_s, self._is_batching = self.work_s(), False
+        self._batch_end_s = 0.0 if share.rank > 1 and self._is_outweighed(share.rank, began_s) else began_s + left_s
+        try:
+            share.jobs[0]()
+        finally:
+            share.jobs.popleft()
+            now_s = self.work_s()
+            used_s, self._charged_s = now_s - began_s + self._charged_s, 0.0
+            chosen.start_s += used_s
+            self._record(share, used_s, now_s)
+            if share.jobs:
+                self._enqueue(share)
+            elif not share.is_connection:
+                self.leave(share)
+        return used_s
+
+
+class Outcome(Generic[T]):
+    """Passes the result of a computation to a task. Unlike a future, it leaves no reference cycle when the computation raises."""
+
+    def __init__(self) -> None:
+        self.is_abandoned = False
+        """True once the task has stopped waiting."""
+        self._is_known = asyncio.Event()
+        self._errors: list[Exception] = []
+
+    def of(self, steps: Steps[T]) -> Steps[None]:
+        try:
+            self._value = yield from steps
+        except Exception as error:
+            if not self.is_abandoned:
+                self._errors.append(error)
+        self._is_known.set()
+
+    async def result(self) -> T:
+        try:
+            await self._is_known.wait()
+        finally:
+            self.is_abandoned = True
+        if self._errors:
+            raise self._errors.pop()
+        return self._value

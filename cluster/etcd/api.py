@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.access import Guard
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import WAITING_METHODS, Call
 from quorate.cluster.etcd.group import Group
 from quorate.cluster.etcd.keys import Keys
 from quorate.cluster.etcd.leases import Leases
@@ -49,8 +49,6 @@ _COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
 _WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
 _WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader"}
 """The methods that must work without a quorum, and therefore do not wait for the store's first revision."""
-_WAITING = frozenset({"Lock", "Campaign"})
-"""The methods that have a single response, but can wait for it indefinitely."""
 
 
 class EtcdApi:
@@ -65,7 +63,7 @@ class EtcdApi:
         guard = self._guard = Guard(node, lambda: self._usable_group().client) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
-        self._port = EtcdPort(self, is_known_host=self._is_known_host, observer=guard)
+        self._port = EtcdPort(self, node.budgets, is_known_host=self._is_known_host, observer=guard)
         self._group: Group | None = None
         self._watches: Watches | None = None
         self._handlers: Mapping[str, Handler] = {}
@@ -139,7 +137,7 @@ class EtcdApi:
                 group = self._usable_group()
             if call.headers.get(b"hasleader") == b"true" and group.replica.core.leader is None:
                 raise RpcError(*status.NO_LEADER)
-            if call.method.streams_responses or name in _WAITING:
+            if call.method.streams_responses or name in WAITING_METHODS:
                 self._streams[call] = None
             store = group.machine.store
             if store.revision == store.history.compacted and name not in _WITHOUT_REVISION:
@@ -192,7 +190,7 @@ class EtcdApi:
 
     def _set_up_handlers(self, group: Group) -> None:
         keys, watches, members = Keys(group), Watches(group), Members(group, self.url)
-        leases = Leases(group, keys)
+        leases = Leases(group)
         locks = Locks(group, watches, leases)
         self._handlers = {
             "Range": keys.range,

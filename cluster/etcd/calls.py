@@ -10,12 +10,17 @@ from typing import TYPE_CHECKING, Protocol
 
 from quorate.cluster.etcd.messages import Message, Method
 from quorate.cluster.etcd.status import RpcError
+from quorate.cluster.wire.budgets import SMALL_BYTES, Account
 
 if TYPE_CHECKING:
     from quorate.cluster.wire.permissions import Permission
 
 _MS_PER_UNIT = {b"H": 3_600_000, b"M": 60_000, b"S": 1_000, b"m": 1, b"u": 1e-3, b"n": 1e-6}
 _TIMEOUT_DIGITS_MAX = 8
+WAITING_METHODS = frozenset({"Lock", "Campaign"})
+"""The methods that have a single response, but can wait for it indefinitely."""
+UNENCODED_BYTES = 3 << 20
+"""The memory that is reserved for a large response of a stream, whose size is unknown until it has been encoded."""
 
 
 def timeout_ms(value: bytes) -> float | None:
@@ -28,6 +33,8 @@ class Peer(ABC):
     """One client connection."""
 
     transport: asyncio.Transport
+    unsent: Account
+    """The memory of the responses that the client has not read."""
     at_end: list[Callable[[], None]]
     """Callbacks that run once when the connection has closed."""
 
@@ -65,10 +72,11 @@ class Call(ABC):
     connection, so a client cannot start unbounded work by cancelling calls. Anything that is sent on a cancelled or ended call is dropped.
     """
 
-    __slots__ = ("caller", "headers", "is_open", "method", "on_cancel", "peer")
+    __slots__ = ("_reserved_bytes", "caller", "headers", "is_open", "method", "on_cancel", "peer")
 
     def __init__(self, peer: Peer, method: Method, headers: Mapping[bytes, bytes]) -> None:
         self.peer = peer
+        self._reserved_bytes = 0
         self.method = method
         self.headers = headers
         """The gRPC metadata, or its equivalent in the HTTP headers of a JSON request. The names are in lower case."""
@@ -87,10 +95,41 @@ class Call(ABC):
     @property
     @abstractmethod
     def has_room(self) -> bool:
-        """False while the client is too far behind in reading responses. It is always True once the call is no longer open.
+        """False while the client is too far behind in reading responses, or the node has no memory for more. It is always True once the
+        call is no longer open.
 
-        For a method with a single response, it reports whether the connection has room for a large one.
+        For a method with a single response, it promises room only for a small one. A large one needs `reserve`.
         """
+
+    @property
+    def _has_node_room(self) -> bool:
+        unsent = self.peer.unsent
+        may_be_small = not self.method.streams_responses or self.method.name == "LeaseKeepAlive"
+        return (may_be_small and unsent.used_bytes < SMALL_BYTES) or unsent.has_room()
+
+    def reserve(self, size_bytes: int) -> bool:
+        """Raises the memory that is set aside for building and encoding a large response to `size_bytes`, or returns False."""
+        missing_bytes = max(0, size_bytes - self._reserved_bytes)
+        if not self.is_open or not self.peer.unsent.take(missing_bytes):
+            return False
+        self._reserved_bytes += missing_bytes
+        return True
+
+    def _reserve_unencoded(self) -> None:
+        if self.method.streams_responses:  # If this fails, the call ends when its encoding does not fit.
+            self.reserve(UNENCODED_BYTES)
+
+    def _take_unsent(self, size_bytes: int) -> bool:
+        """Charges the connection for encoded bytes, as far as they are not reserved."""
+        reserved_bytes = min(size_bytes, self._reserved_bytes)
+        if not self.peer.unsent.take(size_bytes - reserved_bytes):
+            return False
+        self._reserved_bytes -= reserved_bytes
+        return True
+
+    def _end_reservation(self) -> None:
+        self.peer.unsent.release(self._reserved_bytes)
+        self._reserved_bytes = 0
 
     @abstractmethod
     def when_room(self, callback: Callable[[], None]) -> None:

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import count
+from types import GeneratorType
 from typing import Any
 
 import xxhash
@@ -25,8 +26,10 @@ from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Caller
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id, with_leases
+from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.tasks import Tasks, fail
+from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
@@ -36,11 +39,13 @@ from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.permissions import Permission
 from quorate.cluster.wire.tcp import Address, resolve, split_address
 from quorate.errors import NotLeader, QuorateError, Superseded, Unavailable, Uncertain
 from quorate.protocols.core import HearsPrimary
 from quorate.protocols.shared.sessions import plain
+from quorate.steps import Steps, run_at_once
 
 REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
@@ -51,8 +56,10 @@ LEADER_BACKOFF_MS = Backoff(10, 100)
 
 Result = tuple[Any, ...]
 """The decoded result of a successful command (see kv_api/codes.py)."""
-Respond = Callable[[Call, Message, Result], None]
-"""A function that ends a call, given the call's request and the result of its command."""
+Respond = Callable[[Message, Result], Message | Steps[Message]]
+"""A function that builds a response, given the request and the result of its command."""
+SMALL_RESULT_BYTES = 2_048
+"""The size up to which the result of a write is turned into a response at once. It has at most about 200 key-value pairs."""
 
 _LINEARIZABLE = Consistency.LINEARIZABLE
 
@@ -222,7 +229,7 @@ class Group:
     # Writes
 
     def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
-        """Authorizes and applies a command whose result has a revision, and then calls `respond`."""
+        """Authorizes and applies a command whose result has a revision, and ends the call with the response that `respond` builds."""
         command = commands.encode(operation)
         if len(command) > REQUEST_BYTES_MAX:
             raise RpcError(*status.REQUEST_TOO_LARGE)
@@ -239,11 +246,11 @@ class Group:
 
     async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
         command = commands.encode(await self.authorized(call, operation))
-        respond(call, request, await self.write_keys(command, call.caller))
+        await _Write(self, call, request, command, respond).forwarded()
 
     async def write(self, operation: Operation) -> Result:
         """Applies an authorized command, and waits until this node has applied it too."""
-        result = await self._forward(commands.encode(operation))
+        result = _decoded(await self._forward(commands.encode(operation)))
         await self.barrier_after_write()
         return result
 
@@ -258,11 +265,11 @@ class Group:
         """Does the same as `write` for a put, a delete or a transaction, whose revision makes a read barrier unnecessary. An error omits
         the keys that `caller` may not read.
         """
-        result = await self._forward(command, caller)
-        await self._reach(result[2] if type(result[1]) is bool else result[1])
+        result = _decoded(await self._forward(command, caller))
+        await self._reach(_revision_of(result))
         return result
 
-    async def _forward(self, command: bytes, caller: Caller | None = None) -> Result:
+    async def _forward(self, command: bytes, caller: Caller | None = None) -> bytes:
         # The client would retry this refusal until its timeout.
         if self.replica.is_restricted and self.machine.adds_data(command):
             raise RpcError(*status.NO_SPACE)
@@ -273,7 +280,7 @@ class Group:
             await asyncio.sleep(pause_ms / 1000)
             pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)
             encoded = await self._propose(command)
-        return _decoded(encoded if caller is None else redacted(self.replica.group, encoded, caller))
+        return encoded if caller is None else redacted(self.replica.group, encoded, caller)
 
     async def _propose(self, command: bytes) -> bytes:
         self._forwarded_count += 1
@@ -288,6 +295,11 @@ def _decoded(encoded: bytes) -> Result:
     if result[0] != OK and (error := error_of(encoded)) is not None:
         raise error
     return result
+
+
+def _revision_of(result: Result) -> int:
+    revision: int = result[2] if type(result[1]) is bool else result[1]
+    return revision
 
 
 def _nothing() -> None:
@@ -348,7 +360,7 @@ class _Write:
             if result[2] == LOCKED:  # The session status and the array header precede the status of the result.
                 self.forward()
             else:
-                self._respond(self._call, self._request, _decoded(result[1:]))
+                self._finish(result[1:])
         except Exception as error:
             fail(self._call, error)
 
@@ -359,7 +371,24 @@ class _Write:
             fail(self._call, error)
 
     def forward(self) -> None:
-        self._group.tasks.serve(self._call, self._forwarded())
+        self._group.tasks.serve(self._call, self.forwarded())
 
-    async def _forwarded(self) -> None:
-        self._respond(self._call, self._request, await self._group.write_keys(self._command, self._call.caller))
+    async def forwarded(self) -> None:
+        encoded = await self._group._forward(self._command, self._call.caller)
+        if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(2 * len(encoded)):
+            await self._group._reach(_revision_of(_decoded(encoded)))
+            self._finish(encoded)
+        else:
+            raise response_dropped(is_stream=False)
+
+    def _finish(self, encoded: bytes) -> None:
+        if len(encoded) > SMALL_RESULT_BYTES:
+            respond_later(self._group.replica.scheduler, self._call, 2 * len(encoded), self._finish_in_steps(encoded))
+        else:
+            response = self._respond(self._request, _decoded(encoded))
+            self._call.finish(run_at_once(response) if type(response) is GeneratorType else response)
+
+    def _finish_in_steps(self, encoded: bytes) -> Steps[None]:
+        response = self._respond(self._request, _decoded(encoded))
+        yield
+        self._call.finish((yield from response) if type(response) is GeneratorType else response, is_large=len(encoded) > SMALL_BYTES)

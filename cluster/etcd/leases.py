@@ -1,19 +1,21 @@
 """etcd's Lease service. The leases are those of the key-value service, with TTLs in whole seconds."""
 
 import asyncio
+from functools import partial
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import Group, require
-from quorate.cluster.etcd.keys import LARGE_COUNT, Keys, Steps
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
+from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import room, stop_with
 from quorate.cluster.kv.permissions import check_lease_count, permissions_to_use_lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
 from quorate.errors import LeaseNotFound
+from quorate.steps import Steps
 
 TTL_S_MIN = 2
 """The TTL that a shorter one is raised to, as in etcd with its default election timeout."""
@@ -24,9 +26,8 @@ EXPIRED_TTL = -1
 class Leases:
     """Serves the Lease service."""
 
-    def __init__(self, group: Group, keys: Keys) -> None:
+    def __init__(self, group: Group) -> None:
         self._group = group
-        self._keys = keys
 
     async def grant(self, call: Call, request: Message) -> None:
         if request.TTL * 1000 > LEASE_TTL_MS_MAX:
@@ -86,24 +87,31 @@ class Leases:
         except LeaseNotFound:
             remaining_ms = None
         await room(call)
+        respond_to_read(group.replica.scheduler, call, partial(self._find_lease, call, request, id, remaining_ms))
+
+    def _find_lease(self, call: Call, request: Message, id: int, remaining_ms: object) -> Steps[Draft]:
+        yield from ()
+        group, keys = self._group, []
         response = pb.LeaseTimeToLiveResponse(header=group.header(), ID=request.ID, TTL=EXPIRED_TTL)
         if isinstance(remaining_ms, int) and (lease := group.machine.leases.get(id)) is not None:
             response.TTL, response.grantedTTL = remaining_ms // 1000, _seconds(lease.ttl_ms)
-            keys = sorted(lease.keys) if request.keys else ()
-            response.keys.extend(key for key in keys if call.caller is None or call.caller.may_read(group.replica.group, key))
-        call.finish(response, is_large=len(response.keys) > LARGE_COUNT)
+            keys = sorted(lease.keys) if request.keys else []
+
+        def add(key: bytes) -> int:
+            if call.caller is None or call.caller.may_read(group.replica.group, key):
+                response.keys.append(key)
+            return len(key)
+
+        return Draft(response, ITEM_BYTES * len(keys) + sum(map(len, keys)), each_in_steps(keys, add))
 
     def leases(self, call: Call, request: Message) -> None:
         self._group.authorize(call, commands.leases())
-        self._group.read(call, lambda: self._keys.respond_in_slices(call, self._listing), is_serializable=False)
+        self._group.read(call, lambda: respond_to_read(self._group.replica.scheduler, call, self._find_leases), is_serializable=False)
 
-    def _listing(self) -> Steps[Message]:
-        response = pb.LeaseLeasesResponse(header=self._group.header())
-        for number, lease in enumerate(list(self._group.machine.leases), 1):
-            response.leases.add(ID=lease.id)
-            if number % LARGE_COUNT == 0:
-                yield
-        return response
+    def _find_leases(self) -> Steps[Draft]:
+        yield from ()
+        response, leases = pb.LeaseLeasesResponse(header=self._group.header()), list(self._group.machine.leases)
+        return Draft(response, ITEM_BYTES * len(leases), each_in_steps(leases, lambda lease: response.leases.add(ID=lease.id).ByteSize()))
 
 
 def _seconds(ttl_ms: int) -> int:

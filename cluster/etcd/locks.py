@@ -4,12 +4,12 @@ Both use the same keys as the `concurrency` package of etcd's Go client. A conte
 holds the lock or leads once no key with that prefix is older. Each contender waits only for the key before its own.
 """
 
-import asyncio
 from contextlib import suppress
+from functools import partial
 
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import Group, require
-from quorate.cluster.etcd.keys import RESPONSE_BYTES_MAX, run_steps, set_pair
+from quorate.cluster.etcd.keys import RESPONSE_BYTES_MAX, set_pair
 from quorate.cluster.etcd.leases import Leases
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
@@ -22,13 +22,13 @@ from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import Operation, Relation, Target, compare
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.kv_api.limits import Refusal
+from quorate.cluster.scheduler import Outcome
 from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.errors import Compacted, QuorateError
+from quorate.steps import Steps
 
 DEFAULT_TTL_S = 60
 """The TTL of the lease that a contender gets if it names none, as in etcd."""
-SEARCHES_MAX = 8
-"""The number of searches of a queue that run at the same time. Each takes up to 1 ms of a turn of the event loop."""
 SESSION_EXPIRED = Code.UNKNOWN, "mutex: session is expired"
 NOT_LEADER = Code.UNKNOWN, "election: not leader"
 NO_LEADER = Code.UNKNOWN, "election: no leader"
@@ -44,7 +44,6 @@ class Locks:
         self._group = group
         self._watches = watches
         self._leases = leases
-        self._searches = asyncio.Semaphore(SEARCHES_MAX)
 
     async def lock(self, call: Call, request: Message) -> None:
         holder = await self._acquire(call, request.name, request.lease, b"")
@@ -52,7 +51,7 @@ class Locks:
 
     def unlock(self, call: Call, request: Message) -> None:
         operation = delete(pb.DeleteRangeRequest(key=request.key))
-        self._group.write_for(call, request, operation, lambda call, _, result: self._finish(call, result[1]))
+        self._group.write_for(call, request, operation, lambda _, result: self._response(call, result[1]))
 
     async def campaign(self, call: Call, request: Message) -> None:
         leader = await self._acquire(call, request.name, request.lease, request.value)
@@ -61,19 +60,19 @@ class Locks:
     def proclaim(self, call: Call, request: Message) -> None:
         leader = _leader_key(request)
         operation = _if_leading(leader, put(pb.PutRequest(key=leader.key, value=request.value, lease=leader.lease)))
-        self._group.write_for(call, request, operation, lambda call, _, result: self._finish(call, result[2], is_leading=result[1]))
+        self._group.write_for(call, request, operation, lambda _, result: self._response(call, result[2], is_leading=result[1]))
 
     def resign(self, call: Call, request: Message) -> None:
         leader = _leader_key(request)
         operation = _if_leading(leader, delete(pb.DeleteRangeRequest(key=leader.key)))
-        self._group.write_for(call, request, operation, lambda call, _, result: self._finish(call, result[2]))
+        self._group.write_for(call, request, operation, lambda _, result: self._response(call, result[2]))
 
     async def leader(self, call: Call, request: Message) -> None:
         contenders = self._readable(call, request.name)
         await self._group.barrier()
         await room(call)
         revision = self._group.machine.revision
-        if (first := await self._find(contenders, sort_order="ASCEND")) is None:
+        if (first := await self._find(call, contenders, sort_order="ASCEND")) is None:
             raise RpcError(*NO_LEADER)
         call.finish(self._leader_response(first, revision))
 
@@ -84,11 +83,11 @@ class Locks:
         revision, reported = self._group.machine.revision, None
         while True:
             try:
-                first = await self._find(contenders, sort_order="ASCEND", revision=revision)
+                first = await self._find(call, contenders, sort_order="ASCEND", revision=revision)
                 if first is not None and first != reported:
+                    await room(call)
                     call.send(self._leader_response(first, revision))
                     reported = first
-                    await room(call)
                 revision = await self._watches.next_change(call, [contenders], revision)
             except Compacted:
                 await self._group.ensure_revision()
@@ -107,7 +106,7 @@ class Locks:
             stop_with(call)
             await self._wait_for_turn(call, contenders, key, created)
         except BaseException:
-            group.tasks.start(self._withdraw(contenders, key, created, modified))
+            group.tasks.start(self._withdraw(call, contenders, key, created, modified))
             raise
         return pb.LeaderKey(name=name, key=key, rev=created, lease=lease)
 
@@ -123,14 +122,14 @@ class Locks:
         while True:
             check_key()
             revision = machine.revision
-            if (before := await self._predecessor(contenders, created)) is None:
+            if (before := await self._predecessor(call, contenders, created)) is None:
                 break
             with suppress(Compacted):
                 await self._watches.next_change(call, [commands.single(before[0]), commands.single(key)], revision)
         await self._group.barrier_after_write()
         check_key()
 
-    async def _withdraw(self, contenders: Bounds, key: bytes, created: int, modified: int) -> None:
+    async def _withdraw(self, call: Call, contenders: Bounds, key: bytes, created: int, modified: int) -> None:
         """Deletes the key of a contender that gave up. If this fails, the key still ends with its lease."""
 
         async def delete_if(*conditions: commands.Comparison) -> bool:
@@ -143,25 +142,31 @@ class Locks:
                 await delete_if()
                 return
             # Another call created the key, and can acquire the lock as soon as no older key is left.
-            while (before := await self._predecessor(contenders, created)) is not None:
+            while (before := await self._predecessor(call, contenders, created)) is not None:
                 record = self._group.machine.store.records.get(key)
                 if record is None or fields(record)[2] != modified:
                     return
                 if await delete_if(compare(before[0], Target.CREATE_REVISION, Relation.EQUAL, fields(before[1])[1])):
                     return
 
-    async def _predecessor(self, contenders: Bounds, created: int) -> Pair | None:
-        return await self._find(contenders, sort_order="DESCEND", max_create_revision=created - 1)
+    async def _predecessor(self, call: Call, contenders: Bounds, created: int) -> Pair | None:
+        return await self._find(call, contenders, sort_order="DESCEND", max_create_revision=created - 1)
 
-    async def _find(self, contenders: Bounds, **options: object) -> Pair | None:
+    async def _find(self, call: Call, contenders: Bounds, **options: object) -> Pair | None:
         """Returns the first contender in the order of creation, with the given options of a RangeRequest."""
         request = pb.RangeRequest(key=contenders[0], range_end=contenders[1], limit=1, sort_target="CREATE", **options)
-        async with self._searches:
-            await asyncio.sleep(0)  # A search that needs only one slice must use up a place in this turn too.
-            try:
-                found = await run_steps(read_in_slices(self._group.machine.store, select(request), RESPONSE_BYTES_MAX))
-            except Refusal as refusal:
-                raise error_of(refusal.result) or refusal from None
+        group, operation = self._group, select(request)
+        outcome: Outcome[object] = Outcome()
+
+        def search() -> Steps[None]:
+            if not outcome.is_abandoned:
+                yield from outcome.of(read_in_slices(group.machine.store, operation, RESPONSE_BYTES_MAX))
+
+        group.replica.scheduler.add(partial(group.replica.scheduler.read, search, call.peer), call.peer)
+        try:
+            found = await outcome.result()
+        except Refusal as refusal:
+            raise error_of(refusal.result) or refusal from None
         assert isinstance(found, Selected), found
         return found.pairs[0] if found.pairs else None
 
@@ -171,10 +176,10 @@ class Locks:
         require(call, [Permission(Verb.READ, self._group.replica.group, *contenders)])
         return contenders
 
-    def _finish(self, call: Call, revision: int, *, is_leading: bool = True) -> None:
+    def _response(self, call: Call, revision: int, *, is_leading: bool = True) -> Message:
         if not is_leading:
             raise RpcError(*NOT_LEADER)
-        call.finish(call.method.response(header=self._group.header(revision)))
+        return call.method.response(header=self._group.header(revision))
 
     def _leader_response(self, first: Pair, revision: int) -> Message:
         response = pb.LeaderResponse(header=self._group.header(revision))

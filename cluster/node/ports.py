@@ -192,9 +192,7 @@ class Ports:
         host, port = split_address(self._config.client.listen)
         hosts = await hosts_to_listen_on(host, self._resolve)
         served = Port(
-            lambda: ServerConnection(
-                self.methods, outbox=self._outbox, on_open=self._on_open, on_closed=self._on_closed, meters=self.meters
-            ),
+            partial(self._new_connection, self._on_open, self.meters),
             self._refusal_of_client,
             closing_frame(Forbidden(f"{self._config.node} requires TLS on this port; pass --authority FILE, or set QUORATE_AUTHORITY")),
         )
@@ -216,9 +214,11 @@ class Ports:
 
     async def attach(self, connected: socket.socket) -> None:
         """Serves the client at the other end of this socket."""
-        await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: ServerConnection(self.methods, outbox=self._outbox, on_open=self._on_attached, on_closed=self._on_closed),
-            connected,
+        await asyncio.get_running_loop().connect_accepted_socket(partial(self._new_connection, self._on_attached), connected)
+
+    def _new_connection(self, on_open: Callable[[ServerConnection], None], meters: RequestMeters | None = None) -> ServerConnection:
+        return ServerConnection(
+            self.methods, outbox=self._outbox, on_open=on_open, on_closed=self._on_closed, meters=meters, budgets=self._node.budgets
         )
 
     def _on_attached(self, connection: ServerConnection) -> None:

@@ -30,6 +30,7 @@ if TYPE_CHECKING:  # The `quorate` command imports this module, and these import
     from quorate.cluster.config.settings import NodeConfig
     from quorate.cluster.replica.replica import Replica
     from quorate.cluster.security.access.control import AccessControl
+    from quorate.cluster.wire.budgets import Budgets
 
 ENTRY_POINTS = "quorate.services"
 MACHINES = "quorate.machines"
@@ -130,6 +131,12 @@ class HostingNode(ABC):
             transport: The connection of the request. If it is given, the address at which the request arrived is accepted too.
         """
         return False
+
+    budgets: "Budgets"
+    """The time and the memory that the clients of all ports share.
+
+    :meta private:
+    """
 
     is_restarting = False
     """True for the first few seconds after a restart, until the node is ready. A service's port should let requests wait meanwhile."""

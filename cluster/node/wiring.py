@@ -16,7 +16,7 @@ from quorate.cluster.alarms import Alarms
 from quorate.cluster.config.settings import UNSAFE, GroupConfig, NodeConfig
 from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.node.capacity.disk_reserve import DiskReserve, DiskSpace
-from quorate.cluster.node.capacity.quota import Quota, own_limit, with_bounded_log
+from quorate.cluster.node.capacity.quota import Quota, own_limit, own_memory_bytes, with_bounded_log
 from quorate.cluster.node.disk.scrubbing import Scrubber
 from quorate.cluster.node.disk.stalls import StallDetector
 from quorate.cluster.node.divergence.checks import ReplicaChecks
@@ -40,11 +40,13 @@ from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import DEFAULT_GROUP, version_of_group
+from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.journal import Journal
+from quorate.cluster.wire.budgets import MEMORY_BYTES_MAX, Budgets
 from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection
 from quorate.errors import BadRequest, Unavailable
 from quorate.protocols.core import Configuration
@@ -78,7 +80,9 @@ class WiredNode(ServingNode):
             own = {group: GroupConfig(machine=service) for group, service in self.service_groups.items()}
             config = config.model_copy(update={"groups": {**config.groups, **own}})
         self.environment = environment
-        limit = own_limit(config, environment.memory_limits())
+        memory = environment.memory_limits()
+        limit = own_limit(config, memory)
+        self.budgets = Budgets(Scheduler(environment.work_s), own_memory_bytes(config, memory) or MEMORY_BYTES_MAX)
         self.config = config = with_bounded_log(config, limit)
         self.quota = Quota(self, limit, lambda: self.opened.network.quotas())
         self._clock = SkewedClock(environment.clock)
@@ -123,6 +127,7 @@ class WiredNode(ServingNode):
         journal.on_synced = on_synced
         scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
         start = self._tasks.create_task  # An exception in one of these tasks stops the node, unlike in tasks from `self.start`.
+        scheduler.jobs = self.budgets.scheduler
         hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
         hosting.on_hosted = on_hosted
         identity = PeerIdentity(

@@ -9,17 +9,26 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from functools import partial
+from itertools import takewhile
+from types import GeneratorType
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from quorate.clock import perf_counter
+from quorate.cluster.scheduler import Scheduler
+from quorate.cluster.wire.budgets import SMALL_BYTES
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
+from quorate.steps import Steps
 
 T = TypeVar("T")
 
 SLICE_S = 0.002
 ENTRY_BYTES = 230
 """The memory overhead of a log entry, in addition to its data."""
+RESPONSES_PER_STEP = 64
+"""The number of waiting requests that are released or failed in one step."""
 
 
 class WriteResponder(Protocol):
@@ -49,7 +58,7 @@ This is a plain tuple because a named tuple would be much slower to create.
 
 class Read(NamedTuple):
     """A read that is waiting for its read barrier. The `query` field holds either a function to call, or the argument for the state
-    machine's `query` method.
+    machine's `query` method. A function without side effects may return `Steps` instead of a result, and can then be called again.
     """
 
     responder: Responder
@@ -78,9 +87,11 @@ class Applier:
         wake: Callable[[], None],
         on_applied: Callable[[], None],
         on_failed: Callable[[Exception], None],
+        scheduler: Scheduler,
         work_s: Callable[[], float] = perf_counter,
     ) -> None:
         self.machine = machine
+        self._scheduler = scheduler
         self._work_s = work_s
         self.waiting: dict[Token, Waiter] = {}
         """This node's pending proposals, oldest first, keyed by the unique request token that is stored in `Entry.origin`."""
@@ -209,32 +220,65 @@ class Applier:
             responder.reply(request_id, None)
 
     def _serve_reads(self) -> None:
+        ready: list[Read] = []
         later: deque[tuple[int, list[Read]]] = deque()
         for index, reads in self._reads:
             if index > self.index:
                 later.append((index, reads))
-                continue
-            self.waiting_reads -= len(reads)
-            for read in reads:
-                self.answer(read)
+            else:
+                ready += reads
         self._reads = later
+        self._scheduler.start(_for_each(ready, self._release_read))
 
-    def answer(self, read: Read) -> None:
-        """Serves a read from the current state. If the client is not reading its responses, the read is deferred until it does."""
-        if not read.responder.takes_more:
-            read.responder.defer(lambda: self.answer(read))
+    def _release_read(self, read: Read) -> None:
+        self.waiting_reads -= 1
+        if isinstance(read.responder, ServerConnection):
+            read.responder.in_turn(partial(self.answer, read))
+        else:
+            self.answer(read)
+
+    def answer(self, read: Read, *, is_large: bool = False) -> None:
+        """Serves a read from the current state. If the result turns out to be large and there is no room for it, the read is deferred."""
+        responder = read.responder
+        if not (isinstance(responder, ServerConnection) or responder.takes_more):
+            responder.defer(partial(self.answer, read))
             return
         try:
-            if self._suspension:
-                raise Unavailable(self._suspension)
-            query = read.query
-            result = self.machine.query(query) if type(query) is bytes else query()  # type: ignore[operator]
-            read.responder.reply(read.request_id, result)
-        except QuorateError as error:
-            read.responder.fail(read.request_id, error)
+            result = self._start_query(read)
+            if type(result) is GeneratorType:
+                owner = responder if isinstance(responder, ServerConnection) else None
+                self._scheduler.read(partial(self._answer_in_steps, read, [result], is_large), owner)
+            elif type(result) is bytes and len(result) > SMALL_BYTES and not responder.takes_more:
+                responder.defer(partial(self.answer, read))
+            else:
+                responder.reply(read.request_id, result)
         except Exception as error:
-            # A query changes nothing, so a failing query affects only its caller.
-            read.responder.fail(read.request_id, BadRequest(f"the query failed: {error!r}"))
+            _fail_query(read, error)
+
+    def _start_query(self, read: Read) -> object:
+        if self._suspension or self._stopped:
+            raise Unavailable(self._suspension or "the read failed, because this replica has stopped")
+        query = read.query
+        return query() if callable(query) else getattr(self.machine, "start_query", self.machine.query)(query)
+
+    def _answer_in_steps(self, read: Read, unstarted: list[object], is_large: bool) -> Steps[None]:
+        """Runs the query in `unstarted`, or a new one if the scheduler has closed that. A large read needs room at its start."""
+        responder = read.responder
+        try:
+            if not is_large or responder.takes_more:
+                result = unstarted.pop() if unstarted else self._start_query(read)
+                if type(result) is GeneratorType:
+                    result = yield from _while_connected(read, result)
+                if is_large or type(result) is not bytes or len(result) <= SMALL_BYTES or responder.takes_more:
+                    responder.reply(read.request_id, result)
+                    return
+            responder.defer(partial(self.answer, read, is_large=True))
+        except Exception as error:
+            _fail_query(read, error)
+
+    def fail_each(self, requests: Iterable[Read | Waiter], error: QuorateError) -> None:
+        """Fails requests that are no longer tracked. If they are many, this takes several steps."""
+        self._scheduler.start(_for_each(requests, lambda request: request[0].fail(request[1], error)))
 
     def needs(self, snapshot: Snapshot) -> bool:
         """Returns True if the snapshot is ahead of all entries that this node knows to be committed."""
@@ -251,11 +295,10 @@ class Applier:
         self._fail_reads("this node has discarded its log history; retry the read")
 
     def _fail_reads(self, reason: str) -> None:
-        abandoned, self._reads = self._reads, deque()
-        for _, reads in abandoned:
-            self.waiting_reads -= len(reads)
-            for read in reads:
-                read.responder.fail(read.request_id, Unavailable(reason))
+        abandoned = [read for _, reads in self._reads for read in reads]
+        self._reads.clear()
+        self.waiting_reads -= len(abandoned)
+        self.fail_each(abandoned, Unavailable(reason))
 
     def suspend(self, reason: str) -> None:
         """Stops applying entries and serving reads. Committed entries are queued until `resume`."""
@@ -355,11 +398,8 @@ class Applier:
 
         The proposals fail with `Uncertain`, because they have timed out but might still commit.
         """
-        while self.waiting:
-            oldest = next(iter(self.waiting))
-            if oldest > token:
-                return
-            self.fail_proposal(oldest, Uncertain(reason))
+        overdue = list(takewhile(token.__ge__, self.waiting))
+        self.fail_each([self.waiting.pop(each) for each in overdue], Uncertain(reason))
 
     def fail_all(self, error: QuorateError) -> None:
         """Fails all pending proposals and reads, because the replica is stopping."""
@@ -372,5 +412,34 @@ class Applier:
         self._reads.clear()
 
     def _fail_waiting(self, error: QuorateError) -> None:
-        while self.waiting:
-            self.fail_proposal(next(iter(self.waiting)), error)
+        abandoned = list(self.waiting.values())
+        self.waiting.clear()
+        self.fail_each(abandoned, error)
+
+
+def _for_each(requests: Iterable[T], respond: Callable[[T], None]) -> Steps[None]:
+    for number, request in enumerate(requests, 1):
+        respond(request)
+        if number % RESPONSES_PER_STEP == 0:
+            yield
+
+
+def _while_connected(read: Read, steps: Steps[object]) -> Steps[object]:
+    """Runs a query at the expense of its connection, and abandons it if the connection closes."""
+    connection = read.responder
+    if not isinstance(connection, ServerConnection):
+        return (yield from steps)
+    with contextlib.closing(steps):
+        while connection.is_open:
+            try:
+                next(steps)
+            except StopIteration as end:
+                return end.value
+            connection.hold(read.request_id)
+            yield
+    raise Unavailable("the connection is closed")
+
+
+def _fail_query(read: Read, error: Exception) -> None:
+    # A query changes nothing, so a failing query affects only its caller.
+    read.responder.fail(read.request_id, error if isinstance(error, QuorateError) else BadRequest(f"the query failed: {error!r}"))

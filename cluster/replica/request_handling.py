@@ -150,7 +150,7 @@ class RequestHandler:
         self.admission = AdmissionControl()
         self._clock = clock
         self._log = logger().bind(group=group)
-        self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, work_s)
+        self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, scheduler.jobs, work_s)
         self.driver = Driver(core, storage, transport, scheduler, self)
         self.scheduler = scheduler.jobs
         self.core = core
@@ -413,8 +413,7 @@ class RequestHandler:
         if refused.token in self._reading:
             reads = self._reading.pop(refused.token)
             self._read_count -= len(reads)
-            for read in reads:
-                read.responder.fail(read.request_id, error)
+            self.applier.fail_each(reads, error)
         elif refused.token in self._changing:
             responder, request_id = self._changing.pop(refused.token)
             responder.fail(request_id, error)

@@ -30,6 +30,8 @@ long before the system resolver gives up.
 LOOKUPS_MAX = 256
 """The maximum number of concurrent lookups, including those that have timed out. It is far more than any cluster needs."""
 DNS_TIMEOUT = "the DNS server is not responding"
+UNSENT_BYTES_MAX = 256 << 10
+"""The data that the kernel holds for a client beyond what is in transit. It would otherwise take megabytes of a container's memory."""
 PROBE_COUNT = 3
 """The number of unanswered keepalive probes after which the kernel closes a connection."""
 
@@ -226,3 +228,11 @@ def set_keepalive(transport: asyncio.BaseTransport, after_s: int) -> None:
             option = getattr(socket, name, None)
             if option is not None:
                 connection.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def limit_unsent(transport: asyncio.BaseTransport) -> None:
+    """Applies UNSENT_BYTES_MAX to a connection, where the system supports it."""
+    connection, option = transport.get_extra_info("socket"), getattr(socket, "TCP_NOTSENT_LOWAT", None)
+    if connection is not None and option is not None:
+        with suppress(OSError):  # The connection is already closed, or does not use TCP.
+            connection.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)

@@ -249,6 +249,10 @@ class Sessions:
     def query(self, query: bytes) -> bytes:
         return self.inner.query(query)
 
+    def start_query(self, query: bytes) -> bytes | Generator[None, None, bytes]:
+        """Does the same as `query`, or returns the steps of a long query if the inner machine has this optional method too."""
+        return getattr(self.inner, "start_query", self.inner.query)(query)
+
     def due(self, now_ms: int, term: int) -> Iterable[bytes]:
         yield from self._idleness.overdue(self._sessions, now_ms, term)
         for command in self.inner.due(now_ms, term):

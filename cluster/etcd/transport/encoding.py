@@ -1,16 +1,24 @@
-"""Encodes large protobuf messages in slices, so that a response of any size does not block the event loop."""
+"""Encodes large protobuf messages in slices and bounds the work of decoding, so that no message blocks the event loop."""
 
 from collections.abc import Generator, Iterable, Iterator
 from functools import cache
 from typing import Any
 
+from google.protobuf.message import DecodeError
+
 from quorate.cluster.etcd.messages import Message
+from quorate.cluster.etcd.status import TOO_MANY_OPERATIONS, RpcError
+from quorate.cluster.kv_api.limits import TXN_OPERATIONS_MAX
 
 SLICE_BYTES = 128 * 1024
 SLICE_ITEMS_MAX = 128
 """A slice ends after `SLICE_BYTES` or after this many items of a list. Either takes well under a millisecond."""
+TXN_FIELDS_MAX = 4 * TXN_OPERATIONS_MAX
+"""The maximum number of fields in the TxnRequest and RequestOp messages of a request. The largest transaction has half as many."""
 
-_LENGTH_DELIMITED = 2
+_VARINT, _LENGTH_DELIMITED = 0, 2
+_FIXED_BYTES = {1: 8, 5: 4}
+_BRANCH_FIELDS, _NESTED_TXN_FIELDS = (2, 3), (4,)
 
 
 def is_repeated(field: Any) -> bool:
@@ -69,3 +77,34 @@ def _varint(number: int) -> bytes:
         number >>= 7
     encoded.append(number)
     return bytes(encoded)
+
+
+def check_transaction(data: bytes) -> None:
+    """Refuses an encoded TxnRequest with far too many operations. protobuf would decode a million of them, into 50 times the memory."""
+    if len(data) <= 2 * TXN_FIELDS_MAX:
+        return
+    messages, field_count = [(0, len(data), True)], 0
+    while messages:
+        index, end, is_txn = messages.pop()
+        while index < end:
+            field_count += 1
+            if field_count > TXN_FIELDS_MAX:
+                raise RpcError(*TOO_MANY_OPERATIONS)
+            tag, index = _read_varint(data, index)
+            if tag & 7 == _LENGTH_DELIMITED:
+                size_bytes, index = _read_varint(data, index)
+                if tag >> 3 in (_BRANCH_FIELDS if is_txn else _NESTED_TXN_FIELDS):
+                    messages.append((index, index + size_bytes, not is_txn))
+                index += size_bytes
+            else:
+                index = _read_varint(data, index)[1] if tag & 7 == _VARINT else index + _FIXED_BYTES.get(tag & 7, 0)
+
+
+def _read_varint(data: bytes, index: int) -> tuple[int, int]:
+    """Returns the number at `index`, and the index after it."""
+    number = 0
+    for position, byte in enumerate(data[index : index + 10]):
+        number |= (byte & 0x7F) << 7 * position
+        if byte < 0x80:
+            return number, index + position + 1
+    raise DecodeError("a number is truncated or too long")

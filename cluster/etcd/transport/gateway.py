@@ -1,6 +1,6 @@
 """etcd's JSON gateway on an HTTP/1.1 connection: a method is a POST, and each response of a stream is one chunk and one line.
 
-aiohttp parses the requests and writes the heads of the responses. The connection passes bytes to aiohttp only within the port's share of
+aiohttp parses the requests and writes the heads of the responses. The connection passes bytes to aiohttp only within its share of
 the event loop and of memory. It writes the bodies itself, because some clients need a large response to be one chunk.
 """
 
@@ -19,25 +19,26 @@ from aiohttp.http import HttpProcessingError
 
 from quorate.clock import Cancellable
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call, Peer, PeerObserver, timeout_ms
+from quorate.cluster.etcd.calls import WAITING_METHODS, Call, Peer, PeerObserver, timeout_ms
 from quorate.cluster.etcd.messages import METHODS, Message, Method
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.etcd.transport.encoding import in_slices
-from quorate.cluster.etcd.transport.json_format import TEXT_BYTES_MAX, Splitter, from_json, json_parts, to_json
+from quorate.cluster.etcd.transport.encoding import SLICE_BYTES, in_slices
+from quorate.cluster.etcd.transport.json_format import TEXT_BYTES_MAX, Splitter, from_json, from_json_in_steps, json_parts, to_json
 from quorate.cluster.etcd.transport.resources import (
     CLOSE_TIMEOUT_MS,
+    LARGE_RECEIVE_S,
     MESSAGES_PER_RECEIVE_MAX,
     RECEIVE_S,
     REQUEST_TIMEOUT_MS,
     ROOM_BYTES,
     STALL_TIMEOUT_MS,
     UNPARSED_BYTES_MAX,
-    Account,
     Resources,
     deadline_exceeded,
     message_too_large,
     response_dropped,
 )
+from quorate.cluster.scheduler import STEP_S
 
 PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
 CALLS_MAX = 20_000
@@ -46,8 +47,10 @@ IDLE_TIMEOUT_MS = 75_000
 """The time after a response within which the next request must arrive. Load balancers commonly close idle connections after 60 s."""
 FEED_BYTES = 8_192
 """The bytes that aiohttp parses at a time. A slice of one-byte chunks, which is the worst case, takes a few milliseconds."""
-SLICE_S, DECODE_S_PER_BYTE = 0.001, 0.000_001
-"""Upper estimates of the time to encode one slice and to decode JSON, which the port's turn is charged in advance."""
+DECODE_S_PER_BYTE = 0.000_000_5
+"""An upper estimate of the time to decode JSON, which a connection is charged in advance."""
+DECODED_AT_ONCE_BYTES = 2_048
+"""The size above which a request is decoded in steps."""
 
 HostCheck = Callable[[str, asyncio.BaseTransport], bool]
 """Takes a Host header and the connection on which it arrived, and returns False if the request must be refused."""
@@ -178,8 +181,12 @@ class JsonConnection(asyncio.Protocol, Peer):
         self.at_end = []
         self._gateway = gateway
         self._scheduler = gateway.resources.scheduler
-        self._received = Account(gateway.resources.received, self)
-        self._unsent = Account(gateway.resources.unsent, self)
+        self._share = self._scheduler.join(self)
+        self.unsent, self._received, self._upload = gateway.resources.accounts(
+            self, lambda: not self._is_writable, lambda: self._read_timer.is_running and not self._unparsed
+        )
+        self._fed_bytes = 0
+        """The input that aiohttp or the call still holds."""
         self._handler: _HttpHandler | None = None
         """None once the connection is lost."""
         self._unparsed = bytearray()
@@ -205,15 +212,22 @@ class JsonConnection(asyncio.Protocol, Peer):
         self._expect_input(REQUEST_TIMEOUT_MS)
 
     def data_received(self, data: bytes) -> None:
+        if self._is_closing:
+            return
         self._unparsed += data
         if self._is_reading and len(self._unparsed) > UNPARSED_BYTES_MAX:
             self._is_reading = False
             self.transport.pause_reading()
+        self._charge_received()
         self._schedule_feed()
+
+    def _charge_received(self) -> None:
+        if not self._received.resize(max(0, len(self._unparsed) + self._fed_bytes - self._upload.used_bytes)):
+            self.close(status.TOO_MANY_REQUESTS[1])
 
     def pause_writing(self) -> None:
         self._is_writable = False
-        if self._unsent.take(size_bytes := self.transport.get_write_buffer_size()):
+        if self.unsent.take(size_bytes := self.transport.get_write_buffer_size()):
             self._buffered_bytes = size_bytes
         elif not self._is_closing:
             self.transport.abort()
@@ -222,7 +236,7 @@ class JsonConnection(asyncio.Protocol, Peer):
             self._handler.pause_writing()
 
     def resume_writing(self) -> None:
-        self._unsent.release(self._buffered_bytes)
+        self.unsent.release(self._buffered_bytes)
         self._is_writable, self._buffered_bytes = True, 0
         self._write_timer.stop()
         self._notify()
@@ -237,7 +251,8 @@ class JsonConnection(asyncio.Protocol, Peer):
             timer.stop()
         handler.connection_lost(None)
         while self.at_end:
-            self._scheduler.add(self.at_end.pop(0))
+            self._scheduler.add(self.at_end.pop(0), self)
+        self._scheduler.leave(self._share)
 
     def announce_stop(self) -> None:
         self._is_draining = True
@@ -256,7 +271,8 @@ class JsonConnection(asyncio.Protocol, Peer):
     def _stop_serving(self, reason: str) -> None:
         self._is_closing = True
         self._received.close()
-        self._unsent.close()
+        self._upload.close()
+        self.unsent.close()
         self._unparsed.clear()
         if self._call is not None:
             self._call.abort(RpcError(Code.UNAVAILABLE, reason))
@@ -269,16 +285,15 @@ class JsonConnection(asyncio.Protocol, Peer):
     def _schedule_feed(self) -> None:
         if self._unparsed and not self._is_feed_scheduled:
             self._is_feed_scheduled = True
-            self._scheduler.add(self._feed)
+            self._scheduler.add(self._feed, self)
 
     def _feed(self) -> None:
         self._is_feed_scheduled, end_s = False, self._scheduler.end_s()
         while self._unparsed and self._handler is not None and not self._gate.is_paused:
             data = bytes(self._unparsed[:FEED_BYTES])
             del self._unparsed[:FEED_BYTES]
-            if not self._received.take(len(data)):
-                self.close(status.TOO_MANY_REQUESTS[1])
-                return
+            self._fed_bytes += len(data)
+            self._upload.owed_bytes -= len(data)
             self._handler.data_received(data)
             if self._scheduler.now_s() > end_s:
                 self._schedule_feed()
@@ -289,12 +304,14 @@ class JsonConnection(asyncio.Protocol, Peer):
             self.transport.resume_reading()
 
     def _release_received(self) -> None:
-        self._received.release(self._received.used_bytes)
+        self._fed_bytes = 0
+        self._upload.resize(0)
+        self._charge_received()
 
     def _notify(self) -> None:
         """Wakes the tasks in `_change`, each in its turn."""
         while self._waiters:
-            self._scheduler.add(partial(self._scheduler.wake, self._waiters.pop()))
+            self._scheduler.add(partial(self._scheduler.wake, self._waiters.pop()), self)
 
     async def _change(self) -> None:
         """Waits until bytes have arrived, the socket has become writable, or the state of the call has changed."""
@@ -435,6 +452,8 @@ class _JsonCall(Call):
         body = bytearray()
         if (self._request.content_length or 0) > TEXT_BYTES_MAX:
             raise message_too_large(self._request.content_length or 0)
+        if (self._request.content_length or 0) > UNPARSED_BYTES_MAX:
+            await self._admit(self._request.content_length or 0)
         if not self._request.content.is_eof():
             self._connection._expect_input(REQUEST_TIMEOUT_MS)
         while self.is_open and not self._request.content.at_eof():
@@ -442,9 +461,23 @@ class _JsonCall(Call):
             if len(body) > TEXT_BYTES_MAX:
                 raise message_too_large(len(body))
         self._connection._read_timer.stop()
-        # Pipelined requests reach this point without passing the scheduler, and a request can take milliseconds to decode.
-        await self._scheduler.turn(len(body) * DECODE_S_PER_BYTE)
-        return from_json(self.method.request, bytes(body))
+        if len(body) <= DECODED_AT_ONCE_BYTES:
+            # Pipelined requests reach this point without passing the scheduler.
+            await self._scheduler.turn(self.peer, len(body) * DECODE_S_PER_BYTE)
+            return from_json(self.method.request, bytes(body))
+        if self.method.name in WAITING_METHODS:  # It would keep other large requests waiting too.
+            self._connection._upload.resize(0)
+            self._connection._charge_received()
+        return await self._scheduler.run(from_json_in_steps(self.method.request, body), self.peer)
+
+    async def _admit(self, size_bytes: int) -> None:
+        """Waits until memory is reserved for all of a large request."""
+        connection = self._connection
+        while self.is_open and not connection._upload.has_room(size_bytes):
+            connection._upload.when_room(connection._notify, size_bytes)
+            await connection._change()
+        if self.is_open:
+            connection._upload.take(size_bytes)
 
     async def _read(self) -> bytes:
         """Returns the next bytes of the body. If there are none, it waits for a change and returns nothing."""
@@ -460,7 +493,7 @@ class _JsonCall(Call):
     async def receive(self) -> list[Message]:
         try:
             while self.is_open:
-                await self._scheduler.turn(RECEIVE_S + len(self._splitter.buffer) * DECODE_S_PER_BYTE)
+                await self._scheduler.turn(self.peer, min(LARGE_RECEIVE_S, RECEIVE_S + len(self._splitter.buffer) * DECODE_S_PER_BYTE))
                 if requests := self._take_requests():
                     return requests
                 if self._request.content.at_eof():
@@ -489,7 +522,10 @@ class _JsonCall(Call):
 
     @property
     def has_room(self) -> bool:
-        return not self.is_open or (self._unsent_bytes < ROOM_BYTES and not self._large_count)
+        return not self.is_open or (self._has_own_room() and self._has_node_room)
+
+    def _has_own_room(self) -> bool:
+        return self._unsent_bytes < ROOM_BYTES and not self._large_count
 
     def when_room(self, callback: Callable[[], None]) -> None:
         self._room_callbacks.append(callback)
@@ -497,27 +533,30 @@ class _JsonCall(Call):
 
     def _report_room(self) -> None:
         while self._room_callbacks and self.has_room:
-            self._scheduler.add(partial(self._run_if_room, self._room_callbacks.pop(0)))
+            self._scheduler.add(partial(self._run_if_room, self._room_callbacks.pop(0)), self.peer)
+        if self._room_callbacks and self._has_own_room():
+            self.peer.unsent.when_room(self._report_room)
 
     def _run_if_room(self, callback: Callable[[], None]) -> None:
         if self.has_room:
             callback()
         else:
-            self._room_callbacks.append(callback)
+            self.when_room(callback)
 
     def send(self, response: Message, *, is_large: bool = False) -> None:
         if not self.is_open:
             return
         if is_large:
+            self._reserve_unencoded()
             self._large_count += 1
             self._responses.append(response)
-        elif self._reserve(len(data := self._before + to_json(response) + self._after)):
+        elif self._charge(len(data := self._before + to_json(response) + self._after)):
             self._responses.append(data)
         self._connection._notify()
 
-    def _reserve(self, size_bytes: int) -> bool:
+    def _charge(self, size_bytes: int) -> bool:
         """Charges unsent bytes to the connection. If they do not fit, it ends the call and returns False."""
-        if not self._connection._unsent.take(size_bytes):
+        if not self._take_unsent(size_bytes):
             self.abort(response_dropped(is_stream=self.method.streams_responses))
             return False
         self._unsent_bytes += size_bytes
@@ -525,7 +564,7 @@ class _JsonCall(Call):
 
     def _release(self, size_bytes: int) -> None:
         self._unsent_bytes -= size_bytes
-        self._connection._unsent.release(size_bytes)
+        self._connection.unsent.release(size_bytes)
         self._report_room()
 
     async def respond(self) -> web.StreamResponse:
@@ -561,14 +600,16 @@ class _JsonCall(Call):
         elif self._responses:
             slices = in_slices(chain([self._before], json_parts(self._responses.popleft()), [self._after]))
             while piece := await self._next_slice(slices):
-                if self._is_aborted or not self._reserve(len(piece)):
+                if self._is_aborted or not self._charge(len(piece)):
                     return deque()
-                pieces.append(piece)
+                # A TLS transport does not report what it holds of its last write.
+                pieces += (piece[start : start + SLICE_BYTES] for start in range(0, len(piece), SLICE_BYTES))
             self._large_count -= 1
+            self._end_reservation()
         return deque() if self._is_aborted else pieces
 
     async def _next_slice(self, slices: Iterator[bytes]) -> bytes:
-        await self._scheduler.turn(SLICE_S)
+        await self._scheduler.turn(self.peer, 2 * STEP_S)
         return next(slices, b"")
 
     async def _write(self, pieces: deque[bytes], is_chunked: bool) -> None:
@@ -586,7 +627,7 @@ class _JsonCall(Call):
             before = b""
             self._release(len(piece))
             if pieces:
-                await self._scheduler.turn()
+                await self._scheduler.turn(self.peer)
 
     # The end
 
@@ -619,8 +660,9 @@ class _JsonCall(Call):
             self._responses.clear()
             self._close(error)
             self._release(self._unsent_bytes)
+            self._end_reservation()
             if self._is_working:
-                self._scheduler.add(self._report_cancellation)
+                self._scheduler.add(self._report_cancellation, self.peer)
 
     def _report_cancellation(self) -> None:
         callback, self.on_cancel = self.on_cancel, None

@@ -1,6 +1,6 @@
 """gRPC on an HTTP/2 connection: calls, messages, statuses, flow control and deadlines. See gRPC's document PROTOCOL-HTTP2.
 
-A connection does all of its work in `_work`, which the port's scheduler runs for a bounded time, and writes to its socket once at the end.
+A connection does all of its work in `_work`, which the node's scheduler runs for a bounded time, and writes to its socket once at the end.
 
 A call has two life cycles, which end in either order. Its stream ends when the trailers are written or when either side resets it. Its work
 ends when the server calls `finish` or `fail`. The call counts against the limits of its connection until both have ended.
@@ -24,13 +24,14 @@ from h2.stream import H2Stream
 
 from quorate.clock import Cancellable
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import Call, Peer, timeout_ms
+from quorate.cluster.etcd.calls import WAITING_METHODS, Call, Peer, timeout_ms
 from quorate.cluster.etcd.messages import METHODS, Message, Method
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.etcd.transport.encoding import protobuf_slices
+from quorate.cluster.etcd.transport.encoding import check_transaction, protobuf_slices
 from quorate.cluster.etcd.transport.framing import FRAME_BYTES_MAX, STREAM_WINDOW_BYTES, ServerConnection, literal_field
 from quorate.cluster.etcd.transport.resources import (
     CLOSE_TIMEOUT_MS,
+    LARGE_RECEIVE_S,
     MESSAGE_BYTES_MAX,
     MESSAGES_PER_RECEIVE_MAX,
     MIB,
@@ -38,9 +39,7 @@ from quorate.cluster.etcd.transport.resources import (
     REQUEST_TIMEOUT_MS,
     ROOM_BYTES,
     STALL_TIMEOUT_MS,
-    TURN_S_MAX,
     UNPARSED_BYTES_MAX,
-    Account,
     Resources,
     deadline_exceeded,
     message_too_large,
@@ -125,8 +124,10 @@ class Http2Connection(asyncio.Protocol, Peer):
         self._api = resources.api
         self._timing = resources.timing
         self._scheduler = resources.scheduler
-        self._received = Account(resources.received, self)
-        self._unsent = Account(resources.unsent, self)
+        self._share = resources.scheduler.join(self)
+        self.unsent, self._received, self._uploads = resources.accounts(self, self._is_unread, self._is_uploading)
+        self._unparsed_bytes = 0
+        """The input that is charged although it belongs to no call yet."""
         self._h2 = ServerConnection(CALLS_MAX)
         self._state = _State.PREFACE
         self._is_serving = True
@@ -138,7 +139,6 @@ class Http2Connection(asyncio.Protocol, Peer):
         """The calls that have a large response to encode."""
         self._awaiting_window: dict[_GrpcCall, int] = {}
         """The calls that wait for permission to send a large request, and the request's size."""
-        self._large_request_bytes = 0
         self._awaiting_room: dict[_GrpcCall, None] = {}
         """The unary calls that wait until the connection has room for a large response."""
         self._due: deque[Callable[[], object]] = deque()
@@ -172,17 +172,21 @@ class Http2Connection(asyncio.Protocol, Peer):
         if self._is_reading and self._h2.unparsed_bytes > UNPARSED_BYTES_MAX:
             self._is_reading = False
             self.transport.pause_reading()
+            if self._received.take(self._h2.unparsed_bytes):
+                self._unparsed_bytes = self._h2.unparsed_bytes
+            else:
+                self._received.evict()
         self._schedule()
 
     def pause_writing(self) -> None:
         self._blocked_since_ms = self._timing.now_ms()
-        if self._unsent.take(size_bytes := self.transport.get_write_buffer_size()):
+        if self.unsent.take(size_bytes := self.transport.get_write_buffer_size()):
             self._buffered_bytes = size_bytes
         elif self._is_serving:
             self.transport.abort()
 
     def resume_writing(self) -> None:
-        self._unsent.release(self._buffered_bytes)
+        self.unsent.release(self._buffered_bytes)
         self._blocked_since_ms, self._buffered_bytes = None, 0
         self._last_frame_ms = self._timing.now_ms()
         self._schedule()
@@ -194,6 +198,14 @@ class Http2Connection(asyncio.Protocol, Peer):
         self._due.extend(self.at_end)
         self.at_end.clear()
         self._schedule()
+        self._scheduler.leave(self._share)
+
+    def _is_unread(self) -> bool:
+        return self._blocked_since_ms is not None or (not self._can_send() and any(call._pieces for call in self._calls.values()))
+
+    def _is_uploading(self) -> bool:
+        is_behind = not self._is_reading and self._blocked_since_ms is None
+        return not is_behind and any(call._admitted_bytes and call._buffer for call in self._calls.values())
 
     def announce_stop(self) -> None:
         self._h2.announce_stop()
@@ -223,7 +235,8 @@ class Http2Connection(asyncio.Protocol, Peer):
         if self._is_serving:
             self._is_serving = False
             self._received.close()
-            self._unsent.close()
+            self._uploads.close()
+            self.unsent.close()
             self._awaiting_window.clear()
             self._h2.dispose()
             for call in self._calls.values():
@@ -234,14 +247,14 @@ class Http2Connection(asyncio.Protocol, Peer):
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._scheduler.add(self._work)
+            self._scheduler.add(self._work, self)
 
     def _defer(self, callback: Callable[[], object]) -> None:
         self._due.append(callback)
         self._schedule()
 
     def _work(self) -> None:
-        """Makes progress with each kind of work, until nothing is left or the port's turn ends."""
+        """Makes progress with each kind of work, until nothing is left or the turn ends."""
         self._now_ms = self._timing.now_ms()
         has_more = True
         try:
@@ -272,26 +285,32 @@ class Http2Connection(asyncio.Protocol, Peer):
 
     def _run_due(self) -> None:
         end_s = self._scheduler.end_s()
-        while self._due and self._scheduler.now_s() < end_s:
+        while self._due:
             self._due.popleft()()
+            if self._scheduler.now_s() >= end_s:
+                return
 
     def _encode(self) -> None:
         end_s = self._scheduler.end_s()
-        while self._encoding and self._is_serving and self._scheduler.now_s() < end_s:
+        while self._encoding and self._is_serving:
             next(iter(self._encoding)).encode_slice()
+            if self._scheduler.now_s() >= end_s:
+                return
 
     def _has_room_for_large_response(self) -> bool:
-        return self._unsent.used_bytes < LARGE_RESPONSE_ROOM_BYTES and not self._encoding
+        return self.unsent.used_bytes < LARGE_RESPONSE_ROOM_BYTES and not self._encoding
 
     def _can_send(self) -> bool:
         return bool(self._sending) and self._blocked_since_ms is None and self._h2.outbound_flow_control_window > 0
 
     def _send(self) -> None:
         end_s = self._scheduler.end_s()
-        while self._is_serving and self._can_send() and len(self._h2.output) < OUTPUT_BYTES_MAX and self._scheduler.now_s() < end_s:
+        while self._is_serving and self._can_send() and len(self._h2.output) < OUTPUT_BYTES_MAX:
             call = next(iter(self._sending))
             del self._sending[call]
             call.write_frame()
+            if self._scheduler.now_s() >= end_s:
+                return
 
     def _handle_frames(self) -> bool:
         """Handles received frames, and returns True if the turn ended first.
@@ -319,6 +338,7 @@ class Http2Connection(asyncio.Protocol, Peer):
         h2.replenish_window()
         if not self._is_reading and h2.unparsed_bytes <= UNPARSED_BYTES_MAX // 2:
             self._is_reading = True
+            self._received.release(self._unparsed_bytes)
             self.transport.resume_reading()
         return has_more
 
@@ -380,10 +400,13 @@ class Http2Connection(asyncio.Protocol, Peer):
     def _admit_large_requests(self) -> None:
         while self._awaiting_window:
             call, size_bytes = next(iter(self._awaiting_window.items()))
-            if self._large_request_bytes + size_bytes > LARGE_REQUEST_BYTES_MAX:
+            if self._uploads.used_bytes + size_bytes > LARGE_REQUEST_BYTES_MAX:
+                return
+            if not self._uploads.has_room(size_bytes):
+                self._uploads.when_room(self._admit_large_requests, size_bytes)
                 return
             del self._awaiting_window[call]
-            self._large_request_bytes += size_bytes
+            self._uploads.take(size_bytes)
             call.admit(size_bytes)
 
     def _set_timer(self, timer: Cancellable | None) -> None:
@@ -484,7 +507,10 @@ class _GrpcCall(Call):
             return
         is_whole = has_ended and self._buffer is None and not self.method.streams_requests and len(data) >= _PREFIX_BYTES
         try:
-            self._hold(len(data))
+            if self._admitted_bytes:
+                self._connection._uploads.owed_bytes -= len(data)
+            if not self._admitted_bytes or self.method.streams_requests:
+                self._hold(len(data))
             if is_whole and _PREFIX.unpack_from(data) == (0, len(data) - _PREFIX_BYTES):
                 request = self._decode(data[_PREFIX_BYTES:])
             else:
@@ -509,6 +535,9 @@ class _GrpcCall(Call):
             if not self._has_request():
                 raise RpcError(Code.INTERNAL, "the stream ended without a complete request")
             request, self._buffer = self._take_request(), None
+            if self._admitted_bytes and self.method.name in WAITING_METHODS:  # It would keep other large requests waiting too.
+                self._hold(self._admitted_bytes)
+                self._release_admission()
             return request
         self._open_window()
         return None
@@ -545,6 +574,8 @@ class _GrpcCall(Call):
 
     def _decode(self, data: bytes) -> Message:
         try:
+            if self.method.name == "Txn":
+                check_transaction(data)
             return self.method.request.FromString(data)
         except DecodeError as error:
             raise RpcError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None
@@ -576,14 +607,16 @@ class _GrpcCall(Call):
 
     def _release_admission(self) -> None:
         connection = self._connection
-        connection._large_request_bytes -= self._admitted_bytes
+        connection._uploads.release(self._admitted_bytes)
         self._admitted_bytes = 0
         connection._admit_large_requests()
 
     def _wake_receiver(self) -> None:
         if self._receiver is not None:
             may_be_large = self._admitted_bytes or self.headers.get(b"grpc-encoding") == b"gzip"
-            self._connection._defer(partial(self._connection._scheduler.wake, self._receiver, TURN_S_MAX if may_be_large else RECEIVE_S))
+            self._connection._defer(
+                partial(self._connection._scheduler.wake, self._receiver, LARGE_RECEIVE_S if may_be_large else RECEIVE_S)
+            )
             self._receiver = None
 
     async def receive(self) -> list[Message]:
@@ -629,11 +662,14 @@ class _GrpcCall(Call):
     def has_room(self) -> bool:
         if not self.is_open:
             return True
+        return self._has_own_room() and self._has_node_room
+
+    def _has_own_room(self) -> bool:
         if not self.method.streams_responses:
             return self._connection._has_room_for_large_response()
         if self._unencoded:
             return False
-        return not self._unsent_bytes or (self._unsent_bytes < ROOM_BYTES and self._connection._unsent.used_bytes < CONNECTION_ROOM_BYTES)
+        return not self._unsent_bytes or (self._unsent_bytes < ROOM_BYTES and self._connection.unsent.used_bytes < CONNECTION_ROOM_BYTES)
 
     def when_room(self, callback: Callable[[], None]) -> None:
         self._room_callbacks += (callback,)
@@ -647,6 +683,8 @@ class _GrpcCall(Call):
                 self._connection._defer(partial(self._run_if_room, callback))
             self._room_callbacks = ()
             self._connection._awaiting_room.pop(self, None)
+        elif self._has_own_room():
+            self._connection.unsent.when_room(self.report_room)
         elif not self.method.streams_responses:
             self._connection._awaiting_room[self] = None
 
@@ -668,6 +706,7 @@ class _GrpcCall(Call):
         if not connection._is_scheduled:
             connection._schedule()
         if is_large:
+            self._reserve_unencoded()
             self._queue_unencoded(response)
             return
         data = response.SerializeToString()
@@ -682,15 +721,15 @@ class _GrpcCall(Call):
             and connection._blocked_since_ms is None
         ):
             h2.write_data(stream, data)
-        elif self._reserve(size_bytes):
+        elif self._charge(size_bytes):
             if self._unencoded:
                 self._queue_unencoded(data)
             else:
                 self._queue([data])
 
-    def _reserve(self, size_bytes: int) -> bool:
+    def _charge(self, size_bytes: int) -> bool:
         """Charges unsent bytes to the connection. If they do not fit, it ends the call and returns False."""
-        if not self._connection._unsent.take(size_bytes):
+        if not self._take_unsent(size_bytes):
             self._abort(response_dropped(is_stream=self.method.streams_responses))
             return False
         self._unsent_bytes += size_bytes
@@ -716,16 +755,17 @@ class _GrpcCall(Call):
         else:
             self._encoder = self._encoder or protobuf_slices(self._unencoded[0])
             try:
-                self._reserve(next(self._encoder))
+                self._charge(next(self._encoder))
                 return
             except StopIteration as end:
                 pieces, self._encoder = end.value, None
-            if not self._reserve(_PREFIX_BYTES):
+            if not self._charge(_PREFIX_BYTES):
                 return
             self._queue([_PREFIX.pack(0, sum(map(len, pieces))), *pieces])
         self._unencoded.popleft()
         if not self._unencoded:
             del self._connection._encoding[self]
+            self._end_reservation()
             self.report_room()
 
     def resume_sending(self) -> None:
@@ -751,7 +791,7 @@ class _GrpcCall(Call):
         data = b"".join(parts)
         connection._h2.write_data(stream, data)
         self._unsent_bytes -= len(data)
-        connection._unsent.release(len(data))
+        connection.unsent.release(len(data))
         self.resume_sending()
         self.report_room()
         if self._trailers:
@@ -833,9 +873,11 @@ class _GrpcCall(Call):
         if self._buffer is not None:
             self._buffer = None
             connection._awaiting_window.pop(self, None)
+        if self._reserved_bytes:
+            self._end_reservation()
         if self._pieces is not None or self._unencoded is not None:
             self._pieces = self._unencoded = self._encoder = None
-            connection._unsent.release(self._unsent_bytes)
+            connection.unsent.release(self._unsent_bytes)
             connection._sending.pop(self, None)
             connection._encoding.pop(self, None)
         if not connection._is_scheduled:

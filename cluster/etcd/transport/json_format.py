@@ -18,6 +18,7 @@ from quorate.cluster.etcd.messages import Message
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.transport.encoding import can_be_large, is_repeated
 from quorate.cluster.etcd.transport.resources import MESSAGE_BYTES_MAX, MIB, message_too_large
+from quorate.steps import Steps, run_at_once
 
 TEXT_BYTES_MAX = 3 * MIB
 """The maximum size of a request as JSON. It holds the base64 of the largest message."""
@@ -28,7 +29,8 @@ DEPTH_MAX = 64
 STREAM_TOKENS_MAX = 1_000
 """The maximum number of braces, quotes and escapes in one request of a stream. These requests have at most ten fields."""
 
-_DECODER = json.JSONDecoder()
+_DECODER = json.JSONDecoder(parse_int=lambda digits: int(digits[:32]))
+"""The time to convert an integer grows with the square of its length. One that is cut here is out of range anyway."""
 _INTEGER = re.compile(r"-?[0-9]{1,20}")
 _TOKEN = re.compile(rb'[{}"\\]')
 _WHITE_SPACE = " \t\r\n"
@@ -37,12 +39,18 @@ _NUMBERS = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 
 def from_json(kind: type[Message], text: bytes) -> Message:
     """Decodes a request, or raises RpcError. Like etcd, it ignores unknown fields and anything after the first value."""
+    return run_at_once(from_json_in_steps(kind, text))
+
+
+def from_json_in_steps(kind: type[Message], text: bytes | bytearray) -> Steps[Message]:
     if text.count(b",") + text.count(b"{") + text.count(b"[") > VALUES_MAX:
         raise RpcError(*status.REQUEST_TOO_LARGE)
+    yield
     try:
         stripped = text.decode().lstrip(_WHITE_SPACE)
         value = _DECODER.raw_decode(stripped)[0] if stripped else None
-        message = kind() if value is None else kind(**_arguments(kind.DESCRIPTOR, value, DEPTH_MAX))
+        yield
+        message = kind() if value is None else kind(**(yield from _arguments(kind.DESCRIPTOR, value, DEPTH_MAX)))
     except (ValueError, RecursionError) as error:
         raise RpcError(Code.INVALID_ARGUMENT, f"the request is not a valid {kind.DESCRIPTOR.name}: {error!s:.200}") from None
     if len(text) > MESSAGE_BYTES_MAX and (size_bytes := message.ByteSize()) > MESSAGE_BYTES_MAX:
@@ -55,7 +63,7 @@ def _fields_by_json_name(descriptor: Any) -> dict[str, Any]:
     return {name: field for field in descriptor.fields for name in (field.json_name, field.name)}
 
 
-def _arguments(descriptor: Any, value: object, depth_left: int) -> dict[str, object]:
+def _arguments(descriptor: Any, value: object, depth_left: int) -> Steps[dict[str, object]]:
     if not isinstance(value, dict):
         raise ValueError(f"{descriptor.name} must be an object, got {type(value).__name__}")
     if not depth_left:
@@ -65,18 +73,21 @@ def _arguments(descriptor: Any, value: object, depth_left: int) -> dict[str, obj
         if given is None or (field := fields.get(name)) is None:
             continue
         if not is_repeated(field):
-            arguments[field.name] = _argument(field, given, depth_left)
+            arguments[field.name] = yield from _argument(field, given, depth_left)
         elif isinstance(given, list):
-            arguments[field.name] = [_argument(field, item, depth_left) for item in given]
+            items = arguments[field.name] = list[object]()
+            for item in given:
+                items.append((yield from _argument(field, item, depth_left)))
+                yield
         else:
             raise ValueError(f"{name} must be an array, got {type(given).__name__}")
     return arguments
 
 
-def _argument(field: Any, value: Any, depth_left: int) -> object:
+def _argument(field: Any, value: Any, depth_left: int) -> Steps[object]:
     kind, given = field.type, type(value)
     if kind == field.TYPE_MESSAGE:
-        return _arguments(field.message_type, value, depth_left - 1)
+        return (yield from _arguments(field.message_type, value, depth_left - 1))
     if kind == field.TYPE_BYTES and given is str:
         try:
             return a2b_base64(value.replace("\n", "").replace("\r", ""), strict_mode=True)

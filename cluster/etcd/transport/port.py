@@ -11,6 +11,8 @@ from quorate.cluster.etcd.calls import Api, Peer, PeerObserver
 from quorate.cluster.etcd.transport.gateway import Gateway, HostCheck, JsonConnection
 from quorate.cluster.etcd.transport.http2 import Http2Connection
 from quorate.cluster.etcd.transport.resources import REQUEST_TIMEOUT_MS, Resources
+from quorate.cluster.wire.budgets import Budgets
+from quorate.cluster.wire.tcp import limit_unsent
 
 HTTP2_START = b"PRI "
 STOPPING = "the node is stopping"
@@ -19,8 +21,10 @@ STOPPING = "the node is stopping"
 class EtcdPort:
     """Serves `api` on the connections that a listener accepts. It must be created in the running event loop."""
 
-    def __init__(self, api: Api, *, is_known_host: HostCheck, observer: PeerObserver | None = None, timing: Timing | None = None) -> None:
-        self._resources = Resources(api, timing or LoopTiming())
+    def __init__(
+        self, api: Api, budgets: Budgets, *, is_known_host: HostCheck, observer: PeerObserver | None = None, timing: Timing | None = None
+    ) -> None:
+        self._resources = Resources(api, timing or LoopTiming(), budgets)
         self._gateway = Gateway(self._resources, is_known_host, observer)
         self._observer = observer
         self._peers: set[Peer] = set()
@@ -67,6 +71,7 @@ class EtcdPort:
     def _hand_over(self, transport: asyncio.Transport, received: bytes) -> None:
         connection = Http2Connection(self._resources) if received.startswith(HTTP2_START) else JsonConnection(self._gateway)
         self._add(connection)
+        limit_unsent(transport)
         transport.set_protocol(connection)
         connection.connection_made(transport)
         if self._observer is not None:

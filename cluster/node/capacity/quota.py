@@ -80,14 +80,23 @@ def own_limit(config: NodeConfig, memory: Iterable[MemoryLimit]) -> QuotaLimit:
     """Returns the configured quota or, if there is none, a default derived from the tightest memory limit."""
     if config.store.quota_mib is not None:
         return QuotaLimit(config.store.quota_mib * MIB, "store.quota_mib")
-    host = _machine(config.peer_address)
-    node_count = 1 + sum(_machine(member.peer) == host for name, member in config.members.items() if name != config.node)
+    node_count = _local_node_count(config)
     limits = []
     for limit in memory:
         sharing = node_count if limit.is_shared else 1
         size = max(DEFAULT_BYTES_MIN, (limit.size_bytes // sharing - PROCESS_BYTES) // MEMORY_PER_QUOTA // MIB * MIB)
         limits.append(QuotaLimit(size, f"{limit.source} of {limit.size_bytes // MIB} MiB{f' for {sharing} nodes' if sharing > 1 else ''}"))
     return min(limits, default=QuotaLimit(0, "unknown memory"))
+
+
+def own_memory_bytes(config: NodeConfig, memory: Iterable[MemoryLimit]) -> int | None:
+    """Returns the memory that this node may use, or None if it is unknown."""
+    return min((limit.size_bytes // (_local_node_count(config) if limit.is_shared else 1) for limit in memory), default=None)
+
+
+def _local_node_count(config: NodeConfig) -> int:
+    host = _machine(config.peer_address)
+    return 1 + sum(_machine(member.peer) == host for name, member in config.members.items() if name != config.node)
 
 
 def _machine(address: str) -> str:

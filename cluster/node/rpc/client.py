@@ -14,6 +14,7 @@ from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.paced import WAITING_BYTES
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
@@ -76,6 +77,8 @@ class ClientService:
         if not 0 <= consistency < len(CONSISTENCIES):
             known = ", ".join(f"{level.value} {level.name.lower()}" for level in CONSISTENCIES)
             raise BadRequest(f"unknown consistency level {consistency}; the valid levels are {known}")
+        if len(query) > WAITING_BYTES:
+            connection.hold(id, len(query))
         asked = query if connection.caller is None else self._log_permissions.restricted(group, query, connection.caller)
         self._node.replica(group).read_for(connection, id, asked, CONSISTENCIES[consistency])
 

@@ -19,6 +19,8 @@ from quorate.clock import ManualClock
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.messages import METHODS, Message, pb
 from quorate.cluster.etcd.transport.port import EtcdPort
+from quorate.cluster.scheduler import Scheduler
+from quorate.cluster.wire.budgets import Budgets
 from tests.support.waiting import PATIENCE_S, until
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -34,7 +36,8 @@ class Served:
 
     def __init__(self) -> None:
         self.clock = ManualClock()
-        self.port = EtcdPort(self, is_known_host=lambda host, transport: host.startswith("127.0.0.1"), timing=self.clock)
+        self.budgets = Budgets(Scheduler())
+        self.port = EtcdPort(self, self.budgets, is_known_host=lambda host, transport: host.startswith("127.0.0.1"), timing=self.clock)
         self.address = ""
         self.problem = ""
         self.calls: list[Call] = []
@@ -83,17 +86,18 @@ class Served:
 
     @property
     def received_bytes(self) -> int:
-        return self.port._resources.received.used_bytes
+        return self.budgets.received.used_bytes + self.budgets.uploads.used_bytes
 
     @property
     def unsent_bytes(self) -> int:
-        return self.port._resources.unsent.used_bytes
+        return self.budgets.unsent.used_bytes
 
     async def pass_time(self, seconds: float) -> None:
         """Advances the port's clock, and lets the port act on its timers."""
         self.clock.advance(seconds)
         for _ in range(3):
-            await self.port._resources.scheduler.turn()
+            for peer in [None, *self.port._peers]:
+                await self.budgets.scheduler.turn(peer)
 
     async def grpc(self, window_bytes: int = WINDOW_BYTES_MAX) -> "RawGrpc":
         client = await RawGrpc.connect(self.address, window_bytes)

@@ -8,6 +8,8 @@ from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.messages import METHODS, pb
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.scheduler import Scheduler
+from quorate.cluster.wire.budgets import Account, Budgets
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared.sessions import Sessions, plain
 from tests.deterministic.cluster.kv.serving import Served
@@ -19,11 +21,16 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
+class RecordedPeer:
+    def __init__(self, budgets: Budgets) -> None:
+        self.unsent = Account(budgets.unsent, self, print)
+
+
 class RecordedCall(Call):
     """A call whose client has room for `room_count` more responses."""
 
-    def __init__(self, method: str, headers=None) -> None:
-        super().__init__(None, METHODS[method], headers or {})
+    def __init__(self, method: str, headers=None, budgets=None) -> None:
+        super().__init__(RecordedPeer(budgets or Budgets(Scheduler())), METHODS[method], headers or {})
         self.responses, self.large_count = [], 0
         self.error = None
         self.is_ended = False
@@ -71,11 +78,13 @@ class RecordedCall(Call):
         if response is not None:
             self.send(response, is_large=is_large)
         self.is_open, self.is_ended = False, True
+        self._end_reservation()
 
     def fail(self, error) -> None:
         if self.is_open:
             self.error = error.code, error.message
         self.is_open, self.is_ended = False, True
+        self._end_reservation()
 
     def take(self) -> list:
         responses, self.responses = self.responses, []
@@ -119,6 +128,7 @@ class ScriptedNode(Served, HostingNode):
         await self.begin()
         if not new:
             await self.do(commands.empty_revision())
+        self.budgets = Budgets(self.world.replica.scheduler)
         self.api = EtcdApi(self, "default", "127.0.0.1:1", 5.0, {})
         self.api._usable_group()._client = self.leader
         return self
@@ -143,7 +153,7 @@ class ScriptedNode(Served, HostingNode):
         await settle()
 
     async def call(self, method: str, headers=None, **fields) -> RecordedCall:
-        call = RecordedCall(method, headers)
+        call = RecordedCall(method, headers, self.budgets)
         self.api.serve(call, None if call.method.streams_requests else call.method.request(**fields))
         await settle()
         return call

@@ -31,6 +31,7 @@ from quorate.protocols.core import (
     origin,
 )
 from tests.support.cluster.node.world import MEMBERS, Answers, World
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -253,7 +254,8 @@ async def test_too_many_reads_are_refused_and_places_become_free_again(world: Wo
     await refuse(world, Reason.NOT_LEADER, world.core.token())
     world.replica.read_for(answers, WAITING_MAX + 1, b"", Consistency.LINEARIZABLE)
 
-    assert WAITING_MAX == len(answers.errors)
+    assert len(answers.errors) < WAITING_MAX // 4, "the event loop runs in between"
+    await until(lambda: WAITING_MAX == len(answers.errors))
 
 
 async def test_reads_that_passed_their_barrier_and_wait_for_the_state_count_too(world: World, answers: Answers) -> None:
@@ -269,7 +271,8 @@ async def test_reads_that_passed_their_barrier_and_wait_for_the_state_count_too(
     await world.commit_words(b"a")
     world.replica.read_for(answers, WAITING_MAX, b"", Consistency.LINEARIZABLE)
 
-    assert WAITING_MAX == len(answers.replies)
+    assert len(answers.replies) < WAITING_MAX // 4, "the event loop runs in between"
+    await until(lambda: WAITING_MAX == len(answers.replies))
 
 
 # Changes and hand-over.

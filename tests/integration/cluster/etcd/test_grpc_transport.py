@@ -15,6 +15,7 @@ from quorate.cluster.etcd.status import TOO_MANY_REQUESTS, Code, RpcError
 from quorate.cluster.etcd.transport import http2, resources
 from quorate.cluster.etcd.transport.framing import HEADER_BYTES_MAX
 from quorate.cluster.etcd.transport.resources import MESSAGE_BYTES_MAX, ROOM_BYTES
+from quorate.cluster.scheduler import TURN_S_MAX
 from tests.support.etcd.transports import (
     HELD,
     PREFACE,
@@ -325,8 +326,8 @@ async def test_large_requests_wait_by_flow_control_until_earlier_ones_have_ended
 
 async def test_partial_requests_are_bounded_for_a_connection_and_for_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resources, "CONNECTION_RECEIVED_BYTES_MAX", 100_000)
-    monkeypatch.setattr(resources, "PORT_RECEIVED_BYTES_MAX", 120_000)
     async with serving() as served:
+        served.budgets.received.bytes_max = 120_000
         greedy, modest, data = await served.grpc(), await served.grpc(), framed(pb.PutRequest(value=bytes(40_000)))
         for _ in range(3):
             await greedy.upload(last := greedy.open("Put"), data[:-1])
@@ -455,8 +456,8 @@ async def test_an_ended_call_whose_response_is_not_read_is_reset(served: Served)
 
 async def test_unread_responses_are_bounded_for_a_connection_and_for_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resources, "CONNECTION_UNSENT_BYTES_MAX", 100_000)
-    monkeypatch.setattr(resources, "PORT_UNSENT_BYTES_MAX", 120_000)
     async with serving() as served:
+        served.budgets.unsent.bytes_max = 120_000
         greedy, modest = await served.grpc(window_bytes=0), await served.grpc()
         greedy.start("Put", HELD_PUT)
         (await served.next_call()).finish(put_response(90_000))
@@ -504,7 +505,7 @@ async def most_per_turn(progress: Callable[[], int], total: int) -> int:
 
 async def test_no_kind_of_work_of_a_connection_holds_the_loop(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     readings = itertools.count()
-    monkeypatch.setattr(resources, "perf_counter", lambda: next(readings) * resources.TURN_S_MAX / 20)
+    monkeypatch.setattr(served.budgets.scheduler, "work_s", lambda: next(readings) * TURN_S_MAX / 20)
 
     client = await served.grpc(window_bytes=0)
     for _ in range(60):
@@ -520,7 +521,7 @@ async def test_no_kind_of_work_of_a_connection_holds_the_loop(served: Served, mo
 async def test_only_a_few_streams_decode_their_requests_in_one_turn(
     served: Served, monkeypatch: pytest.MonkeyPatch, encoding: str, count_max: int
 ) -> None:
-    monkeypatch.setattr(resources, "perf_counter", lambda: 0.0)
+    monkeypatch.setattr(served.budgets.scheduler, "work_s", lambda: 0.0)
     client = await served.grpc()
     for _ in range(40):
         client.start("Watch", pb.WatchRequest(), grpc_encoding=encoding)

@@ -253,12 +253,12 @@ async def test_a_slow_reader_is_paused_and_one_that_never_reads_is_closed(served
 
 
 async def test_the_budgets_of_the_port_apply(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resources, "PORT_RECEIVED_BYTES_MAX", 50_000)
     monkeypatch.setattr(resources, "CONNECTION_UNSENT_BYTES_MAX", 10_000)
     async with serving() as served:
+        served.budgets.received.bytes_max = 50_000
         greedy, client = await served.http(), await served.http()
         greedy.start(PUT, b" " * 45_000, Content_Length=99_999)
-        await until(lambda: served.received_bytes > 45_000)
+        await until(lambda: served.received_bytes > 45_000 and any(getattr(peer, "_call", None) for peer in served.port._peers))
         for path, body in [(PUT, {"key": "A" * 12_000}), ("/v3/kv/range", KEY | {"limit": 1_000})]:
             http_status, error = await client.call(path, body)
             assert 429 == http_status and "may have taken effect" in error["message"]

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from itertools import count
 from pathlib import Path
 
 from quorate.cluster.replica.replica import Replica
@@ -201,7 +202,7 @@ class World:
         self.tasks: list[asyncio.Task[None]] = []
         self.store = SnapshotStore(path, files=files, in_background=lambda work: work())
         self.work = ReplicaSnapshots(self.store, self, self._start, SNAPSHOT_BYTES)
-        self.scheduler = TurnScheduler(self.clock, lambda: None)
+        self.scheduler = TurnScheduler(self.clock, lambda: None, count(0, 0.00007).__next__)
         self.replica = Replica(
             "default",
             "n1",
