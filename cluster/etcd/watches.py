@@ -24,7 +24,7 @@ from quorate.cluster.etcd.status import from_error
 from quorate.cluster.etcd.tasks import room, stop_with
 from quorate.cluster.etcd.translation import Bounds, bounds
 from quorate.cluster.kv.history import Event, event_size
-from quorate.cluster.kv.watch_rpc import new_hub
+from quorate.cluster.kv.watch_rpc import SMALL_BATCH_BYTES, new_hub
 from quorate.cluster.kv.watches import BYTES_PER_SCANNED_CHANGE, VISITS_MAX, Batch, Sink, Watcher, WatchHub
 from quorate.cluster.kv_api.limits import WATCH_EVENTS_MAX, WATCH_SCAN_MAX
 from quorate.cluster.kv_api.results import LimitReached
@@ -38,8 +38,6 @@ DELETE = 1
 """The event type of a deletion, and the number of the filter that drops deletions. The number 0 stands for puts in the same way."""
 MESSAGE_COST = 50
 """The cost of converting one event or of sending one response, in scanned changes."""
-JOINED_BYTES_MAX = 64 << 20
-"""The maximum size of one revision's events without fragments. It is enough for the deletion of a million keys of 50 bytes."""
 TOO_LARGE = "the events of revision {revision} exceed {limit} bytes; watch with the option fragment, or read the current state"
 EMPTY_RANGE = "mvcc: watcher range is empty"
 DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -252,7 +250,7 @@ class _Stream(Sink):
 
     def deliver(self, watcher: Watcher, batch: Batch) -> bool:
         assert isinstance(watcher, _Watch), watcher
-        if not self.call.has_room and not (self.exclusive and self._parts):
+        if not self.call.has_room and not self._needs_no_room(batch):
             if self.exclusive:
                 self._stop_joining()
             self.call.when_room(self.resume)
@@ -265,6 +263,13 @@ class _Stream(Sink):
         if (response := batch.encodings[options]).events:
             self.call.send(self._addressed(response, watcher, batch.revision))
         return True
+
+    def _needs_no_room(self, batch: Batch) -> bool:
+        """Returns True while a revision is being joined, and for a small batch if it is only the node that has no room."""
+        if self.exclusive:
+            return bool(self._parts)
+        unsent = self.call.peer.unsent
+        return batch.size <= SMALL_BATCH_BYTES and not (self._parts or unsent.used_bytes or unsent.has_room())
 
     def _continue_revision(self, watch: _Watch, batch: Batch) -> bool:
         """Delivers a batch that begins, continues or completes a revision that does not fit into one batch."""
@@ -281,9 +286,9 @@ class _Stream(Sink):
                 if next(iter(joiners)) is not self:
                     return False
                 self._parts.append(self._converted(watch, events[:count]).SerializeToString())
-                if sum(map(len, self._parts)) > JOINED_BYTES_MAX:
+                if sum(map(len, self._parts)) > (bytes_max := self.service.group.node.budgets.response_bytes_max):
                     self.cancel(watch)
-                    self.end(watch, LimitReached(TOO_LARGE.format(revision=events[0][0], limit=JOINED_BYTES_MAX)))
+                    self.end(watch, LimitReached(TOO_LARGE.format(revision=events[0][0], limit=bytes_max)))
                     return True
             del events[:count]
         self._held = events

@@ -27,6 +27,8 @@ PROGRESS_WATCHES_MAX = 1_000
 """The target number of progress notifications per PROGRESS_S. If a group has more watches than this number, each watch is notified less
 often.
 """
+SMALL_BATCH_BYTES = 4_096
+"""The size up to which a batch does not wait for the node's memory if its client has read everything, so that light clients are served."""
 
 _counts: WeakKeyDictionary[object, Counter[bytes | None]] = WeakKeyDictionary()
 """The numbers of watches of each node in this process, keyed by the node's scheduler."""
@@ -149,7 +151,7 @@ class _ConnectionWatches(Sink):
     def deliver(self, watcher: Watcher, batch: Batch) -> bool:
         if not self.shares_batches or batch.encodings.get(watcher.with_previous) is not self._data:
             self.flush()
-            if not self._connection.takes_more:
+            if (batch.size > SMALL_BATCH_BYTES or self._connection.unsent_size) and not self._connection.takes_more:
                 self._connection.defer(self.resume)
                 return False
             self._data = batch.encoded(watcher.with_previous)

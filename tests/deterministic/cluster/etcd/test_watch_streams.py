@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorate.cluster.etcd import status, watches
+from quorate.cluster.etcd import status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.kv.watch_rpc import new_hub
 from quorate.cluster.kv.watches import Watcher
@@ -220,7 +220,7 @@ async def test_the_streams_of_a_stopped_replica_end(node):
 
 
 async def test_a_revision_that_is_too_large_to_join_cancels_only_the_watches_without_fragments(node, monkeypatch):
-    monkeypatch.setattr(watches, "JOINED_BYTES_MAX", 1_000)
+    monkeypatch.setattr(node.budgets, "response_bytes_max", 1_000)
     await fill(node, WATCH_EVENTS_MAX + 5)
     calls = [await node.watch(**EVERYTHING, fragment=fragment) for fragment in (False, False, True)]
     await node.do(commands.delete_range(prefix="k"))
@@ -264,3 +264,12 @@ async def test_the_watches_of_other_groups_and_ports_count_against_the_limit(nod
     await call.request(pb.WatchRequest(create_request={"key": b"a", "start_revision": 2}))
 
     assert "this node has reached its limit of 1 watches" == call.responses[0].cancel_reason
+
+
+async def test_only_small_events_are_sent_while_the_node_has_no_memory(node):
+    call = await node.watch(key=b"a")
+    call.room_count = node.budgets.unsent.room_bytes = 0
+    for size in (10, 10_000):
+        await node.do(commands.put("a", bytes(size)))
+
+    assert [2] == revisions(call.responses)

@@ -9,7 +9,7 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.decoding import decode_batch
 from quorate.cluster.kv_api.results import WatchBatch
-from quorate.cluster.wire.rpc import ServerConnection
+from quorate.cluster.wire.rpc import WRITE_HIGH_WATER, ServerConnection
 from quorate.errors import QuorateError, from_wire
 from quorate.protocols.core import Entry, Kind, ReadReady, Reason, RequestRefused
 from tests.support.cluster.node.world import World
@@ -81,6 +81,14 @@ class Client:
     def revisions(self) -> list[int]:
         self.take()
         return [event.revision for _, batch in self.batches for event in batch.events]
+
+    def stop_reading(self) -> None:
+        self.wire.unsent = WRITE_HIGH_WATER
+        self.connection.pause_writing()
+
+    def read_again(self) -> None:
+        self.wire.unsent = 0
+        self.connection.resume_writing()
 
     def close(self) -> None:
         self.wire.closed = True

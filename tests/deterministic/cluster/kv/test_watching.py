@@ -129,13 +129,13 @@ async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_fro
     for client in (slow, quick):
         watching.watch(client.connection, 1, 7, every(1))
     await served.do(*puts(3))
-    slow.connection.pause_writing()
+    slow.stop_reading()
     await served.do(*puts(3))
 
     assert [1, 2, 3, 4, 5, 6] == quick.revisions
     assert [1, 2, 3] == slow.revisions, "what was given to it, and nothing more"
 
-    slow.connection.resume_writing()
+    slow.read_again()
     await served.world.turn()
 
     assert [1, 2, 3, 4, 5, 6] == slow.revisions
@@ -144,11 +144,11 @@ async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_fro
 async def test_a_client_that_was_away_for_longer_than_history_is_told_so(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every(1))
-    client.connection.pause_writing()
+    client.stop_reading()
     await served.do(*puts(3))
     await served.do(*puts(3))
     await served.do(commands.compact(5))
-    client.connection.resume_writing()
+    client.read_again()
     await served.world.turn()
     client.take()
     [(id, error)] = client.ends
@@ -269,12 +269,12 @@ async def test_only_a_client_that_asks_gets_one_notification_for_all_its_watches
 async def test_a_shared_notification_that_fills_the_connection_pauses_all_its_watches(served: Served, watching: GroupWatches) -> None:
     client = await three_watches(served, watching, shares=True)
     await served.do(*puts(1))
-    client.connection.pause_writing()
+    client.stop_reading()
     await served.do(*puts(1))
 
     assert [1, 1, 1] == client.revisions
 
-    client.connection.resume_writing()
+    client.read_again()
     await served.world.turn()
 
     assert [1, 1, 1, 2, 2, 2] == client.revisions
@@ -283,7 +283,7 @@ async def test_a_shared_notification_that_fills_the_connection_pauses_all_its_wa
 async def test_nothing_is_encoded_for_a_connection_without_room(served: Served, watching: GroupWatches, monkeypatch) -> None:
     client, encodings = await three_watches(served, watching, shares=False), []
     monkeypatch.setattr("quorate.cluster.kv.watches.pack_pairs", encodings.append)
-    client.connection.pause_writing()
+    client.stop_reading()
     await served.do(*puts(1))
 
     assert ([], []) == (encodings, client.revisions)
@@ -299,3 +299,12 @@ async def test_a_request_can_skip_the_first_events_of_a_revision_that_exists(ser
 
     assert [b"c"] == [event.key for _, batch in client.batches for event in batch.events]
     assert isinstance(client.errors[2], FutureRevision)
+
+
+async def test_only_small_events_are_sent_while_the_node_has_no_memory(served: Served, watching: GroupWatches, monkeypatch) -> None:
+    client = await three_watches(served, watching, shares=True)
+    monkeypatch.setattr(client.connection._unsent.budget, "room_bytes", 0)
+    for size in (10, 10_000):
+        await served.do(commands.put("a", bytes(size)))
+
+    assert [1, 1, 1] == client.revisions
