@@ -5,7 +5,7 @@ metrics, except for its own count of decisions, and the count of branches withou
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import nsmallest
 from itertools import filterfalse, islice
 from operator import attrgetter
@@ -22,6 +22,8 @@ SHOWN_MAX = 1_000
 """The maximum number of transactions in one response."""
 EXAMINED_MAX = 5_000
 """The maximum number of decided transactions that are examined, oldest first. Examining them takes a few milliseconds."""
+SHOWN_BRANCHES_MAX, EXAMINED_BRANCHES_MAX = 4 * SHOWN_MAX, 4 * EXAMINED_MAX
+"""The same limits for the branches of those transactions, because each transaction can have a hundred."""
 LABELS = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled_back"}
 
 GAUGES = {
@@ -60,12 +62,20 @@ def build_report(
         found = nsmallest(count, decided(machine), key=_urgency)
         undecided = filterfalse(_state_of, machine.unfinished.values())  # Oldest first.
         found += islice(undecided, count - len(found))
+        found = list(_within(SHOWN_BRANCHES_MAX, found))
     return StatusReport(unix_ms, len(machine.unfinished), tuple(_unfinished(each, driver, now_ms, unix_ms) for each in found))
 
 
 def decided(machine: CoordinatorMachine) -> Iterator[TransactionRecord]:
     """Returns up to EXAMINED_MAX decided transactions that are still unfinished, oldest first."""
-    return islice(filter(_state_of, machine.unfinished.values()), EXAMINED_MAX)
+    return _within(EXAMINED_BRANCHES_MAX, islice(filter(_state_of, machine.unfinished.values()), EXAMINED_MAX))
+
+
+def _within(branch_count: int, transactions: Iterable[TransactionRecord]) -> Iterator[TransactionRecord]:
+    for transaction in transactions:
+        if (branch_count := branch_count - len(transaction.branches)) < 0:
+            return
+        yield transaction
 
 
 def _restored_count(machine: CoordinatorMachine) -> int:

@@ -9,7 +9,7 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions.administration import Administration
 from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.commands import Command
-from quorate.transactions.coordinator.unfinished import EXAMINED_MAX, build_report, samples
+from quorate.transactions.coordinator.unfinished import EXAMINED_BRANCHES_MAX, EXAMINED_MAX, SHOWN_BRANCHES_MAX, build_report, samples
 from quorate.transactions.records import Branch, BranchState, Mode, State
 from quorate.transactions.status_report import StatusReport
 from tests.deterministic.transactions.coordinator.driven_coordinator import GID, NOW_MS, World, branch
@@ -116,3 +116,13 @@ def test_a_database_that_is_away_is_named_until_it_is_back() -> None:
 
     assert [("database one", "Unavailable: one is down")] == [(each.waits_for, each.reason) for each in away.shown]
     assert ((), 0) == (back.shown, back.total)
+
+
+def test_reports_and_metrics_read_a_bounded_number_of_branches() -> None:
+    world = World(workers=())
+    wide = world.machine.unfinished.pop(GID)._replace(state=State.COMMITTED, branches=(Branch("a", Mode.XA, "a"),) * 100)
+    world.machine.unfinished.update((str(number), wide) for number in range(300))
+    counts = {name: value for name, _, _, _, value in samples(world.machine, None, NOW_MS)}
+    report = build_report(world.machine, None, limit=300, now_ms=0, unix_ms=NOW_MS)
+
+    assert (EXAMINED_BRANCHES_MAX, SHOWN_BRANCHES_MAX) == (counts["quorate_transactions_awaited_branches"], 100 * len(report.shown))
