@@ -13,8 +13,7 @@ prevent this, `report_progress` sends an empty batch to every watcher that has n
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
-from itertools import chain, islice
-from os.path import commonprefix
+from itertools import chain, islice, takewhile
 from typing import Any
 
 from quorate.cluster.kv.encoding import NIL, pack_pairs
@@ -39,6 +38,7 @@ DELIVERY_COST, BYTES_PER_SCANNED_CHANGE = 8, 50
 """The cost of serving one watcher, in scanned changes, and the size of the events that can be sent in the time of one scanned change."""
 STEM_BYTES_MAX = 256
 """The length to which stems are cut. Each distinct length costs the hub one lookup for each change."""
+_ADVICE = "read the current state and start a new watch"
 
 
 class Batch:
@@ -127,8 +127,8 @@ class Sink(ABC):
         self.watchers[watcher.id] = watcher
         watcher.reported = from_revision - 1 if from_revision else hub.machine.revision
         watcher.position = watcher.reported, 0, known_count
-        is_key = (start, end) == single(start)
-        stem = start if is_key else commonprefix([start[:STEM_BYTES_MAX], start if (start, end) == prefix(start) else end])
+        is_key, other = (start, end) == single(start), start if (start, end) == prefix(start) else end
+        stem = start if is_key else bytes(one for one, _ in takewhile(lambda pair: pair[0] == pair[1], zip(start[:STEM_BYTES_MAX], other)))
         if (name := (is_key, stem, len(hub.rollbacks))) not in self._audiences:
             self._audiences[name] = _Audience(self, *name)
             hub.index.add(self._audiences[name])
@@ -453,9 +453,6 @@ class _Index:
     def take_all(self) -> Iterator[_Audience]:
         tables, self._tables = self._tables, [{}, {}]
         return chain.from_iterable(table.popitem()[1] for table in tables for _ in range(len(table)))
-
-
-_ADVICE = "read the current state and start a new watch"
 
 
 def _compacted(wanted: int, compacted: int) -> Compacted:

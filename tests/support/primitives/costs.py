@@ -115,8 +115,8 @@ def counting_in_memory() -> Iterator[Cost]:
         total.entries += 1
         return count(entry.data, apply(machine, entry))
 
-    def on_batch(_: MemoryWatch, batch: bytes) -> None:
-        total.bytes += len(batch)
+    def on_batch(_: MemoryWatch, watcher, batch) -> None:
+        total.bytes += len(batch.encoded(False))
 
     with (
         patch.object(KeyValueMachine, "apply", counted_apply),

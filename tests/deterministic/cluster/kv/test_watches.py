@@ -349,7 +349,10 @@ def test_an_event_is_encoded_once_for_each_format_however_many_watchers_and_rang
     ranges = [commands.single(b"k"), commands.prefix(b"k"), (b"a", b"x"), (b"b", b"x"), (b"", b"")]
     world.puts(1)
     clients = {
-        (bounds, previous, copy): world.watch(bounds, previous=previous)[0] for bounds in ranges for previous in (False, True) for copy in range(3)
+        (bounds, previous, copy): world.watch(bounds, previous=previous)[0]
+        for bounds in ranges
+        for previous in (False, True)
+        for copy in range(3)
     }
     world.settle()
     encodings, encode = [], watches.pack_pairs

@@ -100,7 +100,9 @@ async def test_a_node_that_lags_repeats_nothing(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("is_older", [False, True])
-async def test_a_revision_in_several_batches_is_resumed_in_its_middle(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, is_older: bool) -> None:
+async def test_a_revision_in_several_batches_is_resumed_in_its_middle(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, is_older: bool
+) -> None:
     """A transaction of ten keys comes in batches of three; the connection breaks after some of them, four times."""
     monkeypatch.setattr("quorate.cluster.kv.history_search.WATCH_EVENTS_MAX", 3)
     client = await cluster.connected()
