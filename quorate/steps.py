@@ -16,3 +16,8 @@ def run_at_once(steps: Generator[object, None, T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+
+
+def finished(started: bytes | Steps[bytes]) -> bytes:
+    """Returns a result that is either ready or needs further steps."""
+    return started if isinstance(started, bytes) else run_at_once(started)

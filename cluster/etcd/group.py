@@ -10,7 +10,7 @@ The common cases, a read while there is a leader and a write on the leader, need
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any
@@ -24,9 +24,10 @@ from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Caller
 from quorate.cluster.etcd.messages import Message, pb
-from quorate.cluster.etcd.named_leases import leases_in, random_lease_id, with_leases
+from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.tasks import Tasks, fail
+from quorate.cluster.kv.decoder import with_leases
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
@@ -34,6 +35,7 @@ from quorate.cluster.kv_api.codes import LOCKED, OK
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.pacing import Held
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import Permission
@@ -232,10 +234,10 @@ class Group:
                 return
             self.authorize(call, operation)
         write = _Write(self, call, request, command, respond)
-        if self.replica.is_leader:
-            self.replica.propose_for(write, 0, plain(command))
+        if self.replica.pacer.admits(call.peer, command):
+            write.start()
         else:
-            write.forward()
+            self.replica.pacer.hold(call.peer, Held(command, write.start, partial(write.fail, 0), lambda: call.is_open))
 
     async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
         command = commands.encode(await self.authorized(call, operation))
@@ -357,6 +359,12 @@ class _Write:
             self.forward()
         else:
             fail(self._call, error)
+
+    def start(self) -> None:
+        if self._group.replica.is_leader:
+            self._group.replica.propose_for(self, 0, plain(self._command))
+        else:
+            self.forward()
 
     def forward(self) -> None:
         self._group.tasks.serve(self._call, self._forwarded())

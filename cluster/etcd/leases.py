@@ -7,7 +7,7 @@ from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import Group, require
 from quorate.cluster.etcd.keys import LARGE_COUNT, Keys, Steps
 from quorate.cluster.etcd.messages import Message, pb
-from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
+from quorate.cluster.etcd.named_leases import random_lease_id
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import room, stop_with
 from quorate.cluster.kv.permissions import check_lease_count, permissions_to_use_lease
@@ -80,7 +80,8 @@ class Leases:
     async def time_to_live(self, call: Call, request: Message) -> None:
         group, id = self._group, max(0, request.ID)
         await group.barrier()
-        id = next(leases_in(group.authorize(call, commands.lease(id))), 0)
+        id = id if group.machine.leases.get(id) is not None else 0  # Another user could be granted a missing ID in the meantime.
+        group.authorize(call, commands.lease(id))
         try:
             remaining_ms = await group.client.call("lease_remaining", group.replica.group, id, repeatable=True)
         except LeaseNotFound:
@@ -89,7 +90,7 @@ class Leases:
         response = pb.LeaseTimeToLiveResponse(header=group.header(), ID=request.ID, TTL=EXPIRED_TTL)
         if isinstance(remaining_ms, int) and (lease := group.machine.leases.get(id)) is not None:
             response.TTL, response.grantedTTL = remaining_ms // 1000, _seconds(lease.ttl_ms)
-            keys = sorted(lease.keys) if request.keys else ()
+            keys = sorted(group.machine.store.keys_of(lease)) if request.keys else ()
             response.keys.extend(key for key in keys if call.caller is None or call.caller.may_read(group.replica.group, key))
         call.finish(response, is_large=len(response.keys) > LARGE_COUNT)
 

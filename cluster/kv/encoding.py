@@ -1,12 +1,11 @@
 """Encodes the results of key-value operations directly from the store's records, which are already encoded as msgpack."""
 
-from itertools import islice
-
-from quorate.cluster.kv.records import SHARD_MASK
-from quorate.cluster.kv.store import Overlay, Store, pack, packer, without_value
-from quorate.cluster.kv_api import codes
+from quorate.cluster.kv.operations import Selection
+from quorate.cluster.kv.selection import Selected
+from quorate.cluster.kv.store import pack, packer, without_value
+from quorate.cluster.kv.work import BYTES_PER_EFFORT, Work, batches
+from quorate.cluster.kv_api import codes, limits
 from quorate.cluster.kv_api.codes import OK
-from quorate.cluster.kv_api.limits import RANGE_BYTES_MAX, RANGE_ITEMS_MAX
 
 PartialResult = tuple[int, bytes]
 """An encoded result that lacks its revision, because the revision is known only at the end of a transaction. It is a pair: the length of
@@ -19,14 +18,12 @@ NIL = b"\xc0"
 _PAIR = b"\x92"
 _HEADERS = [bytes((0x90 + size, OK)) for size in range(16)]
 """The encoded start of a successful result, for each array length: the msgpack array header, followed by the OK status."""
-EMPTY_RANGE: PartialResult = 5, pack(0) + pack(False) + pack(())
 
 
 def result_of(partial: PartialResult, revision: int) -> bytes:
     """Inserts the revision into a `PartialResult` and returns the encoded array [0, revision, ...]."""
     size, rest = partial
-    result: bytes = _HEADERS[size] + pack(revision) + rest
-    return result
+    return _HEADERS[size] + pack(revision) + rest
 
 
 def pack_pair(key: bytes, record: bytes | None) -> bytes:
@@ -40,30 +37,24 @@ def pack_pairs(parts: list[bytes]) -> bytes:
     return header + b"".join(parts)
 
 
-def get_result(key: bytes, record: bytes | None) -> PartialResult:
-    return 3, pack_pair(key, record)
+def range_result(count: int, more: bool, parts: list[bytes]) -> PartialResult:
+    """Returns the result of a range read or of a deletion."""
+    return 5, pack(count) + pack(more) + pack_pairs(parts)
 
 
-def range_result(store: Store, start: bytes, end: bytes, limit: int, flags: int, overlay: Overlay) -> PartialResult:
-    """Returns the `PartialResult` of a range read. The `overlay` argument holds either historical records or the pending writes of a
-    transaction. Its records take precedence over the store's records.
-    """
-    total = store.count(start, end, overlay)
-    if not total:
-        return EMPTY_RANGE
-    if flags & codes.COUNT_ONLY:
-        return 5, pack(total) + pack(False) + pack_pairs([])
-    count_max = min(limit or RANGE_ITEMS_MAX, RANGE_ITEMS_MAX)
+def selection_result(selection: Selection, selected: Selected) -> Work[PartialResult]:
+    """Encodes the result of a selection, and truncates a page at its size limit."""
+    if selection.code == codes.GET:
+        return 3, pack_pair(*selected.pairs[0]) if selected.pairs else NIL
     parts: list[bytes] = []
-    size = 0
-    shards = store.records.shards
-    keys_only = bool(flags & codes.KEYS_ONLY)
-    for key in islice(store.keys(start, end, overlay, descending=bool(flags & codes.DESCENDING)), count_max):
-        record = overlay[key] if overlay and key in overlay else shards[hash(key) & SHARD_MASK][key]
-        assert record is not None, key
-        part = _PAIR + pack(key) + (without_value(record) if keys_only else record)
-        size += len(part)
-        if size > RANGE_BYTES_MAX and parts:
-            break
-        parts.append(part)
-    return 5, pack(total) + pack(len(parts) < total) + pack_pairs(parts)
+    size, keys_only = 0, selection.flags & codes.KEYS_ONLY
+    for pairs in batches(selected.pairs):
+        before = size
+        for key, record in pairs:
+            part = _PAIR + pack(key) + (without_value(record) if keys_only else record)
+            size += len(part)
+            if size > limits.RANGE_BYTES_MAX and parts and selection.is_page:
+                return range_result(selected.total, True, parts)
+            parts.append(part)
+        yield len(pairs) // 2 + (size - before) // BYTES_PER_EFFORT
+    return range_result(selected.total, selected.more, parts)

@@ -5,10 +5,13 @@ clock, so every replica returns the same result for a historical read. `compacte
 are retained. A read requires a revision >= compacted, and a watch requires a revision > compacted.
 
 Changes are stored in segments. Full segments are immutable, so a frozen view can share them. Eviction drops whole segments.
+
+The segments of a bulk deletion do not count against the limits, or the deletion would evict itself and end every watch. They hold only
+records that were already in memory, and the storage quota still applies to them.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
@@ -49,9 +52,7 @@ def event_size(event: Event) -> int:
 
 
 class History:
-    """The recent changes to a store, in revision order. The changes are kept in segments, and all changes of one revision are in the same
-    segment.
-    """
+    """The recent changes to a store, in revision order. Only the revision of a bulk deletion spans several segments."""
 
     def __init__(self, compacted: int = 0, limits: HistoryLimits = DEFAULT_LIMITS) -> None:
         self.compacted = compacted
@@ -63,8 +64,10 @@ class History:
         self._firsts: list[int] = []
         """The first revision of each full segment."""
         self._sizes: list[int] = []
-        self._full_bytes = 0
-        self._full_events = 0
+        self.are_bulk: list[bool] = []
+        """For each full segment, whether it belongs to a bulk deletion."""
+        self._full_bytes = self._full_events = self._limited_bytes = self._limited_events = 0
+        self.on_discarded: Callable[[list[Segment]], None] = lambda segments: None
 
     @property
     def event_count(self) -> int:
@@ -92,67 +95,46 @@ class History:
         """Closes the segment that is being filled, and evicts the oldest segments until the history is within its limits. It is called at
         the end of a revision.
         """
-        assert self.tail, self.compacted
-        self._firsts.append(self.tail[0][0])
-        self._sizes.append(self.tail_bytes)
-        self._full_bytes += self.tail_bytes
-        self._full_events += len(self.tail)
-        self.tail, self.tail_bytes = [], 0
-        self._segments.append(self.tail)
+        self._limited_bytes += self.tail_bytes
+        self._limited_events += len(self.tail)
+        self._close(is_bulk=False)
         self.limit(self.limits)
 
-    def limit(self, limits: HistoryLimits) -> list[Segment]:
-        """Sets the limits, evicts the oldest segments until the history is within them, and returns the evicted segments."""
-        self.limits, evicted = limits, []
-        while self._full_bytes > limits.bytes_max or self._full_events > limits.changes_max:
-            evicted.append(self._drop_oldest())
-        return evicted
+    def add_bulk(self, segment: Segment, size: int) -> None:
+        """Appends one of the segments of a bulk deletion."""
+        if self.tail:
+            self.seal()
+        self.tail = self._segments[-1] = segment
+        self.tail_bytes = size
+        self._close(is_bulk=True)
 
-    def compact(self, revision: int) -> list[Segment]:
-        """Discards the changes that are needed only to read revisions before `revision`, and returns the discarded segments. A segment is
-        kept until all of its changes can be discarded.
+    def limit(self, limits: HistoryLimits) -> None:
+        """Sets the limits, and evicts the oldest segments until the history is within them."""
+        self.limits, evicted = limits, []
+        while self._limited_bytes > limits.bytes_max or self._limited_events > limits.changes_max:
+            evicted.append(self._drop_oldest())
+        self.on_discarded(evicted)
+
+    def compact(self, revision: int) -> None:
+        """Discards the changes that are needed only to read revisions before `revision`. A segment is kept until all of its changes can be
+        discarded.
         """
         assert revision >= self.compacted, (revision, self.compacted)
         self.compacted, discarded = revision, []
         while self._firsts and self._segments[0][-1][0] <= revision:
             discarded.append(self._drop_oldest())
-        return discarded
+        self.on_discarded(discarded)
 
     def since(self, revision: int) -> Iterator[Event]:
         """Yields the changes after `revision`, in order. The history must not be modified during the iteration."""
-        for segment in self._since(revision):
-            yield from segment
+        assert revision >= self.compacted, (revision, self.compacted)
+        for segment in self.segments_after(revision):
+            yield from segment[bisect_right(segment, revision, key=_revision) :]
 
     def segments_after(self, revision: int) -> list[Segment]:
         """Returns the segments that contain changes after `revision`. The first one can also contain earlier changes."""
         segments = self._segments[max(0, bisect_right(self._firsts, revision) - 1) :]
         return [segment for segment in segments if segment and segment[-1][0] > revision]
-
-    def before(self, start: bytes, end: bytes, revision: int) -> dict[bytes, bytes | None]:
-        """Finds the keys in [start, end) that have changed since `revision`, and returns the record that each key had at that revision.
-
-        The scan takes 0.2 to 0.4 microseconds per change. Reading an old revision is therefore expensive, but the history limits bound the
-        cost.
-        """
-        found: dict[bytes, bytes | None] = {}
-        # Scan from the newest change to the oldest, so that each key ends up with its record from before the oldest change.
-        for segment in reversed(self._since(revision)):
-            if end:
-                found.update({key: previous for _, key, _, previous in reversed(segment) if start <= key < end})
-            elif start:
-                found.update({key: previous for _, key, _, previous in reversed(segment) if start <= key})
-            else:
-                found.update({key: previous for _, key, _, previous in reversed(segment)})
-        return found
-
-    def previous(self, key: bytes, revision: int) -> tuple[bool, bytes | None]:
-        """Returns a pair: whether the key has changed since `revision` and, if so, the key's record at that revision. In the worst case,
-        this method scans the whole history.
-        """
-        for event in self.since(revision):
-            if event[1] == key:
-                return True, event[3]
-        return False, None
 
     def freeze(self) -> list[Segment]:
         """Returns an immutable view of the current segments."""
@@ -171,20 +153,23 @@ class History:
         if not last:
             self.seal()
 
-    def _since(self, revision: int) -> list[Segment]:
-        """Returns the segments that contain changes after `revision`. Any earlier changes are trimmed from the first segment."""
-        assert revision >= self.compacted, (revision, self.compacted)
-        at = max(0, bisect_right(self._firsts, revision) - 1)
-        segments = self._segments[at:]
-        segments[0] = segments[0][bisect_right(segments[0], revision, key=_revision) :]
-        if len(segments) > 1 and not segments[0]:
-            segments[1] = segments[1][bisect_right(segments[1], revision, key=_revision) :]
-        return segments
+    def _close(self, *, is_bulk: bool) -> None:
+        assert self.tail, self.compacted
+        self._firsts.append(self.tail[0][0])
+        self._sizes.append(self.tail_bytes)
+        self.are_bulk.append(is_bulk)
+        self._full_bytes += self.tail_bytes
+        self._full_events += len(self.tail)
+        self.tail, self.tail_bytes = [], 0
+        self._segments.append(self.tail)
 
     def _drop_oldest(self) -> Segment:
-        segment = self._segments.pop(0)
+        segment, size = self._segments.pop(0), self._sizes.pop(0)
         self._full_events -= len(segment)
-        self._full_bytes -= self._sizes.pop(0)
+        self._full_bytes -= size
+        if not self.are_bulk.pop(0):
+            self._limited_events -= len(segment)
+            self._limited_bytes -= size
         del self._firsts[0]
         self.compacted = max(self.compacted, segment[-1][0])
         return segment

@@ -1,13 +1,14 @@
 """The sorted key index, stored as chunks of about a thousand keys each.
 
-A put to an existing key does not touch the index. Creating or deleting a key costs one binary search and a short memory move. `freeze` is
-copy-on-write: it returns the chunks without copying them, and each chunk is copied before it is next modified.
+A put to an existing key does not touch the index. Creating or deleting a key costs one binary search and a short memory move. `frozen` is
+copy-on-write: it shares the chunks without copying them, and each chunk is copied before it is next modified.
 """
 
 import gc
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import chain, islice
+from typing import Any
 
 CHUNK_KEYS_MAX = 1_024
 """The number of keys above which a chunk is split. With larger chunks, each insertion moves more memory. With smaller chunks, the list of
@@ -29,7 +30,7 @@ class KeyIndex:
         self._lasts: list[bytes] = []
         """The last key of each chunk, for binary search."""
         self._shared = bytearray()
-        """One flag per chunk. The flag is 1 if the chunk is shared with a view returned by `freeze`."""
+        """One flag per chunk. The flag is 1 if the chunk is shared with another index."""
         self._count = 0
         self._young_count = 0
         """The number of chunks created since the index last started a garbage collection."""
@@ -37,9 +38,20 @@ class KeyIndex:
     def __len__(self) -> int:
         return self._count
 
-    def __contains__(self, key: bytes) -> bool:
+    def __contains__(self, key: Any) -> bool:
         at, position = self._find(key)
         return at < len(self._chunks) and self._chunks[at][position] == key
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain.from_iterable(self._chunks)
+
+    def __reversed__(self) -> Iterator[bytes]:
+        return chain.from_iterable(map(reversed, reversed(self._chunks)))
+
+    def include(self, key: bytes, is_included: bool) -> None:
+        """Adds or removes a key, if necessary."""
+        if is_included != (key in self):
+            (self.add if is_included else self.remove)(key)
 
     def add(self, key: bytes) -> None:
         """Adds a key, which must not be in the index."""
@@ -84,18 +96,33 @@ class KeyIndex:
 
     def ascending(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """Yields the keys in a range in ascending order. The index must not be modified during the iteration."""
-        first, offset, last, stop = self._bounds(start, end)
-        if first == last:
-            return iter(self._chunks[first][offset:stop] if offset < stop else ())
-        tail: Iterable[bytes] = self._chunks[last][:stop] if stop else ()
-        return chain(self._chunks[first][offset:], chain.from_iterable(islice(self._chunks, first + 1, last)), tail)
+        return iter(self.slice(start, end))
 
-    def descending(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """Yields the keys in a range in descending order."""
+    def slice(self, start: bytes, end: bytes) -> "KeyIndex":
+        """Returns the keys in a range. The slice shares its inner chunks, so this index must be frozen before it changes that range."""
         first, offset, last, stop = self._bounds(start, end)
-        for at in range(min(last, len(self._chunks) - 1), first - 1, -1):
-            chunk = self._chunks[at]
-            yield from reversed(chunk[offset if at == first else 0 : stop if at == last else len(chunk)])
+        part = KeyIndex()
+        if (first, offset) < (last, stop):
+            chunks = part._chunks = self._chunks[first : last + bool(stop)]
+            if len(chunks) == 1:
+                chunks[0] = chunks[0][offset : stop or None]
+            else:
+                chunks[0], chunks[-1] = chunks[0][offset:], chunks[-1][: stop or None]
+            part._lasts = [*self._lasts[first : first + len(chunks) - 1], chunks[-1][-1]]
+            part._shared, part._count = bytearray(b"\1") * len(chunks), sum(map(len, chunks))
+        return part
+
+    def cut(self, start: bytes, end: bytes) -> None:
+        """Removes the keys in a range without iterating over them."""
+        first, offset, last, stop = self._bounds(start, end)
+        self._count -= self.count(start, end)
+        edges = [chunk[:offset] for chunk in self._chunks[first : first + 1]] + [chunk[stop:] for chunk in self._chunks[last : last + 1]]
+        del self._chunks[first : last + 1], self._lasts[first : last + 1], self._shared[first : last + 1]
+        for chunk in filter(None, reversed(edges)):
+            self._insert_chunk(first, chunk)
+
+    def key_at(self, position: int) -> bytes:
+        return next(islice(self, position, None))
 
     def count(self, start: bytes, end: bytes) -> int:
         """Returns the number of keys in a range without iterating over them."""
@@ -104,24 +131,16 @@ class KeyIndex:
             return stop - offset
         return sum(map(len, islice(self._chunks, first, last))) + stop - offset
 
-    def freeze(self) -> list[list[bytes]]:
-        """Returns an immutable view of the current chunks. It copies only one pointer per chunk."""
-        self._shared = bytearray(b"\1") * len(self._chunks)
-        return self._chunks.copy()
-
     def frozen(self) -> "KeyIndex":
-        """Returns a copy of the index that shares the current chunks."""
-        copy = KeyIndex()
-        copy._chunks, copy._lasts, copy._count = self.freeze(), self._lasts.copy(), self._count
-        copy._shared = self._shared.copy()
+        """Returns a copy of the index that shares the current chunks. It copies only one pointer per chunk."""
+        copy, self._shared = KeyIndex(), bytearray(b"\1") * len(self._chunks)
+        copy._chunks, copy._lasts, copy._shared, copy._count = self._chunks.copy(), self._lasts.copy(), self._shared.copy(), self._count
         return copy
 
-    def free(self) -> Iterator[None]:
-        """Frees the chunks one at a time, yielding after each. The index cannot be used afterwards."""
-        while self._chunks:
-            # Drop a chunk's entry in `_lasts` together with the chunk, because a single live key can pin a megabyte of allocator memory.
-            del self._chunks[-1], self._lasts[-1]
-            yield
+    def drain(self) -> Iterator[bytes]:
+        """Yields the keys in order, and frees each chunk after its keys. The index cannot be used afterwards."""
+        self._lasts = []  # A single live key can pin a megabyte of allocator memory.
+        return chain.from_iterable(self._chunks.pop(0) for _ in range(len(self._chunks)))
 
     def _bounds(self, start: bytes, end: bytes) -> tuple[int, int, int, int]:
         """Returns the (chunk, offset) positions of the start and the end of a range. They are equal if the range is empty or inverted."""

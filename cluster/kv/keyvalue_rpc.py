@@ -7,22 +7,26 @@ that proposal has been applied or has failed. If a checkpoint has recorded the e
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
 
 from quorate.clock import Clock
 from quorate.cluster.http.samples import Sample
+from quorate.cluster.kv.costs import is_coordination
+from quorate.cluster.kv.decoder import written_key
 from quorate.cluster.kv.history import Segment
-from quorate.cluster.kv.keyvalue import KeyValueMachine, is_coordination
+from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import Renewal
-from quorate.cluster.kv.permissions import claim, permissions_to_use_lease, redacted, required_permissions, restricted, written_key
+from quorate.cluster.kv.permissions import claim, permissions_to_use_lease, redacted, required_permissions, restricted
 from quorate.cluster.kv.settings import MIB, KeyValueSettings
 from quorate.cluster.kv.watch_rpc import PROGRESS_S, GroupWatches, machine_of, parse_watch_request
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import compact, encode
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
 from quorate.errors import LeaseNotFound, Overloaded, QuorateError, Unavailable
@@ -46,10 +50,8 @@ GAUGES = {
 TRIM_S = 5.0
 """The timeout for the automatic compaction that keeps the store within its quota."""
 
-FREED_SEGMENTS_MAX = 8
-"""The number of history segments that are freed in one step, which takes about 1 ms. Freeing a long history at once would delay
-heartbeats.
-"""
+FREED_SEGMENTS_MAX = 2
+"""The number of history segments that are freed in one step. Freeing a long history at once would delay heartbeats."""
 
 
 class KeyValueService(Service):
@@ -72,7 +74,7 @@ class KeyValueService(Service):
     def on_hosted(self, replica: "Replica") -> None:
         if isinstance(machine := replica.machine, KeyValueMachine):
             machine.wanted_history_limits = self._settings.history_limits(replica.group)
-            machine.on_discarded = self._on_discarded
+            machine.history.on_discarded = partial(_free, replica.scheduler)
 
     def methods(self) -> Mapping[str, Method]:
         return {
@@ -118,7 +120,7 @@ class KeyValueService(Service):
             if isinstance(machine, KeyValueMachine):
                 watching = self._watching.get(replica.group)
                 sizes = (
-                    len(machine.store.records),
+                    len(machine.store.index),
                     len(machine.leases),
                     0 if watching is None else len(watching.hub),
                     machine.history.event_count,
@@ -132,7 +134,7 @@ class KeyValueService(Service):
             return {}
         changes_max, bytes_max = machine.history.limits
         return {
-            "keys": len(machine.store.records),
+            "keys": len(machine.store.index),
             "revision": machine.revision,
             "history_changes_max": changes_max,
             "history_bytes_max": bytes_max,
@@ -149,10 +151,6 @@ class KeyValueService(Service):
                 kept = f"{limits.changes_max:,} changes or {limits.bytes_max // MIB:,} MiB"
                 yield StatusLine("history", f"group {group} keeps {kept}, which differs from this node's settings, because {reason}", True)
                 return
-
-    def _on_discarded(self, segments: list[Segment]) -> None:
-        if len(segments) > FREED_SEGMENTS_MAX:
-            self.node.start(_free(segments))
 
     def _keep_alive(self, connection: ServerConnection, id: int, group: str, lease: int, *ownership: int) -> None:
         self._keep_alives_of(group).keep_alive(connection, id, lease, *ownership)
@@ -193,10 +191,10 @@ class KeyValueService(Service):
                 watching.tick()
 
 
-async def _free(segments: list[Segment]) -> None:
-    while segments:
-        del segments[-FREED_SEGMENTS_MAX:]
-        await asyncio.sleep(0)
+def _free(scheduler: Scheduler, segments: list[Segment]) -> None:
+    del segments[-FREED_SEGMENTS_MAX:]
+    if segments:
+        scheduler.add(partial(_free, scheduler, segments))
 
 
 class KeepAlives:

@@ -98,6 +98,10 @@ class Leases:
     def __reversed__(self) -> Iterator[Lease]:
         return reversed(self._leases.values())
 
+    @property
+    def ids(self) -> Iterable[int]:
+        return self._leases.keys()
+
     def get(self, id: int) -> Lease | None:
         return self._leases.get(id)
 

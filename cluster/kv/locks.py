@@ -11,11 +11,13 @@ A command never waits for a lock. A command that conflicts with a lock is reject
 transaction.
 """
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple, TypeVar
 
+from quorate.cluster.kv.work import Work, batches
 from quorate.cluster.kv_api.codes import LOCKED
 from quorate.cluster.kv_api.commands import KeyRead, RangeRead, Write
 from quorate.cluster.kv_api.limits import Refusal
@@ -43,6 +45,8 @@ OLDEST_COUNT = 1_000
 
 ITEM_BYTES = 400
 """The approximate memory overhead of one locked key or range."""
+LOCKS_PER_EFFORT = 10
+"""The number of locks that are compared with a key or a range in a microsecond."""
 
 
 class Rules:
@@ -102,6 +106,8 @@ class Locks:
         self._readers: dict[bytes, Holders] = {}
         self._range_readers: dict[str, tuple[RangeRead, ...]] = {}
         self._leases: dict[int, Holders] = {}
+        self._range_count = self.check_effort = 0
+        """`check_effort` is the effort of one `check_write`."""
 
     def add(self, id: str, branch: Branch) -> None:
         """Acquires the locks of a branch. The caller must have checked that these locks do not conflict with the locks of other
@@ -115,6 +121,7 @@ class Locks:
             self._readers.setdefault(key, {})[id] = None
         if branch.ranges:
             self._range_readers[id] = branch.ranges
+            self._count_ranges(len(branch.ranges))
         for key, _, lease in branch.writes:
             assert key not in self._writers, (key, id)
             self._writers[key] = id
@@ -129,57 +136,65 @@ class Locks:
         self.byte_count -= branch.size
         for key, _ in branch.reads:
             _release(self._readers, key, id)
-        self._range_readers.pop(id, None)
+        self._count_ranges(-len(self._range_readers.pop(id, ())))
         for key, _, lease in branch.writes:
             self._writers.pop(key, None)
             if lease:
                 _release(self._leases, lease, id)
         return branch
 
+    @property
+    def range_check_effort(self) -> int:
+        return len(self._writers) // LOCKS_PER_EFFORT
+
     def check_write(self, key: bytes) -> None:
         """Rejects a write to a key that a prepared branch has read or will write."""
-        if not self.branches:
-            return
-        holder = self._writers.get(key)
-        if holder is None and (self._readers or self._range_readers):
-            holder = next(iter(self._readers.get(key, ())), None) or self._range_reader(key)
-        if holder is not None:
-            raise self._locked(f"the key {key!r:.80}", holder)
+        if self.branches and (holder := self._writers.get(key) or next(iter(self._readers.get(key, ())), None) or self._range_reader(key)):
+            raise self._locked(key, holder)
+
+    def check_writes(self, keys: Iterable[bytes]) -> Work[None]:
+        """Does the same as `check_write` for each of some sorted keys."""
+        for batch in batches(keys) if self.branches else ():
+            locked = [key for key in batch if key in self._writers or key in self._readers]
+            for ranges in self._range_readers.values():
+                firsts = [(batch[bisect_left(batch, start)], end) for start, end, _, _ in ranges if start <= batch[-1]]
+                locked += [key for key, end in firsts if not end or key < end]
+                yield len(ranges)
+            if locked:
+                self.check_write(min(locked))
+            yield len(batch) // 2
 
     def check_read(self, key: bytes) -> None:
         """Raises a Refusal if a prepared branch will write `key`. It is called for each key that a new branch has read."""
         if (holder := self._writers.get(key)) is not None:
-            raise self._locked(f"the key {key!r:.80}", holder)
+            raise self._locked(key, holder)
 
     def check_range(self, start: bytes, end: bytes) -> None:
         """Raises a Refusal if a prepared branch will write a key in the range, even a key that does not exist yet. It is called for each
         range that a new branch has read.
         """
-        for key, holder in self._writers.items():
-            if _is_within(key, start, end):
-                raise self._locked(f"the key {key!r:.80}", holder)
+        for key in self._writers:
+            if start <= key and (not end or key < end):
+                self.check_read(key)
 
-    def check_lease(self, id: int, keys: Iterable[bytes]) -> None:
-        """Raises a Refusal if the lease cannot be revoked or expired yet, because a prepared branch has locked one of its keys or will
-        attach a key to it.
-        """
-        if not self.branches:
-            return
-        if id in self._leases:
-            raise self._locked(f"lease {id}", next(iter(self._leases[id])))
-        for key in keys:
-            self.check_write(key)
+    def check_lease(self, id: int) -> None:
+        """Raises a Refusal if the lease cannot be revoked or expired yet, because a prepared branch will attach a key to it."""
+        for holder in self._leases.get(id, ()):
+            raise Refusal(LOCKED, StoredMessage.LEASE_LOCKED.format(id=id, branch=holder), self.branches[holder].began)
 
     def _range_reader(self, key: bytes) -> str | None:
         for id, ranges in self._range_readers.items():
-            if any(_is_within(key, start, end) for start, end, *_ in ranges):
-                return id
+            for start, end, _, _ in ranges:
+                if start <= key and (not end or key < end):
+                    return id
         return None
 
-    def _locked(self, subject: str, holder: str) -> Refusal:
-        # `subject` becomes part of a stored error message, which `redacted` in permissions.py parses.
-        message = StoredMessage.LOCKED.format(subject=subject, branch=holder)
-        return Refusal(LOCKED, message, self.branches[holder].began)
+    def _locked(self, key: bytes, holder: str) -> Refusal:
+        return Refusal(LOCKED, StoredMessage.KEY_LOCKED.format(key=key, branch=holder), self.branches[holder].began)
+
+    def _count_ranges(self, count: int) -> None:
+        self._range_count += count
+        self.check_effort = self._range_count // LOCKS_PER_EFFORT
 
 
 class Outcomes:
@@ -255,7 +270,3 @@ def _release(locks: dict[Lockable, Holders], what: Lockable, id: str) -> None:
         holders.pop(id, None)
         if not holders:
             del locks[what]
-
-
-def _is_within(key: bytes, start: bytes, end: bytes) -> bool:
-    return start <= key and (not end or key < end)

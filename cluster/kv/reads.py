@@ -1,79 +1,73 @@
-"""Reads of any size, which are executed in slices so that the event loop can run between them.
+"""Reads outside the log, which are executed in steps so that the event loop can run between them.
 
-A read sees the state of the store as of its first step. A read that fits in one slice never pauses, and leaves no trace in the store.
+A read sees the state of the store as of its first step. A read that fits in one step never pauses, and leaves no trace in the store.
 """
 
-from collections.abc import Generator
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, TypeVar
 
-from quorate.cluster.kv.selection import Path, Reader, Selected, Selection, Work, check_transaction, checked_selection
-from quorate.cluster.kv.store import Store
+from quorate.cluster.kv import operations as op
+from quorate.cluster.kv.decoder import UNKNOWN_QUERY, decode_read
+from quorate.cluster.kv.encoding import result_of, selection_result
+from quorate.cluster.kv.evaluator import Branch, read
+from quorate.cluster.kv.selection import Reader, Selected, results_too_large
+from quorate.cluster.kv.store import Store, pack
 from quorate.cluster.kv.views import View
-from quorate.cluster.kv_api import codes
-from quorate.cluster.kv_api.limits import bad_request
+from quorate.cluster.kv.work import Work, batches, in_steps
+from quorate.cluster.kv_api.codes import OK
+from quorate.cluster.kv_api.limits import EXTENDED_RESULT_BYTES_MAX, RANGE_ITEMS_MAX, RESULT_BYTES_MAX, Refusal
+from quorate.steps import Steps
 
-__all__ = ["Branch", "Selected", "read_in_slices"]
+__all__ = ["Branch", "Selected", "answer", "on_view", "read_in_slices"]
 
-SLICE_EFFORT = 1_000
-"""The work between two pauses, in approximate microseconds. It is small compared with the interval between heartbeats."""
-
-
-class Branch(NamedTuple):
-    """The result of a transaction without writes."""
-
-    succeeded: bool
-    results: list["Selected | Branch"]
+T = TypeVar("T")
 
 
-def read_in_slices(store: Store, operation: object, bytes_max: int) -> Generator[None, None, Selected | Branch]:
-    """Executes a SELECT, or an EXTENDED_TXN whose operations are selections and nested transactions.
+def read_in_slices(store: Store, operation: object, bytes_max: int) -> Steps[Selected | Branch]:
+    """Executes a SELECT, or an EXTENDED_TXN whose operations are selections and nested transactions, however many keys they examine.
 
-    The generator yields whenever other work should run, and returns the result. Closing it releases what it holds in the store. It raises
-    a Refusal if the operation is invalid, if a revision cannot be read, or if the results exceed `bytes_max`.
+    It raises a Refusal if the operation is invalid, if a revision cannot be read, or if the results exceed `bytes_max`.
     """
+    return on_view(store, lambda view: read(Reader(view, bytes_max, limits_scans=False), decode_read(operation)))
+
+
+def on_view(store: Store, work: Callable[[View], Work[T]]) -> Steps[T]:
+    """Runs work on a view that is frozen before the first pause. Closing the generator releases what it holds in the store."""
     view = View(store)
-    work = _read(Reader(view, bytes_max, limits_scans=False), operation)
-    effort = 0
     try:
-        while True:
-            effort += next(work)
-            if effort >= SLICE_EFFORT:
-                effort = 0
-                view.freeze()
-                yield
-    except StopIteration as finished:
-        result: Selected | Branch = finished.value
-        return result
+        result = yield from in_steps(work(view), view.freeze)
     finally:
-        work.close()
-        view.close()
-
-
-def _read(reader: Reader, operation: object) -> Work[Selected | Branch]:
-    result: Selected | Branch
-    match operation:
-        case [codes.EXTENDED_TXN, *_]:
-            check_transaction(operation)
-            path = yield from reader.decide(operation)
-            yield from reader.recall([step for step in path.leaves() if isinstance(step, Selection)])
-            result = yield from _follow(reader, path)
-        case _:
-            selection = checked_selection(operation)
-            if not selection.revision:
-                return (yield from reader.select(selection))
-            yield from reader.recall([selection])
-            result = yield from reader.select(selection)
-    yield from reader.release()
+        saved = view.close()
+    if saved is not None:
+        yield from saved.free()
     return result
 
 
-def _follow(reader: Reader, path: Path) -> Work[Branch]:
-    branch = Branch(path.succeeded, [])
-    for step in path.steps:
-        if isinstance(step, Path):
-            branch.results.append((yield from _follow(reader, step)))
-        elif isinstance(step, Selection):
-            branch.results.append((yield from reader.select(step)))
-        else:
-            raise bad_request("a transaction that is executed as a read can contain only selections and nested transactions")
-    return branch
+def answer(view: View, query: op.Request) -> Work[bytes]:
+    """Returns the encoded result of a query."""
+    store = view.store
+    try:
+        match query:
+            case op.Selection():
+                selected = yield from read(Reader(view, EXTENDED_RESULT_BYTES_MAX, limits_scans=not query.is_page), query)
+                assert isinstance(selected, Selected), selected
+                return result_of((yield from selection_result(query, selected)), view.revision)
+            case op.ReadLease():
+                lease = store.lease(query.lease)
+                keys = store.keys_of(lease)
+                if query.with_keys and sum(map(len, keys)) + 3 * len(keys) > RESULT_BYTES_MAX:
+                    raise results_too_large(RESULT_BYTES_MAX)
+                return pack((OK, lease.id, lease.ttl_ms, len(keys), sorted(keys) if query.with_keys else []))
+            case op.ListIds(after):
+                ids: list[Any] = list(store.locks.branches if isinstance(after, str) else store.leases.ids)
+                page: list[Any] = []
+                for batch in batches(ids, RANGE_ITEMS_MAX // 2):
+                    page = sorted(page + [id for id in batch if id > after])[: RANGE_ITEMS_MAX + 1]
+                    yield len(batch)
+                return pack((OK, page[:RANGE_ITEMS_MAX], len(page) > RANGE_ITEMS_MAX))
+            case op.Simple.STATS:
+                sizes = len(store.index), store.byte_count, len(store.leases), store.history.event_count, store.history.byte_count
+                return pack((OK, store.revision, store.history.compacted, *sizes))
+        raise (query if isinstance(query, op.Invalid) else UNKNOWN_QUERY).refusal()
+    except Refusal as refusal:
+        return refusal.result

@@ -4,21 +4,26 @@ A dictionary copies all of its entries when it grows. With 3 million keys in a s
 Each shard grows independently and takes only 0.5 ms to copy.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import chain
 
 SHARD_COUNT = 256
 """The number of shards, which must be a power of two."""
 SHARD_MASK = SHARD_COUNT - 1
 
+KEYS_FREED_PER_STEP = 2_000
+"""The number of keys that are freed in one step, which takes about 0.3 ms."""
+
 
 class Records:
     """Maps keys to records. The hot path bypasses the methods and looks up a key directly in `shards[hash(key) & SHARD_MASK]`."""
 
-    __slots__ = ("shards",)
+    __slots__ = ("shards", "visible")
 
     def __init__(self) -> None:
         self.shards: list[dict[bytes, bytes]] = [{} for _ in range(SHARD_COUNT)]
+        self.visible: Container[bytes] | None = None
+        """The keys that exist, while the shards still hold the records of a bulk deletion. No other write runs during that time."""
 
     def __len__(self) -> int:
         return sum(map(len, self.shards))
@@ -28,7 +33,7 @@ class Records:
         return chain.from_iterable(self.shards)
 
     def __contains__(self, key: bytes) -> bool:
-        return key in self.shards[hash(key) & SHARD_MASK]
+        return self.get(key) is not None
 
     def __getitem__(self, key: bytes) -> bytes:
         return self.shards[hash(key) & SHARD_MASK][key]
@@ -36,12 +41,15 @@ class Records:
     def __setitem__(self, key: bytes, record: bytes) -> None:
         self.shards[hash(key) & SHARD_MASK][key] = record
 
-    def __delitem__(self, key: bytes) -> None:
-        del self.shards[hash(key) & SHARD_MASK][key]
-
     def get(self, key: bytes) -> bytes | None:
-        return self.shards[hash(key) & SHARD_MASK].get(key)
+        return self.shards[hash(key) & SHARD_MASK].get(key) if self.visible is None or key in self.visible else None
 
-    def pop(self, key: bytes) -> bytes | None:
-        """Removes a key and returns its record, or None if the key does not exist."""
-        return self.shards[hash(key) & SHARD_MASK].pop(key, None)
+    def free(self) -> Iterator[None]:
+        """Removes all records in steps."""
+        freed = 0
+        for shard in self.shards:
+            freed += len(shard)
+            shard.clear()
+            if freed >= KEYS_FREED_PER_STEP:
+                freed = 0
+                yield

@@ -3,11 +3,6 @@
 A snapshot is a stream of msgpack arrays. It starts with [VERSION, revision, compacted], followed by the history's limits, the leases, the
 history segments, the keys with their records, and the state of distributed transactions. Each array, called a slice, holds about 256 KiB.
 An end marker holds the number of keys. Equal stores produce identical bytes, because keys are sorted and everything else is in log order.
-
-`encoder` creates a point-in-time view of the store without copying the state. The index is copy-on-write, so the view sees the keys as of
-that moment. When a record is first replaced after that moment, the store saves the original for the view. The view reads all other records
-from the store. Creating a view of a million keys takes about a millisecond, whereas copying the dictionary would block all requests for 30
-ms, or 100 ms on a busy machine.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -21,7 +16,9 @@ from quorate.cluster.kv.history import DEFAULT_LIMITS, History, HistoryLimits, S
 from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.locks import Branch
 from quorate.cluster.kv.records import SHARD_MASK
-from quorate.cluster.kv.store import HAS_LEASE, SavedRecords, Store, lease_of, pack
+from quorate.cluster.kv.store import HAS_LEASE, Store, lease_of, pack
+from quorate.cluster.kv.views import View
+from quorate.cluster.kv.work import batches
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.protocols.core import StateMachine
 
@@ -45,6 +42,8 @@ command version 3. It precedes the segments, which would otherwise be evicted wh
 """
 LEASE_CHECKPOINT = 10
 """The type tag of the arrays that hold the leases' clock and recorded expiries. They are possible only from command version 4."""
+BULK_END = 11
+"""The type tag that ends a history segment of a bulk deletion, which is possible only from command version 4."""
 
 SLICE_BYTES = 262_144
 """The target size of each array in a snapshot. This size and SLICE_ITEMS keep the time to encode or restore one array well below 2 ms."""
@@ -58,39 +57,30 @@ array can take the array over that target size.
 """
 
 
-class FrozenView:
-    """A point-in-time view of a store. Until the view is closed or garbage collected, it adds a small cost to every write."""
+class FrozenView(View):
+    """A frozen view that also covers the rest of the store. Until it is closed or garbage collected, every write costs slightly more."""
 
     def __init__(self, store: Store) -> None:
-        self.head = (VERSION, store.revision, store.history.compacted)
+        super().__init__(store)
+        assert store.records.visible is None, "a bulk deletion is in progress"
+        self.freeze()
         self.leases = list(store.leases)
         """The store's leases. The view reads only the immutable fields of each lease."""
         self.lease_clock = store.leases.checkpoint_count, store.leases.clock_ms
         self.lease_expiries = store.leases.expiries.copy()
         self.history_limits = store.history.limits
-        self.segments = store.history.freeze()
-        self.branches = list(store.locks.branches.items())
+        self.segment_ends = [(BULK_END,) if is_bulk else (HISTORY_END, False) for is_bulk in store.history.are_bulk]
+        self.branches = store.locks.branches.copy()
         self.outcomes = store.locks.outcomes.copy()
-        self.count = len(store.records)
-        self._chunks = store.index.freeze()
-        self._store = store
-        self._saved = SavedRecords()
-        store.views.append(self._saved)
 
     def pairs(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields all keys in order, together with their records. This method can be called only once. Each index chunk is read in one step
-        of about 0.2 ms.
-        """
-        saved, replaced, shards = self._saved, self._saved.records.shards, self._store.records.shards
-        self._chunks.reverse()
-        while self._chunks:
-            keys = self._chunks.pop()
+        """Yields all keys in order, together with their records. This method can be called only once."""
+        assert self._saved is not None, self
+        replaced, shards = self._saved.records.shards, self.store.records.shards
+        for keys in batches(self.index.drain(), SLICE_ITEMS):
             records = [replaced[at := hash(key) & SHARD_MASK].pop(key, b"") or shards[at][key] for key in keys]
-            saved.read = keys[-1]
+            self._saved.read = keys[-1]
             yield from zip(keys, records, strict=True)
-
-    def close(self) -> None:
-        self._store.views = [view for view in self._store.views if view is not self._saved]
 
     def __del__(self) -> None:
         self.close()
@@ -102,12 +92,10 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
 
     def encode() -> Iterator[bytes]:
         try:
-            yield pack(view.head)
+            yield pack((VERSION, view.revision, view.compacted))
             if view.history_limits != DEFAULT_LIMITS:
                 yield pack((HISTORY_LIMITS, *view.history_limits))
-            leases = view.leases
-            for start in range(0, len(leases), SLICE_ITEMS):
-                batch = leases[start : start + SLICE_ITEMS]
+            for batch in batches(view.leases, SLICE_ITEMS):
                 if any(lease.owner for lease in batch):
                     yield pack((OWNED_LEASES, [(lease.id, lease.ttl_ms, lease.granted, lease.owner) for lease in batch]))
                 else:
@@ -115,12 +103,12 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
             expiries = iter(view.lease_expiries.items())
             for _ in range(0, len(view.lease_expiries) + 1 if any(view.lease_clock) else 0, SLICE_ITEMS):
                 yield pack((LEASE_CHECKPOINT, *view.lease_clock, list(islice(expiries, SLICE_ITEMS))))
-            view.segments.reverse()
-            while view.segments:  # Segments that have been compacted in the meantime are freed one at a time.
-                yield from _segment(view.segments.pop(), last=not view.segments)
+            for end in (*view.segment_ends, (HISTORY_END, True)):
+                yield from _segment(view.segments.pop(0))  # Segments that have been compacted in the meantime are freed one at a time.
+                yield pack(end)
             yield from _keys(view)
             yield from _transactions(view)
-            yield pack((END, view.count))
+            yield pack((END, len(view.index)))
         finally:
             view.close()
 
@@ -156,6 +144,9 @@ def restored(store: Store, chunks: Iterable[bytes]) -> Iterator[None]:
             case [int(kind), bool(last)] if kind == HISTORY_END:
                 store.history.load(segment, last=last)
                 segment = []
+            case [int(kind)] if kind == BULK_END:
+                store.history.add_bulk(segment, sum(map(event_size, segment)))
+                segment = []
             case [int(kind), list(items)] if kind == KEYS:
                 _load(store, items)
             case [int(kind), str(id), list(branch)] if kind == PREPARED:
@@ -180,7 +171,7 @@ def renumbered(chunks: Iterable[bytes], revision: int) -> Iterator[bytes]:
     yield pack((VERSION, revision, revision))
     for array in slices:
         match array:
-            case [kind, *_] if kind in (HISTORY, HISTORY_END, LEASE_CHECKPOINT):
+            case [kind, *_] if kind in (HISTORY, HISTORY_END, BULK_END, LEASE_CHECKPOINT):
                 pass
             case _:
                 yield pack(array)
@@ -210,7 +201,7 @@ def digest(machine: StateMachine) -> str:
     return hashed.hexdigest()
 
 
-def _segment(segment: Segment, *, last: bool) -> Iterator[bytes]:
+def _segment(segment: Segment) -> Iterator[bytes]:
     items: list[object] = []
     size = 0
     for event in segment:
@@ -221,7 +212,6 @@ def _segment(segment: Segment, *, last: bool) -> Iterator[bytes]:
             items, size = [], 0
     if items:
         yield pack((HISTORY, items))
-    yield pack((HISTORY_END, last))
 
 
 def _keys(view: FrozenView) -> Iterator[bytes]:
@@ -241,7 +231,7 @@ def _keys(view: FrozenView) -> Iterator[bytes]:
 
 def _transactions(view: FrozenView) -> Iterator[bytes]:
     """Yields the snapshot arrays that hold the state of distributed transactions. Yields nothing if the store has no such state."""
-    for id, branch in view.branches:
+    for id, branch in view.branches.items():
         yield pack((PREPARED, id, branch))
     for rows in view.outcomes.rows(SLICE_ITEMS):
         yield pack((OUTCOMES, rows))

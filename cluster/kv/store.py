@@ -8,18 +8,20 @@ The first byte therefore shows whether there is a lease. This format uses one co
 that object, a get copies it into the response unchanged, and a snapshot can share it.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgpack import Packer, unpackb
 
-from quorate.cluster.kv.history import EVENT_OVERHEAD, SEGMENT_BYTES, SEGMENT_EVENTS, History
+from quorate.cluster.kv.history import EVENT_OVERHEAD, SEGMENT_BYTES, SEGMENT_EVENTS, History, Segment, event_size
 from quorate.cluster.kv.index import KeyIndex
-from quorate.cluster.kv.leases import Leases
+from quorate.cluster.kv.leases import Lease, Leases
 from quorate.cluster.kv.locks import Locks, Rules
-from quorate.cluster.kv.records import SHARD_MASK, Records
-from quorate.cluster.kv_api.codes import PUT
-from quorate.cluster.kv_api.limits import VALUE_BYTES_MAX
+from quorate.cluster.kv.records import KEYS_FREED_PER_STEP, SHARD_MASK, Records
+from quorate.cluster.kv.work import Work, batches
+from quorate.cluster.kv_api import codes, limits
+from quorate.cluster.kv_api.limits import Refusal
+from quorate.cluster.wire.stored_messages import StoredMessage
 
 HAS_LEASE = 0x95
 """The first byte of a record that has a lease. This byte is the msgpack header of a five-element array."""
@@ -34,11 +36,8 @@ _BIN_8 = 0xC4
 """The msgpack header of a byte string whose length takes one byte. The next two headers are for lengths of two and four bytes."""
 _EMPTY_VALUE = bytes((_BIN_8, 0))
 
-KEYS_FREED_PER_STEP = 2_000
-"""The number of keys that `Store.free` frees in one step. A step takes about 0.3 ms."""
-
 packer = Packer(autoreset=True, use_bin_type=True)
-pack = packer.pack
+pack: Callable[[object], bytes] = packer.pack
 
 
 def fields(record: bytes) -> Fields:
@@ -66,10 +65,7 @@ def metadata(record: bytes) -> Fields:
 
 def lease_of(record: bytes) -> int:
     """Returns the lease ID of a record, or 0 if the record has no lease."""
-    if record[0] != HAS_LEASE:
-        return 0
-    lease: int = unpackb(record)[4]
-    return lease
+    return metadata(record)[4] if record[0] == HAS_LEASE else 0
 
 
 def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> bytes:
@@ -77,14 +73,13 @@ def make_record(value: bytes, revision: int, old: bytes | None, lease: int) -> b
     if old is None:
         created, version = revision, 1
     else:
-        _, created, _, version, _ = fields(old)
+        _, created, _, version, _ = metadata(old)
         version += 1
-    record: bytes = pack((value, created, revision, version, lease) if lease else (value, created, revision, version))
-    return record
+    return pack((value, created, revision, version, lease) if lease else (value, created, revision, version))
 
 
 class SavedRecords:
-    """The original records of keys that were replaced or deleted after a `FrozenView` was created. A record is saved only if the view has
+    """The original records of keys that were replaced or deleted after a `View` was frozen. A record is saved only if the view has
     not read it yet.
     """
 
@@ -112,17 +107,27 @@ class Store:
         self.locks = Locks(rules)
         self.byte_count = 0
         """The total size of all keys and records."""
-        self.value_bytes_max = VALUE_BYTES_MAX
-        """The size of the largest value that a command can write. The state machine derives it from the log's command version."""
-        self.has_rollback_horizon = False
-        """True if the log's command version is below `NO_ROLLBACK_HORIZON_VERSION`. The state machine sets it."""
+        self.version = limits.NEWEST_VERSION
+        """The version of the state machine that the log prescribes."""
         self.views: list[SavedRecords] = []
-        """The original records that the store has saved for each open `FrozenView`."""
+        """The original records that the store has saved for each frozen `View`."""
 
-    def put(self, key: bytes, value: bytes) -> int:
-        """Writes one key without a lease and returns the new revision."""
-        self.put_each(((PUT, key, value),))
-        return self.revision
+    def lease(self, id: int, number: int = 0) -> Lease:
+        """Returns a lease. If it does not exist, this method raises a Refusal that carries `number`."""
+        if (lease := self.leases.get(id)) is None:
+            raise Refusal(codes.LEASE_NOT_FOUND, StoredMessage.LEASE_NOT_FOUND.format(id=id), number)
+        return lease
+
+    def lease_to_attach(self, id: int, key_count: int = 0) -> Lease:
+        """Returns a lease. Raises a Refusal unless it exists and has room for `key_count` more keys."""
+        lease = self.lease(id, id)
+        if key_count and len(lease.keys) + key_count > (limit := limits.LEASE_KEYS_MAX):
+            raise Refusal(codes.LIMIT_REACHED, StoredMessage.LEASE_FULL.format(id=id, limit=limit), limit)
+        return lease
+
+    def keys_of(self, lease: Lease) -> Collection[bytes]:
+        """Returns the keys of a lease as a reader must see them."""
+        return lease.keys if self.records.visible is None else [key for key in lease.keys if key in self.index]
 
     def put_each(self, puts: Iterable[Sequence[Any]]) -> None:
         """Applies plain put commands, [PUT, key, value], and gives each its own revision.
@@ -143,11 +148,8 @@ class Store:
             else:
                 unpacked = unpackb(old)
                 record = shard[key] = pack((value, unpacked[1], revision, unpacked[3] + 1))
-                if old[0] == HAS_LEASE:
-                    self.leases.detach(key, unpacked[4])
-                if views:
-                    for view in views:
-                        view.keep(key, old)
+                if views or old[0] == HAS_LEASE:
+                    self._release(key, old)
                 grown_bytes += len(record) - len(old)
                 size = len(key) + len(record) + len(old)
             tail.append((revision, key, record, old))
@@ -159,65 +161,51 @@ class Store:
         self.revision, history.tail_bytes = revision, tail_bytes
         self.byte_count += grown_bytes
 
-    def delete(self, key: bytes) -> int:
-        """Deletes one key and returns the number of deleted keys (0 or 1). This method is a faster, specialized version of `write`. Its
-        speed matters because every lock release is a delete.
-        """
-        old = self.records.pop(key)
-        if old is None:
-            return 0
-        self.revision += 1
-        self.index.remove(key)
-        if old[0] == HAS_LEASE:
-            self.leases.detach(key, lease_of(old))
-        for view in self.views:
-            view.keep(key, old)
-        size = len(key) + len(old)
-        self.byte_count -= size
-        history = self.history
-        history.tail_bytes += EVENT_OVERHEAD + size
-        history.tail.append((self.revision, key, None, old))
-        if len(history.tail) >= SEGMENT_EVENTS or history.tail_bytes >= SEGMENT_BYTES:
-            history.seal()
-        return 1
-
-    def write(self, changes: Iterable[tuple[bytes, bytes | None]]) -> int:
-        """Applies changes and returns the resulting revision.
-
-        Each change is a pair of a key and a record. The record must have been built for the next revision, or be None to delete the key. A
-        key can appear only once.
-        """
-        revision = self.revision + 1
+    def write(self, changes: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
+        """Applies changes at `revision`. Each is a pair of a key and its new record, or None to delete it. A key can appear only once."""
         history = self.history
         for key, record in changes:
-            old = self.records.get(key)
-            if old is None and record is None:
+            shard = self.records.shards[hash(key) & SHARD_MASK]
+            old = shard.get(key)
+            if old is not None:
+                self._release(key, old)
+                self.byte_count -= len(key) + len(old)
+            elif record is None:
                 continue
-            self._account(key, record, old)
-            history.tail.append((revision, key, record, old))
+            else:
+                self.index.add(key)
+            if record is None:
+                del shard[key]
+                self.index.remove(key)
+            else:
+                shard[key] = record
+                self.byte_count += len(key) + len(record)
+                if record[0] == HAS_LEASE:
+                    self.leases.attach(key, lease_of(record))
+            history.tail.append(event := (revision, key, record, old))
+            history.tail_bytes += event_size(event)
             self.revision = revision
         if len(history.tail) >= SEGMENT_EVENTS or history.tail_bytes >= SEGMENT_BYTES:
             history.seal()
-        return self.revision
 
-    def record_at(self, key: bytes, revision: int) -> bytes | None:
-        """Returns a key's record at `revision`. Revision 0 means the current revision."""
-        record = self.records.get(key)
-        if not revision or revision >= self.revision or (record is not None and fields(record)[2] <= revision):
-            return record
-        changed, previous = self.history.previous(key, revision)
-        return previous if changed else record
+    def hide(self, index: KeyIndex, segments: list[tuple[Segment, int]]) -> None:
+        """Publishes a bulk deletion, given the remaining keys and the deletion's segments with their sizes. `sweep` must follow."""
+        self.revision += 1
+        self.index = self.records.visible = index
+        for segment, size in segments:
+            self.history.add_bulk(segment, size)
+            self.byte_count -= size - EVENT_OVERHEAD * len(segment)
 
-    def overlay_at(self, start: bytes, end: bytes, revision: int) -> "Overlay":
-        """Finds the keys in a range that have changed since `revision`, and returns the record that each key had at that revision.
-        Overlaying these records on the store gives the range's state at that revision.
-        """
-        return self.history.before(start, end, revision) if 0 < revision < self.revision else {}
-
-    def keys(self, start: bytes, end: bytes, overlay: "Overlay", *, descending: bool = False) -> Iterator[bytes]:
-        """Yields the keys in a range in order. The overlay's records take precedence over the store's records."""
-        now = self.index.descending(start, end) if descending else self.index.ascending(start, end)
-        return merged(now, overlay, descending=descending) if overlay else now
+    def sweep(self, segments: list[Segment]) -> Work[None]:
+        """Removes the records that `hide` has hidden."""
+        shards = self.records.shards
+        for segment in segments:
+            yield len(segment)
+            for _, key, _, _ in segment:
+                old = shards[hash(key) & SHARD_MASK].pop(key)
+                if self.views or old[0] == HAS_LEASE:
+                    self._release(key, old)
+        self.records.visible = None
 
     def free(self) -> Iterator[None]:
         """Frees the memory of a store that is no longer used. The work is done in steps, because freeing millions of keys at once would
@@ -225,64 +213,14 @@ class Store:
         """
         if self.views:
             return  # A snapshot of this store is still being written.
-        freed = 0
-        for shard in self.records.shards:
-            freed += len(shard)
-            shard.clear()
-            if freed >= KEYS_FREED_PER_STEP:
-                freed = 0
-                yield
-        yield from self.index.free()
+        yield from self.records.free()
+        for _ in batches(self.index.drain(), KEYS_FREED_PER_STEP):
+            yield
         yield from self.history.free()
 
-    def count(self, start: bytes, end: bytes, overlay: "Overlay") -> int:
-        """Returns the number of keys in a range. The overlay's records take precedence over the store's records."""
-        count = self.index.count(start, end)
-        if overlay:
-            count += sum((record is not None) - (key in self.records) for key, record in overlay.items())
-        return count
-
-    def _account(self, key: bytes, record: bytes | None, old: bytes | None) -> None:
-        """Applies one change to the records, the index, the leases and the size counters."""
-        if old is None:
-            self.index.add(key)
-            self.byte_count += len(key)
-        else:
-            for view in self.views:
-                view.keep(key, old)
-            self.byte_count -= len(old)
-            if old[0] == HAS_LEASE:
-                self.leases.detach(key, lease_of(old))
-        if record is None:
-            del self.records[key]
-            self.index.remove(key)
-            self.byte_count -= len(key)
-        else:
-            self.records[key] = record
-            self.byte_count += len(record)
-            if record[0] == HAS_LEASE:
-                self.leases.attach(key, lease_of(record))
-        self.history.tail_bytes += EVENT_OVERHEAD + len(key) + len(record or b"") + len(old or b"")
-
-
-Overlay = dict[bytes, bytes | None]
-"""Maps keys to records that override the store's current ones. None means that the key does not exist. Keys that are not in the overlay are
-unchanged.
-"""
-
-
-def merged(now: Iterable[bytes], overlay: Overlay, *, descending: bool = False) -> Iterator[bytes]:
-    """Merges sorted keys with an overlay. Keys that the overlay marks as missing are omitted, and keys that exist only in the overlay are
-    added.
-    """
-    gone = sorted((key for key, record in overlay.items() if record is not None), reverse=descending)
-    position = 0
-    for key in now:
-        while position < len(gone) and (gone[position] > key if descending else gone[position] < key):
-            yield gone[position]
-            position += 1
-        if position < len(gone) and gone[position] == key:
-            position += 1
-        if key not in overlay or overlay[key] is not None:
-            yield key
-    yield from gone[position:]
+    def _release(self, key: bytes, old: bytes) -> None:
+        """Saves a record that is being replaced or deleted for the open views, and detaches its key from its lease."""
+        for view in self.views:
+            view.keep(key, old)
+        if old[0] == HAS_LEASE:
+            self.leases.detach(key, lease_of(old))

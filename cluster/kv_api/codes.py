@@ -7,11 +7,17 @@ A result is also a msgpack array. It is [0, ...] if the operation succeeded, and
 rejected operation changes nothing, so all of these errors are definite. A key-value pair is [key, record]. A record is [value,
 create_revision, mod_revision, version], followed by the lease ID if the key has a lease. Records are sent exactly as they are stored.
 
+From command version 4, a rejected command is stored as [status, nil, number, code, fields], and the node adds the message when it responds.
+
 A newer node may append fields to any of these arrays or return an unknown status. The decoders ignore extra fields and map an unknown
 status to Refused.
 """
 
-from msgpack import packb
+from msgpack import packb, unpackb
+
+from quorate.cluster.wire.stored_messages import StoredMessage
+
+_NIL = 0xC0
 
 PUT = 1
 DELETE = 2
@@ -99,7 +105,15 @@ def version_of(command: bytes) -> int | None:
     return 0
 
 
-def refusal(status: int, message: str, number: int = 0) -> bytes:
+def refusal(status: int, message: str | None, number: int = 0, *code_and_fields: object) -> bytes:
     """Encodes an error result."""
-    packed: bytes = packb((status, message, number))
+    packed: bytes = packb((status, message, number, *code_and_fields))
     return packed
+
+
+def with_error_text(result: bytes) -> bytes:
+    """Adds the text to a stored error result that has only a code and fields. Any other result is returned unchanged."""
+    if result[1] == OK or result[2] != _NIL:
+        return result
+    status, _, number, code, fields = unpackb(result)
+    return refusal(status, StoredMessage[code].format(**fields), number, code, fields)

@@ -7,7 +7,7 @@ Ranges are half-open: [start, end). An empty `end` means no upper bound, so ("",
 `prefix(p)` returns the range of all keys that start with p. In a query, revision 0 means the current revision.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from typing import Any, Literal
 
@@ -147,8 +147,6 @@ def delete(key: Text, *, previous: bool = False) -> Operation:
 
 def delete_range(start: Text = "", end: Text = "", *, prefix: Text | None = None, limit: int = 0, previous: bool = False) -> Operation:
     """Returns an operation that deletes the keys in a range or with a prefix. Its result is a `DeleteResult`.
-
-    A request that would delete more than 10,000 keys fails with `TooLarge`.
 
     Args:
         start: The first key of the range.
@@ -316,31 +314,6 @@ def nested(*, when: Iterable[Comparison] = (), then: Iterable[Operation] = (), o
         otherwise: The operations to run if any condition is false.
     """
     return Extended((codes.EXTENDED_TXN, list(when), list(then), list(otherwise)))
-
-
-def transactions_in(operation: object) -> Iterator[tuple[int, Sequence[object], Sequence[object], Sequence[object]]]:
-    """Yields a transaction and all transactions that are nested in it, each as (depth, comparisons, then, otherwise).
-
-    The outermost transaction has depth 1. Anything that does not have the form of a transaction is skipped.
-    """
-    pending = [(1, operation)]
-    while pending:
-        match pending.pop():
-            case depth, [
-                codes.EXTENDED_TXN | codes.TXN,
-                list() | tuple() as comparisons,
-                list() | tuple() as then,
-                list() | tuple() as otherwise,
-            ]:
-                yield depth, comparisons, then, otherwise
-                pending += [(depth + 1, step) for step in (*then, *otherwise) if is_transaction(step)]
-
-
-def is_transaction(operation: object) -> bool:
-    match operation:
-        case [codes.EXTENDED_TXN | codes.TXN, list() | tuple(), list() | tuple(), list() | tuple()]:
-            return True
-    return False
 
 
 # Leases

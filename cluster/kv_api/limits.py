@@ -5,7 +5,7 @@ diverge, so a limit can change only together with the version of the data format
 
 An invalid command raises a Refusal before anything has changed. `apply` turns the Refusal into an error result and never propagates it.
 Every check depends only on the command and the state, so all replicas reject the same commands with identical error results. Sessions store
-these results in snapshots, so the messages of rejected commands must also stay the same across releases (see wire/stored_messages.py).
+these results in snapshots (see wire/stored_messages.py).
 """
 
 from msgpack import unpackb
@@ -25,11 +25,13 @@ is low because the store is meant for coordination data, and because sending one
 OLDER_VALUE_BYTES_MAX = 1_048_576
 """The maximum size of a value in a log whose command version is below LARGE_VALUES_VERSION, which older releases may replay."""
 
+QUEUE_ENDS_VERSION = 2
 LARGE_VALUES_VERSION = 3
+NEWEST_VERSION = BULK_VERSION = CODED_ERRORS_VERSION = 4
 
 TXN_OPERATIONS_MAX = 512
 """The maximum total number of comparisons and operations in a transaction, including both the `then` and the `otherwise` operations. It is
-limited because a transaction blocks every replica while it runs.
+limited because a transaction delays all later writes while it runs.
 """
 
 TXN_DEPTH_MAX = 32
@@ -37,8 +39,7 @@ TXN_DEPTH_MAX = 32
 
 SCANNED_KEYS_MAX = 10_000
 """The maximum total number of keys that the range comparisons and selections of an extended transaction, or one SELECT query, can examine.
-Examining this many keys takes about 20 ms. A comparison, a filter and a sort examine the whole range, regardless of a limit. A range
-deletion examines the keys in its range that the transaction has already changed.
+Examining this many keys takes about 20 ms. A comparison, a filter and a sort examine the whole range, regardless of a limit.
 """
 
 SORTED_BYTES_PER_KEY = 16_384
@@ -62,10 +63,17 @@ KEPT_BYTES_MAX = 16 * 1_048_576
 the command, so the size of the command does not limit them.
 """
 
+RESULT_BYTES_MAX = 4 * 1_048_576 - 8_192
+"""The maximum size of the previous pairs of a deletion, and of the keys of a lease. A larger result would not fit in a client's frame."""
+
 DELETED_KEYS_MAX = 10_000
-"""The maximum number of keys that one command can delete. At about 3 microseconds per key, deleting this many keys delays heartbeats by 30
-ms. Larger ranges must be deleted in batches.
-"""
+"""The largest limit of a range deletion. Before BULK_VERSION, it is also the maximum number of keys that one command can delete."""
+
+BULK_KEYS, BULK_BYTES = 1_000, 1_048_576
+"""A deletion is a bulk deletion (see kv/drafts.py) if its write would change more keys than this, or if its records have more bytes."""
+
+QUEUE_KEYS_MIN, QUEUE_KEYS_MAX = 3, 2_000
+"""The numbers of keys that a range must have for the QUEUE_ENDS flag to take effect."""
 
 PREPARED_ITEMS_MAX = TXN_OPERATIONS_MAX
 """The maximum number of keys and ranges that a branch of a distributed transaction can read and write."""
@@ -144,8 +152,17 @@ class Refusal(Exception):
     """Raised to reject a command with an error result, leaving the state unchanged."""
 
     def __init__(self, status: int, message: str, number: int = 0) -> None:
-        super().__init__(message)
-        self.result = refusal(status, message, number)
+        super().__init__(status, message, number)
+
+    @property
+    def result(self) -> bytes:
+        return refusal(*self.args)
+
+    @property
+    def coded(self) -> bytes:
+        """The result with a code and fields in place of its text. The message must come from `StoredMessage.format`."""
+        status, message, number = self.args
+        return refusal(status, None, number, message.code, message.fields)
 
 
 def bad_request(message: str) -> Refusal:

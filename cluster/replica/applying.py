@@ -1,19 +1,21 @@
 """Applies committed entries in order, in short time slices, and serves reads once the state is recent enough.
 
-A time slice lasts about 2 ms, so that a long catch-up never blocks the event loop long enough to cause an election. An unexpected exception
-from the state machine stops the replica immediately, because skipping an entry would make this replica's state diverge from that of the
-other replicas.
+A time slice lasts about 2 ms, so that a long catch-up never blocks the event loop long enough to cause an election. An expensive entry can
+take many slices. An unexpected exception from the state machine stops the replica immediately, because skipping an entry would make this
+replica's state diverge from that of the other replicas.
 """
 
 import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from types import GeneratorType
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from quorate.clock import perf_counter
 from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
+from quorate.steps import Steps
 
 T = TypeVar("T")
 
@@ -108,6 +110,9 @@ class Applier:
         applied.
         """
         self._released = asyncio.Event()
+        self._steps: Steps[bytes] | None = None
+        """The remaining steps of the first queued entry, if it has been begun. They go on during a pause or a suspension."""
+        self._between_entries = asyncio.Event()
         self._expected: Snapshot | None = None
         """The snapshot that is being restored. If several restores are pending, this is the newest snapshot."""
         self._stopped = False
@@ -138,7 +143,7 @@ class Applier:
 
         The driver calls this method after it has processed each batch of inputs.
         """
-        if self._stopped or self._holds or self._suspension:
+        if self._stopped or ((self._holds or self._suspension) and self._steps is None):
             return
         if self._queue:
             try:
@@ -153,32 +158,52 @@ class Applier:
             self._wake()
 
     def _apply_slice(self) -> None:
-        queue, waiting, apply, work_s = self._queue, self.waiting, self.machine.apply, self._work_s
+        queue, waiting, work_s = self._queue, self.waiting, self._work_s
+        start = getattr(self.machine, "start_command", self.machine.apply)
         until = work_s() + SLICE_S
         while queue:
-            entry = queue.popleft()
-            self.unreported_bytes += len(entry.data) + ENTRY_BYTES
+            entry = queue[0]
             if entry.kind == 0:  # Kind.COMMAND, inlined because this line runs for every write.
-                result = apply(entry)
+                result = self._steps or start(entry)
+                if type(result) is GeneratorType and (result := self._continue(result, until)) is None:
+                    return
                 if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
                     responder, request_id, _ = waiter
                     responder.reply(request_id, result)
             else:
                 self._apply_internal(entry)
+            self.unreported_bytes += len(queue.popleft().data) + ENTRY_BYTES
             self.index = entry.index
             self.term = entry.term
             if self._captures:
                 for capture in self._captures.get(entry.index, ()):
                     capture()
-            if work_s() > until:
+            if work_s() > until or self._holds or self._suspension:
                 return
+
+    def _continue(self, steps: Steps[bytes], until: float) -> bytes | None:
+        """Runs the steps of an entry, and returns its result, or None if the time slice ends first."""
+        try:
+            next(steps)
+            while self._work_s() <= until:
+                next(steps)
+        except StopIteration as end:
+            self._end_steps()
+            return cast(bytes, end.value)
+        self._steps = steps
+        self._between_entries.clear()
+        return None
+
+    def _end_steps(self) -> None:
+        self._steps = None
+        self._between_entries.set()
 
     def capture(self, index: int, read: Callable[[], T]) -> "asyncio.Future[T] | None":
         """Calls `read` when the state is exactly that of `index`, and returns its future result, or None if that moment has passed.
 
         The caller must cancel the future after a timeout, because a snapshot can skip the index.
         """
-        if self.index > index or (self.index == index and self._holds):
+        if self.index > index or (self.index == index and (self._holds or self._steps)):
             return None
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
@@ -266,6 +291,8 @@ class Applier:
     async def replace(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
         """Replaces the state of a suspended replica with a snapshot that the core does not know of. Queued entries are kept."""
         assert self._suspension, "suspend() must be called first"
+        if self._steps is not None:
+            await self._between_entries.wait()
         if self._holds > 0 or snapshot.index < self.index:
             raise Unavailable("another snapshot was being installed; try again")
         self._hold()
@@ -293,6 +320,7 @@ class Applier:
         self._hold()
         self._expected = snapshot
         self._queue.clear()
+        self._end_steps()
         self.queued_index = snapshot.index
         # The snapshot might include the entries of pending proposals. Those entries would never be applied individually, so their callers
         # would wait forever.
@@ -334,8 +362,15 @@ class Applier:
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
         """Stops applying entries for the duration of the `async with` block. Committed entries and reads are queued in the meantime."""
-        while self._holds and not self._stopped:
-            await self._released.wait()
+        while (self._holds or self._steps) and not self._stopped:
+            if self._holds:
+                await self._released.wait()
+                continue
+            self._hold()  # The next entry must not be begun.
+            try:
+                await self._between_entries.wait()
+            finally:
+                self._release()
         if self._stopped or self._suspension:
             raise Unavailable(self._suspension or "the request failed, because this replica has stopped")
         self._hold()
@@ -364,6 +399,7 @@ class Applier:
     def fail_all(self, error: QuorateError) -> None:
         """Fails all pending proposals and reads, because the replica is stopping."""
         self._stopped = True
+        self._end_steps()
         self._released.set()
         self._fail_waiting(error)
         for _, reads in self._reads:

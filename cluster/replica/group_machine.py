@@ -27,6 +27,7 @@ from quorate.cluster.wire.batches import BATCH, BATCH_COMMANDS_VERSION, decode_b
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.core import Configuration, Entry, RenumberedMachine, StateMachine, VersionedMachine
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, ChunkReader, Sessions, Status
+from quorate.steps import Steps
 
 VERSION = 6
 CREATE_GROUP = 7
@@ -198,10 +199,13 @@ class GroupMachine(Sessions):
             if group not in self.created_groups and version_of_group(group) <= self.version:
                 yield create_group_envelope(group, self._members())
 
-    def _apply_control(self, kind: int, entry: Entry) -> bytes:
+    def _apply_batch(self, entry: Entry, machine: BatchingMachine) -> Steps[bytes]:
+        return encode_results((yield from self.apply_batch(entry, *decode_batch(entry.data), machine.apply_at_once)))
+
+    def _apply_control(self, kind: int, entry: Entry) -> bytes | Steps[bytes]:
         data = entry.data
         if kind == BATCH and self.version >= BATCH_COMMANDS_VERSION and self._batching is not None:
-            return encode_results(self.apply_batch(entry, *decode_batch(data), self._batching.apply_at_once))
+            return self._apply_batch(entry, self._batching)
         if kind == VERSION and len(data) == _VERSION.size:
             _, version, machine_version = _VERSION.unpack(data)
             self._check_version(version, machine_version)

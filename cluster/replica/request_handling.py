@@ -15,6 +15,7 @@ from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Respond
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
+from quorate.cluster.replica.pacing import Pacer
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
 from quorate.cluster.storage.snapshots import SnapshotStore
@@ -151,6 +152,7 @@ class RequestHandler:
         self._clock = clock
         self._log = logger().bind(group=group)
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, work_s)
+        self.pacer = Pacer(self.machine, self.applier)
         self.driver = Driver(core, storage, transport, scheduler, self)
         self.scheduler = scheduler.jobs
         self.core = core
@@ -232,6 +234,7 @@ class RequestHandler:
         self.failure = self.suspension = reason
         self.suspension_count += 1
         self._stop_leading()
+        self.pacer.fail_all(Unavailable(self.refusal))
         self.applier.suspend(f"{self.node} stopped: {reason}")
         for callback in self.on_suspended:
             callback()
@@ -243,6 +246,7 @@ class RequestHandler:
             self._check_leadership()
 
     def _fail_all(self, error: QuorateError) -> None:
+        self.pacer.fail_all(Unavailable(error.message))
         self.applier.fail_all(error)
         for read in [*self._reads, *self._lease_reads, *(read for batch in self._reading.values() for read in batch)]:
             read.responder.fail(read.request_id, error)
@@ -483,7 +487,9 @@ class RequestHandler:
             self._set_leadership(Leadership(self.current_leadership.term, False))
 
     def _set_leadership(self, now: Leadership) -> None:
-        self.current_leadership = now
+        was_leader, self.current_leadership = self.is_leader, now
+        if was_leader:
+            self.pacer.fail_all(self.not_leader())
         for callback in self.on_leadership:
             callback()
 

@@ -28,9 +28,7 @@ BATCH_PROTOCOL_VERSION = 7
 """The protocol version from which a node serves `propose_batch`."""
 
 WRITE_COUNT_MAX = 32
-"""The maximum number of writes in a batch. A batch is applied without interruption, so this limit bounds how long it can block a node.
-Larger batches would save little, because the cost of a batch is already small compared with that of 32 writes.
-"""
+"""The maximum number of writes in a batch. Larger batches would save little, because a batch already costs far less than its writes."""
 BATCHED_BYTES_MAX = 16 << 10
 """The maximum size of a command in a batch. The cost of a larger command depends mostly on its size, so batching would not reduce it."""
 

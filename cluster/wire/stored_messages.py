@@ -1,17 +1,23 @@
-"""The error messages that the key-value and access control state machines store, and the wording that users see instead.
+"""The errors that the key-value and access control state machines store in client sessions.
 
-Client sessions keep the result of each command. These results are part of every snapshot, and their total size determines whether a later
-command is rejected (see RESULT_BYTES_MAX in protocols/shared/sessions.py). Replicas that run different releases would therefore diverge if
-they worded an error differently. The stored text of a message must never change. The same applies to any text that is substituted into the
-message.
+The size of the stored results is replicated state, so all releases must store an error identically. From command version 4, they store its
+code, which is the name of a `StoredMessage`, and its fields. Those must never change, but the text of a newer error can.
 
-Clients pass the stored text through `reword` before they raise an error, so the wording that users see can be changed freely.
+Earlier versions store the text itself, so the first text of the errors that they know is fixed, as is any text that is substituted into it.
+Clients pass it through `reword` before they raise an error.
 """
 
 import re
 from enum import Enum, unique
 from functools import cache
 from string import Formatter
+
+
+class CodedText(str):
+    """The text of an error, with the code and the fields from which it was made."""
+
+    code: str
+    fields: dict[str, object]
 
 
 @unique
@@ -21,6 +27,14 @@ class StoredMessage(Enum):
     """
 
     # Transaction conflicts are listed first, because they are the most frequent errors and `reword` tries the messages in order.
+    KEY_LOCKED = (
+        "the key {key!r:.80} is locked by {branch}, a branch of a transaction that has not ended yet; nothing was written, try again",
+        "the key {key} is locked by branch {branch} of an unfinished transaction; nothing was written, so the request can be retried",
+    )
+    LEASE_LOCKED = (
+        "lease {id} is locked by {branch}, a branch of a transaction that has not ended yet; nothing was written, try again",
+        "lease {id} is locked by branch {branch} of an unfinished transaction; nothing was written, so the request can be retried",
+    )
     LOCKED = (
         "{subject} is locked by {branch}, a branch of a transaction that has not ended yet; nothing was written, try again",
         "{subject} is locked by branch {branch} of an unfinished transaction; nothing was written, so the request can be retried",
@@ -56,7 +70,7 @@ class StoredMessage(Enum):
     INVALID_NUMBER = ("{name} is an integer from 0 to 2**63 - 1", "{name} must be an integer from 0 to 2**63 - 1")
     TOO_MANY_DELETIONS = (
         "more than {limit} keys to delete at once; delete them in pieces, with a limit",
-        "cannot delete more than {limit} keys at once; set a limit and delete them in batches",
+        "cannot delete more than {limit} keys at once during an upgrade; run `quorate upgrade finish`, or delete smaller ranges",
     )
     FUTURE_REVISION = (
         "revision {revision} does not exist yet; the last is {current}",
@@ -205,9 +219,10 @@ class StoredMessage(Enum):
         self.stored = stored
         self.shown = shown or stored
 
-    def format(self, **fields: object) -> str:
-        """Returns the text that a state machine puts in its result."""
-        return self.stored.format(**fields)
+    def format(self, **fields: object) -> CodedText:
+        text = CodedText(self.stored.format(**fields))
+        text.code, text.fields = self.name, fields
+        return text
 
 
 def reword(text: str) -> str:

@@ -17,9 +17,11 @@ byte followed by a payload.
 from collections.abc import Callable, Generator, Iterable, Iterator
 from enum import IntEnum
 from struct import Struct
-from typing import cast
+from types import GeneratorType
+from typing import Any, cast
 
 from quorate.protocols.core import Entry, StateMachine
+from quorate.steps import Steps, finished
 
 SESSIONS_MAX = 10_000
 """The maximum number of sessions. A limit is needed because snapshots contain all sessions and the leader scans them all. A client process
@@ -125,6 +127,11 @@ def in_session(session: int, sequence: int, low_water: int, command: bytes) -> b
     return _COMMAND.pack(IN_SESSION, session, sequence, low_water) + command
 
 
+def command_in(request: bytes) -> bytes:
+    """Returns the command in a request from `plain` or `in_session`, and empty bytes for any other request."""
+    return request[COMMAND_OFFSET if request[0] == IN_SESSION else 1 :] if request and request[0] <= IN_SESSION else b""
+
+
 def open_session(nonce: bytes, ttl_ms: int) -> bytes:
     """Encodes a request to open a session. `nonce` consists of `NONCE_BYTES` random bytes and is the same in every retry. See `opened`."""
     assert len(nonce) == NONCE_BYTES, nonce
@@ -177,7 +184,8 @@ class Sessions:
 
     def __init__(self, inner: StateMachine) -> None:
         self.inner = inner
-        self._apply = inner.apply
+        self._apply: Callable[[Entry], bytes | Steps[bytes]] = getattr(inner, "start_command", inner.apply)
+        self._with_error_text: Callable[[bytes], bytes] = getattr(inner, "with_error_text", bytes)
         self._sessions: dict[int, Session] = {}
         self._by_nonce: dict[bytes, int] = {}
         self._bytes = 0
@@ -193,6 +201,13 @@ class Sessions:
         return self._sessions.get(id)
 
     def apply(self, entry: Entry) -> bytes:
+        return finished(self.start_command(entry))
+
+    def start_command(self, entry: Entry) -> bytes | Steps[bytes]:
+        """Applies an entry and returns its result, or returns the remaining steps. Until they end, the machine can only be queried.
+
+        The inner machine can have this method too. If it has `with_error_text`, that turns the result to store into the result to send.
+        """
         data = entry.data
         kind = data[0] if data else -1
         if kind == IN_SESSION and len(data) >= COMMAND_OFFSET:
@@ -210,20 +225,29 @@ class Sessions:
                 return _STALE
             known = results.get(sequence)
             if known is not None:
-                return known
+                return _DONE + self._with_error_text(known[1:]) if known.startswith(_DONE) else known
             if len(results) >= RESULTS_MAX or self._bytes > RESULT_BYTES_MAX:
                 return _FULL
-            result = _DONE + self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[COMMAND_OFFSET:]))
-            results[sequence] = result
-            self._bytes += len(result) + RESULT_OVERHEAD
-            return result
-        if kind == PLAIN:
-            return _DONE + self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[1:]))
-        return self._apply_control(kind, entry)
+            started = self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[COMMAND_OFFSET:]))
+        elif kind == PLAIN:
+            session, sequence, started = None, 0, self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[1:]))
+        else:
+            return self._apply_control(kind, entry)
+        return self._finish(session, sequence, started) if type(started) is GeneratorType else self._reply(session, sequence, started)
+
+    def _finish(self, session: Session | None, sequence: int, steps: Steps[bytes]) -> Steps[bytes]:
+        return self._reply(session, sequence, (yield from steps))
+
+    def _reply(self, session: Session | None, sequence: int, result: Any) -> bytes:
+        reply: bytes = _DONE + result
+        if session is not None:
+            session.results[sequence] = reply
+            self._bytes += len(reply) + RESULT_OVERHEAD
+        return reply if (worded := self._with_error_text(result)) is result else _DONE + worded
 
     def apply_batch(
         self, entry: Entry, id: int, first_sequence: int, low_water: int, commands: list[bytes], apply_at_once: ApplyAtOnce
-    ) -> list[bytes]:
+    ) -> Steps[list[bytes]]:
         """Applies commands with consecutive sequence numbers that share one log entry, and returns their results.
 
         The effect is that of calling `apply` for each command. `apply_at_once` is only a shortcut for commands that are all new.
@@ -241,10 +265,14 @@ class Sessions:
                 self._bytes += sum(map(len, replies)) + RESULT_OVERHEAD * len(replies)
                 session.last_index = entry.index
                 return replies
-        return [
-            self.apply(Entry(entry.index, entry.term, entry.origin, entry.kind, in_session(id, sequence, low_water, command)))
-            for sequence, command in enumerate(commands, first_sequence)
-        ]
+        replies = []
+        for sequence, command in enumerate(commands, first_sequence):
+            started = self.start_command(
+                Entry(entry.index, entry.term, entry.origin, entry.kind, in_session(id, sequence, low_water, command))
+            )
+            replies.append(started if isinstance(started, bytes) else (yield from started))
+            yield
+        return replies
 
     def query(self, query: bytes) -> bytes:
         return self.inner.query(query)
@@ -302,7 +330,7 @@ class Sessions:
             if result is not None:
                 self._bytes -= len(result) + RESULT_OVERHEAD
 
-    def _apply_control(self, kind: int, entry: Entry) -> bytes:
+    def _apply_control(self, kind: int, entry: Entry) -> bytes | Steps[bytes]:
         """Applies a request that opens, refreshes, closes or expires a session."""
         index, data = entry.index, entry.data
         if kind == OPEN and len(data) == _OPEN.size:

@@ -34,7 +34,7 @@ class BatchService:
         count = len(batch.commands)
         if connection.in_flight + count <= IN_FLIGHT_MAX and (caller is None or self._permissions.allow_batch(group, batch, caller)):
             replica = self._node.replica(group)
-            if replica.accepts_batch(batch.commands, len(data)):
+            if replica.accepts_batch(batch.commands, len(data)) and replica.pacer.are_cheap(connection, batch.commands):
                 connection.in_flight += count
                 connection.count_as(id, "propose", count)
                 redact = None if caller is None else self._permissions.redacting(group, connection, caller).redact

@@ -16,7 +16,7 @@ from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
 from quorate.cluster.security.access.signed_tokens import KEY_BYTES, KEYS_MAX, SigningKey
 from quorate.cluster.wire.permissions import Permission
-from quorate.cluster.wire.stored_messages import StoredMessage
+from quorate.cluster.wire.stored_messages import CodedText, StoredMessage
 from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, StateMachine
 
@@ -28,6 +28,9 @@ recomputed.
 """
 SNAPSHOT_VERSION, SNAPSHOT_WITH_KEYS_VERSION = 1, 2
 """The snapshot formats. The second has the signing keys as an additional last row, and is used only if there are such keys."""
+CODED_ERRORS_VERSION = 2
+_CODED = b"\x92"
+"""The first byte of an error that is stored as [code, fields]. No text starts with it."""
 SIGNING_KEYS_VERSION = 1
 """The version of this state machine that introduced `Change.ADD_SIGNING_KEY`. It takes effect with command version 3."""
 _ADDS_SIGNING_KEY = packb(Change.ADD_SIGNING_KEY)
@@ -49,7 +52,7 @@ class Accounts(StateMachine):
     """The state machine that stores the users and roles. `on_changed` is called after each change."""
 
     state_hash_version = 1
-    newest_version = SIGNING_KEYS_VERSION
+    newest_version = CODED_ERRORS_VERSION
     earlier_versions: Mapping[int, int] = {3: SIGNING_KEYS_VERSION}
     version: int | None = None
 
@@ -72,12 +75,24 @@ class Accounts(StateMachine):
         return [grant for role in user.roles for grant in self.roles[role]]
 
     def apply(self, entry: Entry) -> bytes:
+        return self.with_error_text(self.start_command(entry))
+
+    @staticmethod
+    def with_error_text(result: bytes) -> bytes:
+        if not result.startswith(_CODED):
+            return result
+        code, fields = unpackb(result)
+        return StoredMessage[code].format(**fields).encode()
+
+    def start_command(self, entry: Entry) -> bytes:
+        """Applies a change, and returns the error to store, or empty bytes."""
         try:
             self._change(unpackb(entry.data))
-        except BadRequest as refusal:
-            return refusal.message.encode()
-        except MALFORMED:
-            return StoredMessage.INVALID_CHANGE.format().encode()
+        except (BadRequest, *MALFORMED) as error:
+            text = error.message if isinstance(error, BadRequest) else StoredMessage.INVALID_CHANGE.format()
+            if isinstance(text, CodedText) and (self.version or 0) >= CODED_ERRORS_VERSION:
+                return bytes(packb((text.code, text.fields)))
+            return text.encode()
         self.on_changed()
         return b""
 

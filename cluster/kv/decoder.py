@@ -1,0 +1,391 @@
+"""Decodes commands and queries (see kv_api/codes.py) into typed records. Execution, permissions, quota use and cost all start from these.
+
+Which error an invalid command gets is replicated behaviour, so the order of the checks must not change.
+"""
+
+import operator
+from collections.abc import Callable, Iterable, Sized
+from functools import lru_cache
+from typing import Any
+
+from msgpack import unpackb
+
+from quorate.cluster.kv import operations as op
+from quorate.cluster.kv.history import HistoryLimits
+from quorate.cluster.kv.locks import Branch
+from quorate.cluster.kv.operations import Condition, Delete, Invalid, Put, Request, Selection, Stage, Step, Transaction
+from quorate.cluster.kv_api import codes, limits
+from quorate.cluster.kv_api.codes import BAD_REQUEST, PUT, TOO_LARGE
+from quorate.cluster.kv_api.commands import Operation, SortTarget, Target, encode
+from quorate.cluster.kv_api.limits import (
+    KEY_BYTES_MAX,
+    OLDER_VALUE_BYTES_MAX,
+    Refusal,
+    bad_request,
+    checked_bound,
+    checked_key,
+    checked_number,
+    checked_value,
+)
+from quorate.cluster.wire.stored_messages import StoredMessage
+from quorate.errors import TooLarge
+
+SMALL_BYTES_MAX = 16_384
+"""The size of a request that cannot take long to decode, whatever it contains."""
+ELEMENTS_MAX = 8_192
+"""The number of array elements in a larger request. The largest valid transaction has about 6,000."""
+CACHED_COUNT = 128
+"""The number of small commands whose records are kept, because a leader authorizes, paces and applies each of them."""
+
+FIELDS: dict[int, int] = {Target.VALUE: 0, Target.CREATE_REVISION: 1, Target.MOD_REVISION: 2, Target.VERSION: 3, Target.LEASE: 4}
+SORT_FIELDS: dict[int, int] = {SortTarget.VALUE: 0, SortTarget.CREATE_REVISION: 1, SortTarget.MOD_REVISION: 2, SortTarget.VERSION: 3}
+"""The position of each comparison target and each sort target in an unpacked record."""
+_RELATIONS: dict[int, Callable[[Any, Any], bool]] = dict(enumerate((operator.eq, operator.ne, operator.lt, operator.gt)))
+_TRANSACTIONS = codes.EXTENDED_TXN, codes.TXN
+_SHORT_KEY_PUT = encode((PUT, b"", b""))[:3]
+_PLAIN_PUT = _SHORT_KEY_PUT[:2]
+
+NOT_MSGPACK = Invalid(BAD_REQUEST, StoredMessage.NOT_MSGPACK.format())
+UNKNOWN_COMMAND = Invalid(BAD_REQUEST, StoredMessage.INVALID_COMMAND.format())
+UNKNOWN_STEP = Invalid(BAD_REQUEST, StoredMessage.INVALID_OPERATION.format())
+UNKNOWN_QUERY = Invalid(BAD_REQUEST, "invalid query: unknown operation, or the wrong number or types of arguments")
+
+
+def decode_command(data: bytes, value_bytes_max: int) -> Request:
+    """Decodes a command of the log."""
+    return (_cached_command if len(data) <= SMALL_BYTES_MAX else _command)(data, value_bytes_max)
+
+
+def is_plain_put(command: bytes) -> bool:
+    """Returns True if a command is either a put without options or invalid."""
+    return command.startswith(_PLAIN_PUT)
+
+
+def written_key(command: bytes) -> bytes | None:
+    """Returns the key of a plain put without decoding its value. Returns None for any other command, and for keys of 256 bytes or more."""
+    return command[4 : 4 + command[3]] if command[:3] == _SHORT_KEY_PUT and len(command) > 3 else None
+
+
+def decode_plain_puts(commands: Iterable[bytes]) -> list[list[Any]] | None:
+    """Returns the arrays [PUT, key, value] of the commands, or None unless all of them are plain puts that every version accepts."""
+    try:
+        puts = list(map(unpackb, commands))
+        for code, key, value in puts:
+            if code != PUT or type(key) is not bytes or type(value) is not bytes:
+                return None
+            if not 0 < len(key) <= KEY_BYTES_MAX or len(value) > OLDER_VALUE_BYTES_MAX:
+                return None
+    except limits.MALFORMED:
+        return None
+    return puts
+
+
+def decode_request(data: bytes) -> Request:
+    """Decodes a command or query that a client has sent. Raises TooLarge if that would block the node."""
+    if codes.version_of(data) is None:
+        return decode_query(data)
+    check_element_count(data)
+    return decode_command(data, limits.VALUE_BYTES_MAX)
+
+
+def decode_query(data: bytes) -> Request:
+    try:
+        check_element_count(data)
+        match query := limits.decoded(data):
+            case [codes.GET, key]:
+                return _get(key, 0, is_page=True)
+            case [codes.GET, key, revision]:
+                return _get(key, revision, is_page=True)
+            case [codes.RANGE, _, _, _, _, int()]:
+                return _range(*query[1:])
+            case [codes.SELECT, *_]:
+                return _selection(codes.SELECT, query[1:])
+            case [codes.LEASE, id, with_keys]:
+                return op.ReadLease(checked_number(id, "a lease id"), bool(with_keys))
+            case [codes.LEASES, after]:
+                return op.ListIds(checked_number(after, "a lease id"))
+            case [codes.PREPARED, str(after)]:
+                return op.ListIds(after)
+            case [codes.STATS]:
+                return op.Simple.STATS
+        return UNKNOWN_QUERY
+    except Refusal as refusal:
+        return Invalid(*refusal.args)
+
+
+def decode_read(operation: Any) -> Transaction | Selection:
+    """Decodes a SELECT or an EXTENDED_TXN that has not been serialized. Raises a Refusal if it is invalid."""
+    if operation[0] == codes.EXTENDED_TXN:
+        return _Decoder().transaction(operation, is_extended=True)
+    return _selection(codes.SELECT, operation[1:])
+
+
+def with_leases(operation: Operation, replace: Callable[[int], int]) -> Operation:
+    """Returns a copy of a command in which each lease that it uses is replaced by the result of `replace`."""
+    command, decoder = unpackb(encode(operation)), _Decoder()
+    decoder.command(command, is_versioned=True)
+    for array, position in decoder.lease_positions:
+        array[position] = replace(array[position])
+    return tuple(command)
+
+
+def check_element_count(data: bytes) -> None:
+    """Raises TooLarge for a request with far more elements than any valid one. Two megabytes can hold two million arrays."""
+    if len(data) <= SMALL_BYTES_MAX:
+        return
+    count = 0
+
+    def count_elements(container: Sized) -> None:
+        nonlocal count
+        count += len(container) + 1
+        if count > ELEMENTS_MAX:
+            raise ValueError
+
+    try:
+        hooks = {"list_hook": count_elements, "object_hook": count_elements, "ext_hook": lambda _, body: count_elements(body)}
+        unpackb(data, max_array_len=ELEMENTS_MAX, max_map_len=0, max_ext_len=1, **hooks)
+    except limits.MALFORMED:
+        raise TooLarge(f"a transaction can have at most {limits.TXN_OPERATIONS_MAX} operations; got more, or a malformed request") from None
+
+
+def _command(data: bytes, value_bytes_max: int) -> Request:
+    try:
+        command = unpackb(data)
+    except limits.MALFORMED:
+        return NOT_MSGPACK
+    try:
+        return _Decoder(value_bytes_max).command(command, is_versioned=bool(codes.version_of(data)))
+    except Refusal as refusal:
+        return Invalid(*refusal.args)
+
+
+_cached_command = lru_cache(CACHED_COUNT)(_command)
+
+
+class _Decoder:
+    """Decodes one command."""
+
+    __slots__ = ("_value_bytes_max", "lease_positions")
+
+    def __init__(self, value_bytes_max: int = limits.VALUE_BYTES_MAX) -> None:
+        self._value_bytes_max = value_bytes_max
+        self.lease_positions: list[tuple[Any, int]] = []
+
+    def command(self, command: Any, *, is_versioned: bool) -> Request:
+        """`is_versioned` is False for a non-canonical encoding. It hides the command's version, so the newer commands refuse it."""
+        match command:
+            case [codes.TXN, _, _, _]:
+                return self.transaction(command, is_extended=False)
+            case [codes.EXTENDED_TXN, _, _, _] if is_versioned:
+                return self.transaction(command, is_extended=True)
+            case [codes.PUT | codes.DELETE | codes.DELETE_RANGE, *_]:
+                return self._operation(command, is_extended=False)
+            case [codes.SWAP, key, expected, value, _]:
+                return self._swap(checked_key(key), expected, value, self._lease(command, 4))
+            case [codes.PREPARE, id, began, reads, ranges, writes]:
+                id, began = _branch_identity(id, began)
+                try:
+                    return op.Prepare(id, began, self._branch(began, reads, ranges, writes))
+                except Refusal as refusal:
+                    return op.Prepare(id, began, Invalid(*refusal.args))
+            case [codes.FINISH, id, began, commit]:
+                id, began = _branch_identity(id, began)
+                if type(commit) is not bool:
+                    raise bad_request(StoredMessage.INVALID_DECISION.format())
+                return op.Finish(id, began, commit)
+            case [codes.LEASE_GRANT, _, _]:
+                return _grant(*command)
+            case [codes.LEASE_GRANT_TO, _, _, bytes()] if is_versioned:
+                return _grant(*command)
+            case [codes.LEASE_GRANT_WITH_ID, _, int(id), bytes()] if is_versioned and id > 0:
+                return _grant(*command)
+            case [codes.LEASE_REVOKE, _]:
+                return op.EndLease(self._lease(command, 1))
+            case [codes.LEASE_EXPIRE, _, granted, term]:
+                return op.EndLease(self._lease(command, 1), (granted, term))
+            case [codes.LEASE_CHECKPOINT, term, number, int(clock_ms), list(renewed), list(recorded)] if is_versioned:
+                if all(type(each) is int and abs(each) <= limits.INTEGER_MAX for each in (clock_ms, *renewed, *recorded)):
+                    return op.CheckpointLeases(term, number, clock_ms, renewed, recorded)
+            case [codes.EMPTY_REVISION] if is_versioned:
+                return op.Simple.EMPTY_REVISION
+            case [codes.COMPACT, revision]:
+                return op.Compact(checked_number(revision, "a revision"))
+            case [codes.LIMIT_HISTORY, changes_max, bytes_max] if is_versioned:
+                return HistoryLimits(checked_number(changes_max, "a limit"), checked_number(bytes_max, "a limit"))
+        return UNKNOWN_COMMAND
+
+    def transaction(self, array: Any, *, is_extended: bool, is_nested: bool = False) -> Transaction:
+        if not _is_transaction(array) or not (is_extended or type(array[1]) is type(array[2]) is type(array[3]) is list):
+            raise bad_request(StoredMessage.INVALID_TRANSACTION.format())
+        if not is_nested:
+            _check_size(array, is_extended)
+        _, comparisons, then, otherwise = array
+        transaction = Transaction(is_extended, [], [], [])
+        for comparison in comparisons:
+            transaction.conditions.append(_condition(comparison, is_extended))
+        for step in then:
+            transaction.then.append(self._step(step, is_extended))
+        for step in otherwise:
+            transaction.otherwise.append(self._step(step, is_extended))
+        return transaction
+
+    def _step(self, array: Any, is_extended: bool) -> Step:
+        try:
+            if is_extended:
+                match array:
+                    case [codes.EXTENDED_TXN | codes.TXN, *_]:
+                        return self.transaction(array, is_extended=True, is_nested=True)
+                    case [codes.SELECT, *_]:
+                        return _selection(codes.SELECT, array[1:])
+                    case [codes.GET, key, revision]:
+                        return _get(key, revision, is_page=False)
+                    case [codes.RANGE, _, _, _, revision, _] if revision:
+                        return _selection(codes.RANGE, (*array[1:], 0, 0, 0, 0, 0))
+                    case [code, *_] if isinstance(code, int):
+                        return self._operation(array, is_extended=True)
+            elif type(array) is list and array and type(array[0]) is int:
+                return self._operation(array, is_extended=False)
+            raise bad_request(StoredMessage.OPERATION_NOT_AN_ARRAY.format())
+        except Refusal as refusal:
+            status, message, number = refusal.args
+            return Invalid(status, message, number, Stage.CHOOSE_BRANCHES if is_extended else Stage.RUN)
+
+    def _operation(self, array: Any, *, is_extended: bool) -> Step:
+        is_checked_early = False
+        try:
+            match array:
+                case [codes.PUT as code, key, value]:
+                    return Put(code, checked_key(key), checked_value(value, self._value_bytes_max))
+                case [codes.PUT as code, key, value, _, int(flags)]:
+                    is_checked_early, flags = is_extended, flags if is_extended else flags & (codes.PREVIOUS | codes.KEEP_LEASE)
+                    return Put(code, checked_key(key), checked_value(value, self._value_bytes_max), self._lease(array, 3), flags)
+                case [codes.GET, key]:
+                    return _get(key, 0, is_page=True)
+                case [codes.DELETE, key] | [codes.DELETE, key, int()]:
+                    return Delete(codes.DELETE, checked_key(key), key + b"\0", *array[2:])
+                case [codes.DELETE_RANGE, start, end, limit, int(flags)]:
+                    return Delete(codes.DELETE_RANGE, checked_bound(start), checked_bound(end), flags, checked_number(limit, "a limit"))
+                case [codes.RANGE, start, end, limit, 0, int(flags)]:
+                    return _range(start, end, limit, 0, flags)
+            return UNKNOWN_STEP
+        except Refusal as refusal:
+            status, message, number = refusal.args
+            return Invalid(status, message, number, Stage.CHECK_PUTS if is_checked_early else Stage.RUN)
+
+    def _swap(self, key: bytes, expected: object, value: object, lease: int) -> op.Swap:
+        expected, end = 0 if expected in (None, 0) else expected, key + b"\0"
+        if not isinstance(expected, (bytes, int)):
+            raise bad_request(StoredMessage.INVALID_EXPECTATION.format())
+        field = FIELDS[Target.VALUE if isinstance(expected, bytes) else Target.MOD_REVISION]
+        condition = Condition(key, end, field, operator.eq, expected, expected == 0)
+        if value is None:
+            return op.Swap(condition, Delete(codes.DELETE, key, end))
+        return op.Swap(condition, Put(codes.PUT, key, checked_value(value, self._value_bytes_max), lease))
+
+    def _branch(self, began: int, reads: object, ranges: object, writes: object) -> Branch:
+        if type(reads) is not list or type(ranges) is not list or type(writes) is not list:
+            raise bad_request(StoredMessage.INVALID_BRANCH.format())
+        if (count := len(reads) + len(ranges) + len(writes)) > (limit := limits.PREPARED_ITEMS_MAX):
+            raise Refusal(TOO_LARGE, StoredMessage.BRANCH_TOO_LARGE.format(count=count, limit=limit), limit)
+        branch = Branch(began, tuple(map(_key_read, reads)), tuple(map(_range_read, ranges)), tuple(map(self._write, writes)))
+        if len(writes) > 1 and len({key for key, _, _ in branch.writes}) < len(writes):
+            raise bad_request(StoredMessage.DUPLICATE_WRITE.format())
+        return branch
+
+    def _write(self, write: object) -> tuple[bytes, bytes | None, int]:
+        match write:
+            case [key, value, _]:
+                return checked_key(key), None if value is None else checked_value(value, self._value_bytes_max), self._lease(write, 2)
+        raise bad_request(StoredMessage.INVALID_WRITE.format())
+
+    def _lease(self, array: Any, position: int) -> int:
+        self.lease_positions.append((array, position))
+        return checked_number(array[position], "a lease id")
+
+
+def _is_transaction(array: object) -> bool:
+    match array:
+        case [code, [*_], [*_], [*_]]:
+            return code in _TRANSACTIONS
+    return False
+
+
+def _check_size(transaction: Any, is_extended: bool) -> None:
+    """Checks the depth and the number of operations of a transaction, including the branches that will not run."""
+    count, pending = 0, [(1, transaction)]
+    while pending:
+        depth, (_, comparisons, then, otherwise) = pending.pop()
+        count += len(comparisons) + len(then) + len(otherwise)
+        if depth > (limit := limits.TXN_DEPTH_MAX):
+            raise Refusal(TOO_LARGE, StoredMessage.NESTED_TOO_DEEPLY.format(limit=limit), limit)
+        if count > (limit := limits.TXN_OPERATIONS_MAX):
+            raise Refusal(TOO_LARGE, StoredMessage.TOO_MANY_OPERATIONS.format(count=count, limit=limit), limit)
+        for step in filter(_is_transaction, (*then, *otherwise)) if is_extended else ():
+            pending.append((depth + 1, step))
+
+
+def _condition(comparison: Any, allows_range: bool) -> Condition:
+    """Decodes [target, key, relation, operand], or [target, start, end, relation, operand].
+
+    The second form follows etcd, where the value of a missing key fails every relation. In the first, it is unequal to every operand.
+    """
+    match comparison:
+        case [target, start, *ends, relation, operand] if (
+            len(ends) <= allows_range
+            and (isinstance(target, int) and isinstance(relation, int) and isinstance(operand, (int, bytes)))
+            and (target in FIELDS and relation in _RELATIONS)
+        ):
+            start, end = (checked_bound(start), checked_bound(ends[0])) if ends else (checked_key(start), start + b"\0")
+            field, holds = FIELDS[target], _RELATIONS[relation]
+            if bool(field) == isinstance(operand, bytes):
+                raise bad_request(StoredMessage.INVALID_OPERAND.format())
+            return Condition(start, end, field, holds, operand, holds(0, operand) if field else not ends and holds is operator.ne)
+    raise bad_request(StoredMessage.INVALID_COMPARISON.format())
+
+
+def _get(key: Any, revision: object, *, is_page: bool) -> Selection:
+    return Selection(codes.GET, checked_key(key), key + b"\0", 0, checked_number(revision, "a revision"), 0, is_page)
+
+
+def _range(start: object, end: object, limit: object, revision: object, flags: Any) -> Selection:
+    start, end, limit = checked_bound(start), checked_bound(end), checked_number(limit, "a limit") or limits.RANGE_ITEMS_MAX
+    return Selection(codes.RANGE, start, end, min(limit, limits.RANGE_ITEMS_MAX), checked_number(revision, "a revision"), flags)
+
+
+def _selection(code: int, arguments: Any) -> Selection:
+    match arguments:
+        case [start, end, limit, revision, int(flags), int(sort_target), _, _, _, _] if not sort_target or sort_target in SORT_FIELDS:
+            start, end = checked_bound(start), checked_bound(end)
+            limit, revision = checked_number(limit, "a limit"), checked_number(revision, "a revision")
+            filters = [checked_number(bound, "a revision") for bound in arguments[6:]]
+            return Selection(code, start, end, limit, revision, flags, False, sort_target, tuple(filters) if any(filters) else ())
+    raise bad_request(StoredMessage.INVALID_SELECTION.format())
+
+
+def _grant(code: int, ttl_ms: object, id: object, owner: bytes = b"") -> op.GrantLease:
+    ttl_ms, id = checked_number(ttl_ms, "a TTL"), checked_number(id, "a lease id")
+    if not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.LEASE_TTL_MS_MAX:
+        raise bad_request(StoredMessage.INVALID_TTL.format(low=limits.LEASE_TTL_MS_MIN, high=limits.LEASE_TTL_MS_MAX))
+    if 0 < id < limits.CHOSEN_LEASE_ID_MIN and code != codes.LEASE_GRANT_WITH_ID:
+        raise bad_request(StoredMessage.INVALID_LEASE_ID.format(low=limits.CHOSEN_LEASE_ID_MIN))
+    return op.GrantLease(code, ttl_ms, id, owner)
+
+
+def _branch_identity(id: object, began: object) -> tuple[str, int]:
+    if type(id) is not str or not 0 < len(id) <= limits.BRANCH_ID_LENGTH_MAX:
+        raise bad_request(StoredMessage.INVALID_BRANCH_ID.format(limit=limits.BRANCH_ID_LENGTH_MAX))
+    return id, checked_number(began, "the time at which a transaction began")
+
+
+def _key_read(read: object) -> tuple[bytes, int]:
+    match read:
+        case [key, revision]:
+            return checked_key(key), checked_number(revision, "a revision")
+    raise bad_request(StoredMessage.INVALID_KEY_READ.format())
+
+
+def _range_read(read: object) -> tuple[bytes, bytes, int, int]:
+    match read:
+        case [start, end, revision, count]:
+            return checked_bound(start), checked_bound(end), checked_number(revision, "a revision"), checked_number(count, "a count")
+    raise bad_request(StoredMessage.INVALID_RANGE_READ.format())

@@ -1,0 +1,179 @@
+"""The typed records of the key-value service's commands and queries. Only decoder.py creates them, and nothing modifies them."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+from quorate.cluster.kv.history import HistoryLimits
+from quorate.cluster.kv.locks import Branch
+from quorate.cluster.kv_api.limits import Refusal
+
+
+class Stage(Enum):
+    """The stages of a transaction, in order. The error of an earlier stage takes precedence, as it does in etcd."""
+
+    CHOOSE_BRANCHES = auto()
+    CHECK_PUTS = auto()
+    RUN = auto()
+
+
+@dataclass(slots=True)
+class Invalid:
+    """A request or a part of one that could not be decoded. A part is an error only if its branch is chosen."""
+
+    status: int
+    message: str
+    number: int = 0
+    stage: Stage = Stage.RUN
+
+    def refusal(self) -> Refusal:
+        return Refusal(self.status, self.message, self.number)
+
+
+@dataclass(slots=True)
+class Put:
+    code: int
+    key: bytes
+    value: bytes
+    lease: int = 0
+    flags: int = 0
+
+
+@dataclass(slots=True)
+class Delete:
+    """A DELETE or a DELETE_RANGE."""
+
+    code: int
+    start: bytes
+    end: bytes
+    flags: int = 0
+    limit: int = 0
+
+
+@dataclass(slots=True)
+class Selection:
+    """A GET, a RANGE or a SELECT."""
+
+    code: int
+    start: bytes
+    end: bytes
+    limit: int = 0
+    revision: int = 0
+    flags: int = 0
+    is_page: bool = True
+    """True if a result that is too large is truncated instead of refused."""
+    sort_target: int = 0
+    filters: tuple[int, ...] = ()
+    """The lowest and highest mod revision, and the lowest and highest create revision. It is empty if there is no filter."""
+
+
+@dataclass(slots=True)
+class Condition:
+    """A comparison that must hold for every key of a range. An empty range counts as one missing key."""
+
+    start: bytes
+    end: bytes
+    field: int
+    """The position of the compared attribute in an unpacked record."""
+    relation: Callable[[Any, Any], bool]
+    operand: bytes | int
+    holds_if_missing: bool
+
+
+@dataclass(slots=True)
+class Transaction:
+    """A TXN, or an EXTENDED_TXN, which has the semantics of etcd's Txn."""
+
+    is_extended: bool
+    conditions: list[Condition]
+    then: list["Step"]
+    otherwise: list["Step"]
+
+
+@dataclass(slots=True)
+class Swap:
+    condition: Condition
+    write: Put | Delete
+
+
+@dataclass(slots=True)
+class Prepare:
+    id: str
+    began: int
+    branch: Branch | Invalid
+
+
+@dataclass(slots=True)
+class Finish:
+    id: str
+    began: int
+    commit: bool
+
+
+@dataclass(slots=True)
+class GrantLease:
+    code: int
+    ttl_ms: int
+    id: int
+    owner: bytes
+
+
+@dataclass(slots=True)
+class EndLease:
+    lease: int
+    expiry: tuple[object, object] | None = None
+    """For an expiry, the log index of the lease's grant and the term of the leader that proposed it. It is None for a revocation."""
+
+
+@dataclass(slots=True)
+class CheckpointLeases:
+    term: object
+    number: object
+    clock_ms: int
+    renewed: list[int]
+    recorded: list[int]
+
+
+@dataclass(slots=True)
+class Compact:
+    revision: int
+
+
+@dataclass(slots=True)
+class ReadLease:
+    lease: int
+    with_keys: bool
+
+
+@dataclass(slots=True)
+class ListIds:
+    """A LEASES query if `after` is a number, and a PREPARED query if it is a string."""
+
+    after: int | str
+
+
+class Simple(Enum):
+    """The operations without arguments."""
+
+    EMPTY_REVISION = auto()
+    STATS = auto()
+
+
+Step = Put | Delete | Selection | Transaction | Invalid
+Request = Step | Swap | Prepare | Finish | GrantLease | EndLease | CheckpointLeases | Compact | HistoryLimits | ReadLease | ListIds | Simple
+
+
+def parts_of(request: Request) -> Iterator[Request | Condition]:
+    """Yields the conditions and operations in all branches of a transaction or a swap. Any other request is its own only part."""
+    if type(request) is Transaction:
+        yield from request.conditions
+        for step in request.then + request.otherwise:
+            if type(step) is Transaction:
+                yield from parts_of(step)
+            else:
+                yield step
+    elif type(request) is Swap:
+        yield from (request.write, request.condition)
+    else:
+        yield request

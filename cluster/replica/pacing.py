@@ -1,0 +1,110 @@
+"""Lets expensive commands enter the log no faster than they are applied, taking turns between the connections that sent them.
+
+The log is applied in order, so a thousand range deletions in it would delay every other write. Here they delay only the later commands of
+their own connection. A cheap command of another connection passes them, and finds about one expensive command ahead of it in the log.
+"""
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Iterable
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from quorate.cluster.replica.applying import Applier
+from quorate.errors import Overloaded, QuorateError
+
+CHEAP_EFFORT_MAX = 150
+"""The estimated microseconds up to which applying a command costs about as much as receiving it, which the scheduler shares fairly."""
+ROUND_EFFORT = 2_000
+"""The work that is released at once."""
+RELEASE_EFFORT = 20
+POLL_S = 0.001
+HELD_BYTES_MAX, HELD_OVERHEAD_BYTES = 16 << 20, 1_000
+"""The memory of the held commands above which a connection can have only one. At twice this size, no more commands are held."""
+
+
+@runtime_checkable
+class EstimatingMachine(Protocol):
+    def effort_of(self, command: bytes) -> int:
+        """Estimates the microseconds that applying a command takes. Raises a QuorateError for a command that must not enter the log."""
+
+
+class Held(NamedTuple):
+    """A command that waits for its turn."""
+
+    command: bytes
+    release: Callable[[], None]
+    fail: Callable[[QuorateError], None]
+    is_wanted: Callable[[], bool]
+    size: int = 0
+    """The memory that the command holds, or 0 if its port limits that memory."""
+
+
+class Pacer:
+    """Paces the commands of one group."""
+
+    def __init__(self, machine: object, applier: Applier) -> None:
+        self._effort_of: Callable[[bytes], int] = machine.effort_of if isinstance(machine, EstimatingMachine) else lambda command: 0
+        self._applier = applier
+        self._held: OrderedDict[Hashable, deque[Held]] = OrderedDict()
+        self._held_bytes = 0
+        self._effort = 0
+        """The work that has been released in this round."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def are_cheap(self, owner: Hashable, commands: Iterable[bytes]) -> bool:
+        """Returns True if small commands can be proposed together, without `admits`."""
+        return owner not in self._held and not any(map(CHEAP_EFFORT_MAX.__lt__, map(self._effort_of, commands)))
+
+    def admits(self, owner: Hashable, command: bytes) -> bool:
+        """Returns True if a command can be proposed now. Otherwise the caller must pass it to `hold`."""
+        if owner in self._held:
+            return False
+        if (effort := self._effort_of(command)) <= CHEAP_EFFORT_MAX:
+            return True
+        if self._held or self._effort >= ROUND_EFFORT:
+            return False
+        self._effort += effort
+        self._start_timer()
+        return True
+
+    def hold(self, owner: Hashable, held: Held) -> None:
+        if held.size and self._held_bytes > (1 if owner in self._held else 2) * HELD_BYTES_MAX:
+            raise Overloaded("too many expensive writes are waiting for their turn; retry later")
+        self._held_bytes += held.size
+        self._held.setdefault(owner, deque()).append(held)
+
+    def fail_all(self, error: QuorateError) -> None:
+        """Refuses the held commands. None of them has had any effect."""
+        if self._timer is not None:
+            self._timer.cancel()
+        queues, self._held, self._held_bytes, self._effort, self._timer = self._held, OrderedDict(), 0, 0, None
+        for queue in queues.values():
+            for held in queue:
+                held.fail(error)
+
+    def _start_timer(self) -> None:
+        # Waiting for the commit instead would allow only one round for each round trip to the followers.
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self._effort / 1e6, lambda: self._next_round(self._applier.queued_index))
+
+    def _next_round(self, committed_index: int) -> None:
+        if self._applier.index < min(committed_index, self._applier.queued_index):
+            self._timer = asyncio.get_running_loop().call_later(POLL_S, self._next_round, committed_index)
+            return
+        self._timer, self._effort = None, 0
+        while self._held and self._effort < ROUND_EFFORT:
+            owner, queue = self._held.popitem(last=False)
+            held = queue.popleft()
+            if queue:
+                self._held[owner] = queue
+            self._held_bytes -= held.size
+            self._effort += RELEASE_EFFORT + len(held.command) // 1_024
+            try:
+                if not held.is_wanted():
+                    raise Overloaded("the request was abandoned while it waited for its turn")
+                self._effort += self._effort_of(held.command)
+                held.release()
+            except QuorateError as error:
+                held.fail(error)
+        if self._effort:
+            self._start_timer()

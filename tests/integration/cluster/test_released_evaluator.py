@@ -1,0 +1,29 @@
+"""The key-value state machine gives the same bytes as the latest release for every log that this release can have written."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.deterministic.cluster.kv import random_logs
+from tests.support.older_release import install_older_release
+
+
+def run(folder, environment, *arguments):
+    command = [sys.executable, "-P", *map(str, arguments)]
+    return subprocess.run(command, env=os.environ | environment, cwd=folder, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+@pytest.mark.parametrize(
+    ("first_seed", "count"), [(0, 8), *(pytest.param(seed, 200, marks=pytest.mark.full) for seed in range(8, 1_000, 200))]
+)
+def test_random_logs_give_the_results_and_snapshots_of_the_latest_release(tmp_path, first_seed, count):
+    released = install_older_release(tmp_path / "released")
+    assert str(tmp_path) in run(tmp_path, released, "-c", "import quorate.cluster.kv.keyvalue as module; print(module)")
+
+    expected, actual = (run(tmp_path, each, random_logs.__file__, first_seed, count).splitlines() for each in (released, {}))
+
+    assert 301 * count == len(expected)
+    for expected_line, actual_line in zip(expected, actual, strict=True):
+        assert expected_line == actual_line
