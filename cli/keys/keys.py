@@ -139,8 +139,8 @@ def delete(
 ) -> None:
     """Delete a key, or all keys with a prefix.
 
-    Up to 10,000 keys are deleted in a single write. Deleting more keys takes several writes. If the command is interrupted, it reports how
-    many keys were deleted. Exits with code 1 if there was nothing to delete.
+    The keys are deleted atomically. Until an upgrade from 0.3.0 is finished, deleting more than 10,000 keys takes several writes, and an
+    interrupted command reports how many keys were deleted. Exits with code 1 if there was nothing to delete.
 
     Examples:
 
@@ -165,7 +165,7 @@ async def _delete_key(client: "Client", key: bytes) -> "DeleteResult":
 
 
 async def _delete_prefix(client: "Client", prefix: bytes) -> "DeleteResult":
-    """Deletes all keys with the prefix. Uses one write for up to `DELETED_KEYS_MAX` keys, and several writes for more."""
+    """Deletes all keys with the prefix. Uses several writes if the cluster's command version refuses a single one."""
     from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX
 
     try:

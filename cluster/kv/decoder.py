@@ -6,6 +6,7 @@ Which error an invalid command gets is replicated behaviour, so the order of the
 import operator
 from collections.abc import Callable, Iterable, Sized
 from functools import lru_cache
+from itertools import repeat
 from typing import Any
 
 from msgpack import unpackb
@@ -93,9 +94,9 @@ def decode_query(data: bytes) -> Request:
         check_element_count(data)
         match query := limits.decoded(data):
             case [codes.GET, key]:
-                return _get(key, 0, is_page=True)
+                return _get(key)
             case [codes.GET, key, revision]:
-                return _get(key, revision, is_page=True)
+                return _get(checked_key(key), checked_number(revision, "a revision"))
             case [codes.RANGE, _, _, _, _, int()]:
                 return _range(*query[1:])
             case [codes.SELECT, *_]:
@@ -135,15 +136,13 @@ def check_element_count(data: bytes) -> None:
         return
     count = 0
 
-    def count_elements(container: Sized) -> None:
+    def add(container: Sized) -> None:
         nonlocal count
-        count += len(container) + 1
-        if count > ELEMENTS_MAX:
+        if (count := count + len(container) + 1) > ELEMENTS_MAX:
             raise ValueError
 
     try:
-        hooks = {"list_hook": count_elements, "object_hook": count_elements, "ext_hook": lambda _, body: count_elements(body)}
-        unpackb(data, max_array_len=ELEMENTS_MAX, max_map_len=0, max_ext_len=1, **hooks)
+        unpackb(data, max_array_len=ELEMENTS_MAX, max_map_len=0, max_ext_len=1, list_hook=add, object_hook=add, ext_hook=lambda *_: add(""))
     except limits.MALFORMED:
         raise TooLarge(f"a transaction can have at most {limits.TXN_OPERATIONS_MAX} operations; got more, or a malformed request") from None
 
@@ -238,7 +237,7 @@ class _Decoder:
                     case [codes.SELECT, *_]:
                         return _selection(codes.SELECT, array[1:])
                     case [codes.GET, key, revision]:
-                        return _get(key, revision, is_page=False)
+                        return _get(checked_key(key), checked_number(revision, "a revision"), is_page=False)
                     case [codes.RANGE, _, _, _, revision, _] if revision:
                         return _selection(codes.RANGE, (*array[1:], 0, 0, 0, 0, 0))
                     case [code, *_] if isinstance(code, int):
@@ -260,7 +259,7 @@ class _Decoder:
                     is_checked_early, flags = is_extended, flags if is_extended else flags & (codes.PREVIOUS | codes.KEEP_LEASE)
                     return Put(code, checked_key(key), checked_value(value, self._value_bytes_max), self._lease(array, 3), flags)
                 case [codes.GET, key]:
-                    return _get(key, 0, is_page=True)
+                    return _get(key)
                 case [codes.DELETE, key] | [codes.DELETE, key, int()]:
                     return Delete(codes.DELETE, checked_key(key), key + b"\0", *array[2:])
                 case [codes.DELETE_RANGE, start, end, limit, int(flags)]:
@@ -343,8 +342,8 @@ def _condition(comparison: Any, allows_range: bool) -> Condition:
     raise bad_request(StoredMessage.INVALID_COMPARISON.format())
 
 
-def _get(key: Any, revision: object, *, is_page: bool) -> Selection:
-    return Selection(codes.GET, checked_key(key), key + b"\0", 0, checked_number(revision, "a revision"), 0, is_page)
+def _get(key: Any, revision: int = 0, *, is_page: bool = True) -> Selection:
+    return Selection(codes.GET, checked_key(key), key + b"\0", 0, revision, 0, is_page)
 
 
 def _range(start: object, end: object, limit: object, revision: object, flags: Any) -> Selection:
@@ -357,8 +356,8 @@ def _selection(code: int, arguments: Any) -> Selection:
         case [start, end, limit, revision, int(flags), int(sort_target), _, _, _, _] if not sort_target or sort_target in SORT_FIELDS:
             start, end = checked_bound(start), checked_bound(end)
             limit, revision = checked_number(limit, "a limit"), checked_number(revision, "a revision")
-            filters = [checked_number(bound, "a revision") for bound in arguments[6:]]
-            return Selection(code, start, end, limit, revision, flags, False, sort_target, tuple(filters) if any(filters) else ())
+            filters = tuple(map(checked_number, arguments[6:], repeat("a revision")))
+            return Selection(code, start, end, limit, revision, flags, False, sort_target, filters if any(filters) else ())
     raise bad_request(StoredMessage.INVALID_SELECTION.format())
 
 

@@ -61,11 +61,17 @@ class Draft(Layer):
                 index.remove(key)
             yield 4 * len(batch)
 
-    def commit(self) -> Work[None]:
-        """Applies the changes in one revision."""
+    def commit(self) -> Iterable[int]:
+        """Applies the changes in one revision. The caller must iterate over the result, which is the work of any bulk deletions."""
+        if self._bulk:
+            return self._commit_bulk()
+        self._store.write(self.changes.items(), self._store.revision + 1)
+        return ()
+
+    def _commit_bulk(self) -> Work[None]:
         store, changes, revision = self._store, self.changes, self._store.revision + 1
         segments: list[tuple[Segment, int]] = []
-        for keys in batches(chain.from_iterable(each.drain() for each in self._bulk), BULK_KEYS) if self._bulk else ():
+        for keys in batches(chain.from_iterable(each.drain() for each in self._bulk), BULK_KEYS):
             if keys := [key for key in keys if key not in changes] if changes else keys:
                 records = self.view.records(keys)
                 size = EVENT_OVERHEAD * len(keys) + sum(map(len, keys)) + sum(map(len, records))
@@ -76,8 +82,7 @@ class Draft(Layer):
                 self.view.index.include(key, key in store.records)
             store.hide(self.view.index, segments)
         store.write(changes.items(), revision)
-        if segments:
-            yield from store.sweep([segment for segment, _ in segments])
+        yield from store.sweep([segment for segment, _ in segments])
 
     def _size(self, keys: Iterable[bytes]) -> int:
         return sum([len(self.record(key) or b"") for key in keys])

@@ -46,6 +46,8 @@ def selection_result(selection: Selection, selected: Selected) -> Work[PartialRe
     """Encodes the result of a selection, and truncates a page at its size limit."""
     if selection.code == codes.GET:
         return 3, pack_pair(*selected.pairs[0]) if selected.pairs else NIL
+    if not selected.pairs:
+        return range_result(selected.total, selected.more, [])
     parts: list[bytes] = []
     size, keys_only = 0, selection.flags & codes.KEYS_ONLY
     for pairs in batches(selected.pairs):

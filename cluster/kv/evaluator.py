@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.encoding import PartialResult, pack_pair, pack_pairs, range_result, result_of, selection_result
-from quorate.cluster.kv.operations import Delete, Invalid, Put, Selection, Stage, Swap, Transaction
+from quorate.cluster.kv.operations import Delete, Invalid, Put, Request, Selection, Stage, Swap, Transaction
 from quorate.cluster.kv.selection import Reader, Selected, holds, results_too_large
 from quorate.cluster.kv.store import Store, fields, lease_of, pack
 from quorate.cluster.kv.views import View
@@ -74,6 +74,23 @@ def _choose(reader: Reader, transaction: Transaction, leaves: list[Leaf]) -> Wor
             path.steps.append(step)
             leaves.append(step)
     return path
+
+
+def compare_and_put(store: Store, command: Request) -> bytes | None:
+    """The fast path for a successful compare-and-swap without options, in a store without locks. Returns None for any other command."""
+    if type(command) is Transaction and len(command.conditions) == len(command.then) == 1:
+        [condition], [put] = command.conditions, command.then
+    elif type(command) is Swap:
+        condition, put = command.condition, command.write
+    else:
+        return None
+    key = condition.start
+    if type(put) is not Put or put.lease or put.flags or condition.end != key + b"\0" or not holds(condition, store.records.get(key)):
+        return None
+    store.put_each(((put.code, put.key, put.value),))
+    if type(command) is Swap:
+        return _outcome(True, store.revision) + pack_pair(key, store.records[key])
+    return pack((codes.OK, True, store.revision, ((put.code, (codes.OK, store.revision)),)))
 
 
 class Evaluator:

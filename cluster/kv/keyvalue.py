@@ -3,8 +3,8 @@
 The state depends only on the log. An invalid command produces an error result and changes nothing. Any unexpected exception propagates from
 `apply`, so that the replica stops instead of diverging from the others.
 
-An expensive command takes several steps. Between them, readers see the store either before or after the command. Plain puts, which are
-nearly all writes, have the only fast path.
+An expensive command takes several steps. Between them, readers see the store either before or after the command. There are two fast paths,
+for plain puts and for a simple compare-and-swap.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
@@ -22,7 +22,7 @@ from quorate.cluster.kv.decoder import (
 )
 from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.encoding import pack_pair, result_of
-from quorate.cluster.kv.evaluator import Evaluator
+from quorate.cluster.kv.evaluator import Evaluator, compare_and_put
 from quorate.cluster.kv.history import History, HistoryLimits
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.leases import Deadlines, Lease, Leases
@@ -121,7 +121,17 @@ class KeyValueMachine:
         if is_plain_put(entry.data) and not self._prepared and (puts := decode_plain_puts((entry.data,))):
             self.store.put_each(puts)
             return pack((OK, self.store.revision))
-        work = self._execute(entry)
+        store, command = self.store, decode_command(entry.data, self._value_bytes_max)
+        introduced_in = codes.version_of(entry.data)
+        if (introduced_in is None or introduced_in > store.version) and command is not NOT_MSGPACK:
+            if self._version:
+                raise UnknownCommands(
+                    f"the log contains an operation that does not exist in command version {self._version}: {entry.data[:2]!r}"
+                )
+            command = UNKNOWN_COMMAND
+        if not self._prepared and (result := compare_and_put(store, command)):
+            return result
+        work = self._execute(command, entry)
         return one_step(work) or in_steps(work)
 
     def query(self, query: bytes) -> bytes:
@@ -205,15 +215,8 @@ class KeyValueMachine:
         self.deadlines = Deadlines(store.leases)
         self._prepared = store.locks.branches
 
-    def _execute(self, entry: Entry) -> Work[bytes]:
-        store, command = self.store, decode_command(entry.data, self._value_bytes_max)
-        introduced_in = codes.version_of(entry.data)
-        if (introduced_in is None or introduced_in > store.version) and command is not NOT_MSGPACK:
-            if self._version:
-                raise UnknownCommands(
-                    f"the log contains an operation that does not exist in command version {self._version}: {entry.data[:2]!r}"
-                )
-            command = UNKNOWN_COMMAND
+    def _execute(self, command: op.Request, entry: Entry) -> Work[bytes]:
+        store = self.store
         try:
             if isinstance(command, op.Transaction):
                 return (yield from Evaluator(store).transact(command))

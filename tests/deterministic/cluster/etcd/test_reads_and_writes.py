@@ -191,11 +191,11 @@ async def test_a_read_is_not_built_while_its_client_has_no_room(node):
 async def test_a_large_range_is_whole_and_from_one_revision_although_the_store_changes(node):
     store = node.machine.store
     for number in range(6_000):
-        store.put(b"k%05d" % number, b"v" * 300)
+        store.put_each([(1, b"k%05d" % number, b"v" * 300)])
     call = await node.call("Range", key=b"k", range_end=b"l", serializable=True)
     turn_count = 0
     while not call.is_ended:
-        store.delete(b"k%05d" % (5_999 - turn_count))
+        store.write([(b"k%05d" % (5_999 - turn_count), None)], store.revision + 1)
         turn_count += 1
         await asyncio.sleep(0)
 

@@ -7,10 +7,11 @@ import pytest
 from msgpack import packb
 
 from quorate import txn
-from quorate.cluster.kv import extended, selection, views
-from quorate.cluster.kv.keyvalue import KeyValueMachine, is_coordination
+from quorate.cluster.kv import selection, views
+from quorate.cluster.kv.costs import is_coordination
+from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.permissions import required_permissions
-from quorate.cluster.kv_api import codes, commands
+from quorate.cluster.kv_api import codes, commands, limits
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.decoding import decode_range, decode_selection, decode_transaction, error_of
 from quorate.cluster.kv_api.limits import SCANNED_KEYS_MAX, SORTED_BYTES_PER_KEY, TXN_DEPTH_MAX, TXN_OPERATIONS_MAX, VALUE_BYTES_MAX
@@ -57,7 +58,8 @@ def test_a_scan_of_ten_thousand_keys_is_served_and_a_longer_one_is_refused() -> 
     assert (2, SCANNED_KEYS_MAX + 1) == (len(page.items), count.total)
 
 
-def test_deletions_that_examine_the_same_keys_again_count_as_scans(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_during_an_upgrade_deletions_that_examine_the_same_keys_again_count_as_scans(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(KeyValueMachine, "newest_version", 3)
     monkeypatch.setattr(selection, "SCANNED_KEYS_MAX", 10)
     everything = commands.delete_range(prefix="k/")
     commit(filled(20), *(commands.delete_range(prefix=f"k/{number:05}") for number in range(20)))
@@ -116,7 +118,7 @@ def test_two_of_the_largest_values_are_returned_and_a_larger_result_is_refused_w
 
 
 def test_the_values_that_a_transaction_keeps_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(extended, "KEPT_BYTES_MAX", 10)
+    monkeypatch.setattr(limits, "KEPT_BYTES_MAX", 10)
     world, keep = filled(1, b"12345"), txn.put("k/00000", "", keep_value=True)
     commit(world, keep, keep)
 

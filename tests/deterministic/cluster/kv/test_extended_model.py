@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from quorate.cluster.kv import history, reads, selection, store
+from quorate.cluster.kv import drafts, history, selection, store, work
 from quorate.cluster.kv.reads import Branch, Selected, read_in_slices
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import encode
@@ -24,7 +24,9 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes a dozen keys span several batches, index chunks and history segments, and makes a sliced read pause at every opportunity."""
     monkeypatch.setattr(selection, "BATCH_KEYS", 2)
     monkeypatch.setattr(selection, "BATCH_BYTES", 400)
-    monkeypatch.setattr(reads, "SLICE_EFFORT", 1)
+    monkeypatch.setattr(work, "STEP_EFFORT", 1)
+    monkeypatch.setattr(work, "BATCH_KEYS", 2)
+    monkeypatch.setattr(drafts, "BULK_KEYS", 2)
     monkeypatch.setattr("quorate.cluster.kv.index.CHUNK_KEYS_MAX", 3)
     for module in history, store:
         monkeypatch.setattr(module, "SEGMENT_EVENTS", 7)

@@ -5,6 +5,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.cluster.kv.history import SEGMENT_BYTES, SEGMENT_EVENTS, Event, History, event_size
+from quorate.cluster.kv.store import Store
+from quorate.cluster.kv.views import Past, View
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
 
@@ -35,12 +37,18 @@ def test_what_follows_a_revision_is_all_of_it_and_no_more(sizes: list[int], sinc
 
     later = [event for event in events if event[0] > since]
     assert list(history.since(since)) == later
+    store = Store()
+    store.history, store.revision = history, len(sizes)
+    view = View(store)
     for start, end in ((b"", b""), (b"k1", b""), (b"k1", b"k2")):
         then: dict[bytes, bytes | None] = {}
         for _, key, _, previous in later:
             if start <= key and (not end or key < end):
                 then.setdefault(key, previous)
-        assert history.before(start, end, since) == then
+        past = Past(view, [(start, end)], [since])
+        for batch in view.changes_after(since):
+            past.add(batch)
+        assert then == {key: past.record(key) for key in past.changed(start, end)}
 
 
 def test_compaction_drops_what_is_old_and_keeps_the_rest() -> None:

@@ -30,7 +30,7 @@ def test_a_range_is_half_open_and_an_empty_end_is_no_bound(keys: list[bytes], st
     expected = sorted(key for key in keys if start <= key and (not end or key < end))
 
     assert list(index.ascending(start, end)) == expected
-    assert list(index.descending(start, end)) == expected[::-1]
+    assert list(reversed(index.slice(start, end))) == expected[::-1]
     assert index.count(start, end) == len(expected)
 
 
@@ -49,7 +49,7 @@ def test_many_keys_in_any_order_stay_a_sorted_set() -> None:
             low, high = sorted((b"%d" % rng.randrange(20_000), b"%d" % rng.randrange(20_000)))
             expected = sorted(key for key in model if low <= key < high)
             assert list(index.ascending(low, high)) == expected
-            assert list(index.descending(low, high)) == expected[::-1]
+            assert list(reversed(index.slice(low, high))) == expected[::-1]
             assert index.count(low, high) == len(expected)
 
     assert list(index.ascending(b"", b"")) == sorted(model)
@@ -57,16 +57,16 @@ def test_many_keys_in_any_order_stay_a_sorted_set() -> None:
     for key in sorted(model):
         index.remove(key)
     assert list(index.ascending(b"", b"")) == []
-    assert index.freeze() == []
+    assert index.frozen()._chunks == []
 
 
 def test_lists_stay_short_and_keys_in_order_fill_them() -> None:
     ordered = filled([b"%06d" % number for number in range(5 * CHUNK_KEYS_MAX)])
     backwards = filled([b"%06d" % number for number in reversed(range(5 * CHUNK_KEYS_MAX))])
 
-    assert [len(chunk) for chunk in ordered.freeze()] == [CHUNK_KEYS_MAX] * 5
-    assert max(len(chunk) for chunk in backwards.freeze()) <= CHUNK_KEYS_MAX
-    assert flat(ordered.freeze()) == flat(backwards.freeze())
+    assert [len(chunk) for chunk in ordered.frozen()._chunks] == [CHUNK_KEYS_MAX] * 5
+    assert max(len(chunk) for chunk in backwards.frozen()._chunks) <= CHUNK_KEYS_MAX
+    assert flat(ordered.frozen()._chunks) == flat(backwards.frozen()._chunks)
 
 
 def test_a_frozen_index_does_not_change() -> None:
@@ -77,7 +77,7 @@ def test_a_frozen_index_does_not_change() -> None:
     views = []
     for at in range(3_000, 6_000):
         if at % 500 == 0:
-            views.append((index.freeze(), sorted(keys[at - 3_000 : at])))
+            views.append((index.frozen()._chunks, sorted(keys[at - 3_000 : at])))
         index.add(keys[at])
         index.remove(keys[at - 3_000])
 
@@ -101,7 +101,7 @@ def test_sorted_keys_are_appended_as_a_snapshot_brings_them() -> None:
 def test_restored_and_copied_chunks_do_not_accumulate_for_one_garbage_collection() -> None:
     def young_count() -> int:
         young = {id(each) for generation in (0, 1) for each in gc.get_objects(generation)}
-        return sum(id(chunk) in young for chunk in index.freeze())
+        return sum(id(chunk) in young for chunk in index.frozen()._chunks)
 
     index, firsts = KeyIndex(), [b"%04d" % number for number in range(3 * YOUNG_CHUNKS_MAX)]
     thresholds = gc.get_threshold()

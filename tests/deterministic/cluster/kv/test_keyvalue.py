@@ -102,7 +102,7 @@ def test_sizes_are_those_of_what_is_there(run: list[Operation]) -> None:
 
     assert store.byte_count == sum(len(key) + len(store.records[key]) for key in store.records)
     assert list(store.index.ascending(b"", b"")) == sorted(store.records)
-    assert list(store.index.descending(b"", b"")) == sorted(store.records, reverse=True)
+    assert list(reversed(store.index)) == sorted(store.records, reverse=True)
     attached = {(key, lease.id) for lease in store.leases for key in lease.keys}
     assert attached == {(key, record.lease) for key in store.records if (record := _current(world, key)).lease}
     copy = copied(world.machine).store

@@ -62,7 +62,8 @@ def test_the_largest_value_depends_on_the_version_of_the_log(
     assert digest(world.machine) == digest(copied(world.machine))
 
 
-def test_too_many_keys_to_delete_at_once_are_refused_and_go_in_pieces(world: World) -> None:
+def test_during_an_upgrade_too_many_keys_to_delete_at_once_are_refused_and_go_in_pieces(world: World) -> None:
+    world.machine.version = 3
     for number in range(DELETED_KEYS_MAX + 5):
         world.apply(commands.put(b"%06d" % number, b""))
 

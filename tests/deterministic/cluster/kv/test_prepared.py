@@ -21,7 +21,9 @@ from quorate.cluster.kv_api.results import (
     PutResult,
 )
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Refused, TooLarge
-from tests.contracts.machine import image, restore
+from quorate.protocols.shared.sessions import Sessions, open_session
+from quorate.steps import run_at_once
+from tests.contracts.machine import entry, image, restore
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 from tests.support.cluster.commands import decode
 
@@ -320,7 +322,12 @@ def test_a_batch_of_branch_commands_has_the_results_and_effects_of_the_separate_
     world, machine, notified = World(), KeyValueMachine(), []
     machine.on_prepared = lambda: notified.append(True)
 
-    assert [world.apply(operation) for operation in batch] == machine.apply_at_once(list(map(encode, batch)))
+    sessions = Sessions(machine)
+    sessions.apply(entry(1, open_session(bytes(16), 1_000)))
+
+    results = run_at_once(sessions.apply_batch(entry(2, b""), 1, 1, 0, list(map(encode, batch)), machine.apply_at_once))
+
+    assert [b"\0" + world.apply(operation) for operation in batch] == results
     assert image(world.machine) == image(machine)
     assert notified
 
@@ -329,5 +336,5 @@ def test_a_batch_of_branch_commands_has_the_results_and_effects_of_the_separate_
 def test_a_batch_with_any_other_command_is_left_to_be_applied_command_by_command(other: bytes) -> None:
     machine = KeyValueMachine()
 
-    assert None is machine.apply_at_once([encode(prepare("t1", (b"a", b"1", 0))), other])
+    assert None is machine.apply_at_once([other, encode(prepare("t1", (b"a", b"1", 0)))])
     assert {} == machine.store.locks.branches

@@ -1,11 +1,10 @@
-"""The ends of a queue are those of its records, whatever a replica has kept of earlier answers."""
+"""The ends of a queue are those of its records, on every replica."""
 
 from random import Random
 
 import pytest
 
-from quorate.cluster.kv import queues
-from quorate.cluster.kv_api import codes, commands
+from quorate.cluster.kv_api import codes, commands, limits
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 
 ENDS = commands.transaction([], [(codes.RANGE, *commands.prefix(b"q/"), 0, 0, codes.QUEUE_ENDS)])
@@ -32,7 +31,7 @@ def test_they_are_the_oldest_and_the_newest_key_with_a_lease_and_a_value(seed: i
         queue = sorted((item for item in listed.items if item.lease and item.value), key=lambda item: item.create_revision)
         expected = listed._replace(total=len(queue), items=(*queue[:1], *queue[1:][-1:]))
 
-        assert (expected if listed.total >= queues.KEYS_MIN else listed) == ends
+        assert (expected if listed.total >= limits.QUEUE_KEYS_MIN else listed) == ends
         assert World(copied(world.machine)).apply(ENDS) == world.apply(ENDS)
 
 

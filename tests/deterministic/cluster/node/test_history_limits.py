@@ -93,13 +93,13 @@ def test_lower_limits_discard_the_excess_at_once_and_free_it_in_steps(monkeypatc
     with configured({}) as (cluster, client):
         first = min(do(cluster, client.put(f"key-{number}", bytes(MIB))).revision for number in range(10))
         [replica] = cluster.replicas()
-        discarded, free = [], replica.machine.on_discarded
-        replica.machine.on_discarded = lambda segments: (free(segments), discarded.append((len(segments), segments)))
+        discarded, free = [], replica.machine.history.on_discarded
+        replica.machine.history.on_discarded = lambda segments: (free(segments), discarded.append((len(segments), segments)))
 
         replica.machine.wanted_history_limits = SMALL
         cluster.run_for(SECOND // 2)
 
-        assert [(3, [])] == discarded
+        assert [(2, [])] == discarded, "the first step frees one of three segments"
         with pytest.raises(Compacted):
             do(cluster, client.get("key-0", revision=first))
 

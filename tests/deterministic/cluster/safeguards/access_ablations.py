@@ -1,6 +1,9 @@
 """The rules of access control, each taken out by replacing one function."""
 
+from dataclasses import replace
+
 from quorate.cluster.kv import keyvalue_rpc, permissions
+from quorate.cluster.kv.operations import Transaction
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.access_service import AccessService
 from quorate.cluster.node.rpc import log_permissions
@@ -45,11 +48,11 @@ def open_range_as_one_key(rights, need):
 
 
 def without_otherwise(replica, operation):
-    return _of_operation(replica, [*operation[:3], []] if operation[0] == codes.TXN else operation)
+    return _of_operation(replica, replace(operation, otherwise=[]) if isinstance(operation, Transaction) else operation)
 
 
 def without_comparisons(replica, operation):
-    return _of_operation(replica, [codes.TXN, [], *operation[2:]] if operation[0] == codes.TXN else operation)
+    return _of_operation(replica, replace(operation, conditions=[]) if isinstance(operation, Transaction) else operation)
 
 
 def without_previous(group, bounds, flags):

@@ -45,7 +45,7 @@ def begin_at_once(service, connection, replica):
 
 
 def newest_pairs(view):
-    return ((key, view._store.records.get(key)) for key, _ in _pairs(view))
+    return ((key, view.store.records.get(key)) for key, _ in _pairs(view))
 
 
 def frame_or_end(reader):

@@ -9,20 +9,22 @@ from msgpack import packb, unpackb
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.decoding import error_of
+from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.security.access.accounts import Accounts
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.wire.permissions import Verb
 from quorate.cluster.wire.stored_messages import StoredMessage, reword
+from quorate.protocols.shared.sessions import in_session, open_session
 from tests.contracts.machine import entry
 
 NOT_A_NUMBER = "is an integer from 0 to 2**63 - 1"
 IS_LOCKED = "is locked by t1, a branch of a transaction that has not ended yet; nothing was written, try again"
 
 
-def test_the_stored_texts_are_those_of_earlier_releases():
+def test_the_stored_codes_and_texts_are_those_of_earlier_releases():
     pinned = Path(__file__).with_name("stored_messages.txt").read_text("utf-8").splitlines()
-    assert sorted(message.stored for message in StoredMessage) == sorted(pinned)
+    assert sorted(f"{message.name}: {message.stored}" for message in StoredMessage) == sorted(pinned)
 
 
 @pytest.mark.parametrize("message", StoredMessage, ids=lambda message: message.name)
@@ -82,3 +84,24 @@ def test_a_missing_grant_is_stored_in_fixed_words_and_shown_as_the_role_list_sho
     stored = accounts.apply(entry(2, packb((Change.REVOKE, "app", [grant])))).decode()
     assert stored == f"role app was not given the right to read {keys} in group default; revoke a right as `quorate role list` shows it"
     assert reword(stored).startswith(f"role app was not granted permission to {grant};")
+
+
+@pytest.mark.parametrize("version", [3, 4])
+@pytest.mark.parametrize(
+    ("inner", "command", "text"),
+    [
+        (KeyValueMachine, (codes.LEASE_REVOKE, 7), StoredMessage.LEASE_NOT_FOUND.format(id=7)),
+        (Accounts, (Change.REMOVE_USER, "ada"), StoredMessage.USER_NOT_FOUND.format(name="ada")),
+    ],
+)
+def test_from_version_4_a_session_stores_a_code_and_every_attempt_still_gets_the_text(inner, command, text, version):
+    machine = GroupMachine(inner())
+    machine.apply(entry(1, machine.mark(version)))
+    machine.apply(entry(2, open_session(bytes(16), 1_000)))
+
+    first, retried = (machine.apply(entry(index, in_session(2, 1, 0, packb(command)))) for index in (3, 4))
+
+    snapshot = b"".join(machine.freeze()())
+    assert (version == 3, version == 4) == (text.encode() in snapshot, text.code.encode() in snapshot)
+    assert first == retried
+    assert text == (first[1:].decode() if inner is Accounts else unpackb(first[1:])[1])

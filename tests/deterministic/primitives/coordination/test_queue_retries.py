@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorate import BadRequest, Busy, InMemoryBackend, Job, JobLost, ManualClock, Queue, QueueStats, TooLarge, Unavailable, Uncertain
-from quorate.cluster.kv import drafts
+from quorate.cluster.kv_api import limits
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.keys import sessions
 from quorate.primitives.backends.keys.backend import KeyBackend
@@ -294,7 +294,7 @@ async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(her
 
 
 async def test_a_client_holds_more_jobs_than_fit_on_one_lease(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(drafts, "LEASE_KEYS_MAX", 8)
+    monkeypatch.setattr(limits, "LEASE_KEYS_MAX", 8)
     monkeypatch.setattr(sessions, "CROWDED_COUNT", 2)
     queue = Queue("mail", on=here)
     for _ in range(7):

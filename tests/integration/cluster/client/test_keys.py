@@ -67,7 +67,7 @@ async def test_ranges_prefixes_and_their_limits(cluster: FakeCluster) -> None:
 
 
 async def test_a_scan_goes_through_all_pages_of_one_revision(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cluster.kv.encoding.RANGE_ITEMS_MAX", 4)
+    monkeypatch.setattr("quorate.cluster.kv_api.limits.RANGE_ITEMS_MAX", 4)
     client = await cluster.connected()
     for number in range(10):
         await client.put(f"k{number}", "v")
