@@ -7,7 +7,10 @@ from typing import Any
 
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.locks import Branch
+from quorate.cluster.kv_api.codes import TOO_LARGE
 from quorate.cluster.kv_api.limits import Refusal
+
+_BAD_ARGUMENTS = "INVALID_KEY", "INVALID_BOUND", "INVALID_NUMBER", "INVALID_OPERAND", "INVALID_TTL", "INVALID_LEASE_ID"
 
 
 class Stage(Enum):
@@ -26,6 +29,11 @@ class Invalid:
     message: str
     number: int = 0
     stage: Stage = Stage.RUN
+
+    @property
+    def is_bad_argument(self) -> bool:
+        """True for the mistakes that an application can make in a well-formed request."""
+        return self.status == TOO_LARGE or getattr(self.message, "code", "") in _BAD_ARGUMENTS
 
     def refusal(self) -> Refusal:
         return Refusal(self.status, self.message, self.number)

@@ -35,7 +35,6 @@ write that log already controls every branch.
 LEASES_PER_USER_MAX = LEASES_MAX // 2
 """The maximum number of leases per user, so that one user cannot exhaust the group's limit."""
 
-_UNRECOGNIZED = decoder.NOT_MSGPACK, decoder.UNKNOWN_COMMAND, decoder.UNKNOWN_STEP, decoder.UNKNOWN_QUERY
 _A_KEY_IS_LOCKED = "a key is locked by an unfinished transaction; nothing was written, so the request can be retried"
 
 
@@ -48,7 +47,7 @@ class Reader(Protocol):
 def required_permissions(replica: "Replica", encoded: bytes) -> Iterable[Permission]:
     """Returns the permissions that an encoded command or query requires. If an argument is invalid, it raises the request's error."""
     request = decoder.decode_request(encoded)
-    if isinstance(request, op.Invalid) and request not in _UNRECOGNIZED and (error := error_of(request.refusal().result)):
+    if isinstance(request, op.Invalid) and request.is_bad_argument and (error := error_of(request.refusal().result)):
         raise error
     return list(_operation_permissions(replica, request)) or [Permission(READ, replica.group, None)]
 
@@ -149,8 +148,8 @@ def _operation_permissions(replica: "Replica", request: op.Request) -> Iterator[
                 yield Permission(READ, group)
             case op.Simple.STATS:
                 yield Permission(READ, group, None)
-            case op.Invalid():  # It has no effect, and it might be in the branch that does not run.
-                yield from (Permission(READ, group), Permission(WRITE, group)) if part in _UNRECOGNIZED else ()
+            case op.Invalid():  # It might be in the branch that does not run, so the other parts are still checked.
+                yield from () if part.is_bad_argument else (Permission(READ, group), Permission(WRITE, group))
             case _:
                 yield Permission(Verb.ADMINISTER)
     for lease in filter(None, leases):

@@ -17,7 +17,6 @@ from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
 from quorate.cluster.security.access.signed_tokens import KEY_BYTES, KEYS_MAX, SigningKey
 from quorate.cluster.wire.permissions import Permission
 from quorate.cluster.wire.stored_messages import CodedText, StoredMessage
-from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, StateMachine
 
 USERS_MAX, ROLES_MAX = 10_000, 1_000
@@ -88,11 +87,9 @@ class Accounts(StateMachine):
         """Applies a change, and returns the error to store, or empty bytes."""
         try:
             self._change(unpackb(entry.data))
-        except (BadRequest, *MALFORMED) as error:
-            text = error.message if isinstance(error, BadRequest) else StoredMessage.INVALID_CHANGE.format()
-            if isinstance(text, CodedText) and (self.version or 0) >= CODED_ERRORS_VERSION:
-                return bytes(packb((text.code, text.fields)))
-            return text.encode()
+        except MALFORMED as error:
+            text = error.args[0] if error.args and isinstance(error.args[0], CodedText) else StoredMessage.INVALID_CHANGE.format()
+            return packb((text.code, text.fields)) if (self.version or 0) >= CODED_ERRORS_VERSION else text.encode()
         self.on_changed()
         return b""
 
@@ -100,7 +97,7 @@ class Accounts(StateMachine):
         match command:
             case [Change.ADD_USER, str(name), list(roles)]:
                 if name in self.users:
-                    raise BadRequest(StoredMessage.USER_EXISTS.format(name=name))
+                    raise ValueError(StoredMessage.USER_EXISTS.format(name=name))
                 _check_new(name, "user", len(self.users), USERS_MAX)
                 self.users[name] = User(self._known_roles(roles))
             case [Change.REMOVE_USER, str(name)]:
@@ -127,7 +124,7 @@ class Accounts(StateMachine):
             case [Change.REMOVE_ROLE, str(name)]:
                 self._known_roles([name])
                 if holders := [holder for holder, user in self.users.items() if name in user.roles]:
-                    raise BadRequest(StoredMessage.ROLE_IN_USE.format(user=holders[0], role=name))
+                    raise ValueError(StoredMessage.ROLE_IN_USE.format(user=holders[0], role=name))
                 del self.roles[name]
             case [Change.ADD_SIGNING_KEY, "", bytes(secret), int(ends), int(replaced)] if len(secret) == KEY_BYTES and self.version != 0:
                 # Several nodes may notice at the same time that a new key is due. Only the first of their keys is stored.
@@ -138,13 +135,13 @@ class Accounts(StateMachine):
 
     def _user(self, name: str) -> User:
         if name not in self.users:
-            raise BadRequest(StoredMessage.USER_NOT_FOUND.format(name=name))
+            raise ValueError(StoredMessage.USER_NOT_FOUND.format(name=name))
         return self.users[name]
 
     def _known_roles(self, names: list[str]) -> tuple[str, ...]:
         for name in names:
             if name not in self.roles:
-                raise BadRequest(StoredMessage.ROLE_NOT_FOUND.format(name=name))
+                raise ValueError(StoredMessage.ROLE_NOT_FOUND.format(name=name))
         return tuple(sorted(set(names)))
 
     def _set_tokens(self, name: str, tokens: tuple[bytes, ...]) -> None:
@@ -159,13 +156,13 @@ class Accounts(StateMachine):
             _check_new(name, "role", len(self.roles), ROLES_MAX)
         together = grants.union(self.roles.get(name, ()))
         if len(together) > GRANTS_MAX:
-            raise BadRequest(StoredMessage.TOO_MANY_GRANTS.format(limit=GRANTS_MAX))
+            raise ValueError(StoredMessage.TOO_MANY_GRANTS.format(limit=GRANTS_MAX))
         self.roles[name] = tuple(sorted(together))
 
     def _revoke(self, name: str, grants: set[Grant]) -> None:
         self._known_roles([name])
         if missing := grants.difference(self.roles[name]):
-            raise BadRequest(StoredMessage.NOT_GRANTED.format(role=name, permission=Permission(*min(missing)).describe(stored=True)))
+            raise ValueError(StoredMessage.NOT_GRANTED.format(role=name, permission=Permission(*min(missing)).describe(stored=True)))
         self.roles[name] = tuple(grant for grant in self.roles[name] if grant not in grants)
 
     def query(self, query: bytes) -> bytes:
@@ -213,6 +210,6 @@ def describe(command: bytes) -> str:
 
 def _check_new(name: str, kind: str, count: int, count_max: int) -> None:
     if not NAME.fullmatch(name):
-        raise BadRequest(StoredMessage.INVALID_NAME.format(kind=kind, name=name))
+        raise ValueError(StoredMessage.INVALID_NAME.format(kind=kind, name=name))
     if count >= count_max:
-        raise BadRequest(StoredMessage.LIMIT_REACHED.format(limit=count_max, kind=kind))
+        raise ValueError(StoredMessage.LIMIT_REACHED.format(limit=count_max, kind=kind))

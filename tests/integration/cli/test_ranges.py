@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX, RANGE_ITEMS_MAX
 from quorate.cluster.kv_api.results import LimitReached
@@ -76,15 +78,18 @@ def test_a_listing_that_cannot_be_completed_says_so(typed: Command, served: Serv
     assert "only 5,000 of 5,003 keys were listed" in ran.err
 
 
-def test_a_prefix_with_more_keys_than_one_write_may_delete_goes_in_several(typed: Command, served: Served) -> None:
+@pytest.mark.parametrize(("version", "revision"), [(3, 10_006), (4, 10_005)])
+def test_a_large_prefix_takes_several_writes_only_during_an_upgrade(typed: Command, served: Served, version: int, revision: int) -> None:
+    served.cluster.store.version = version
     fill(served, DELETED_KEYS_MAX + 3)
     typed("put", "other", "x")
 
-    assert (0, "deleted 10003, revision 10006\n", "") == typed("del", "--prefix", "u/")
+    assert (0, f"deleted 10003, revision {revision}\n", "") == typed("del", "--prefix", "u/")
     assert "other\n" == typed("range", "--keys").out
 
 
 def test_a_deletion_that_stops_half_way_says_how_far_it_came(typed: Command, served: Served) -> None:
+    served.cluster.store.version = 3
     fill(served, DELETED_KEYS_MAX + 3)
     write = served.cluster["n1"]._propose
 

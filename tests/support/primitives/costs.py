@@ -95,7 +95,7 @@ def counting_on_nodes() -> Iterator[Cost]:
     with (
         _observing(ServerConnection, "_on_frame", on_request),
         _observing(ServerConnection, "send", on_send),
-        _observing(KeyValueMachine, "apply", on_apply),
+        _observing(KeyValueMachine, "start_command", on_apply),
     ):
         yield total
 

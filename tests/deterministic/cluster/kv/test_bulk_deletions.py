@@ -64,7 +64,8 @@ def test_random_commands_are_atomic_at_every_step_and_bulk_deletions_change_no_r
         assert sorted(bulk.store.records) == list(bulk.store.index)
         if snapshot:
             assert snapshot[0] == b"".join(snapshot[1]())
-            assert digest(bulk) == digest(bulk := copied(bulk))
+            original, bulk = bulk, copied(bulk)
+            assert digest(original) == digest(bulk)
     assert sweep_count or seed > 1
 
 
