@@ -22,6 +22,7 @@ from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASES_MAX
 from quorate.cluster.wire.permissions import LeaseKeyPermission, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Caller
+from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.errors import LeaseNotFound, Overloaded
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
@@ -34,8 +35,6 @@ write that log already controls every branch.
 """
 LEASES_PER_USER_MAX = LEASES_MAX // 2
 """The maximum number of leases per user, so that one user cannot exhaust the group's limit."""
-
-_A_KEY_IS_LOCKED = "a key is locked by an unfinished transaction; nothing was written, so the request can be retried"
 
 
 class Reader(Protocol):
@@ -98,12 +97,11 @@ def redacted(group: str, result: bytes, caller: Reader) -> bytes:
     """
     if len(result) < 2 or result[1] != codes.LOCKED:
         return result
-    match unpackb(result):
-        case [_, _, began, _, fields]:
-            is_readable = "key" not in fields or caller.may_read(group, *commands.single(fields["key"]))
-        case [_, _, began]:
-            is_readable = caller.may_read(group, b"", b"")
-    return result if is_readable else codes.refusal(codes.LOCKED, _A_KEY_IS_LOCKED, began)
+    _, _, began, *coded = unpackb(result)
+    fields = coded[-1] if coded else {"key": b"", "branch": "(unknown)"}
+    if "key" not in fields or caller.may_read(group, *(commands.single(fields["key"]) if coded else (b"", b""))):
+        return result
+    return codes.refusal(codes.LOCKED, StoredMessage.LOCKED.format(subject="a key", branch=fields["branch"]), began)
 
 
 def permissions_to_use_lease(replica: "Replica", id: int) -> Iterator[Permission]:

@@ -1,11 +1,15 @@
 """No refusal, listing or fact names a key that its user may not read."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from quorate import Forbidden, Lock
+from quorate.cluster.kv.permissions import redacted
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.wire.permissions import Verb
+from quorate.cluster.wire.stored_messages import StoredMessage
 from quorate.primitives.backends.interface import SUBSCRIBE
 from quorate.primitives.backends.waiter import DESCRIPTION_START
 from quorate.protocols.shared import sessions
@@ -77,8 +81,16 @@ async def test_a_conflict_with_a_transaction_names_only_a_readable_key_but_the_s
             (keys[2], commands.delete_range("logins/x", "logins0")),
         ]:
             envelope = sessions.plain(commands.encode(operation))
-            # Sessions store these bytes, so a replica of 29d1e7e has another digest if they change.
-            named, hidden = (codes.refusal(codes.LOCKED, f"{subject} {rest}", 1) for subject in (f"the key {key!r:.80}", "a key"))
+            named = codes.refusal(codes.LOCKED, f"the key {key!r:.80} {rest}", 1, "KEY_LOCKED", {"key": key, "branch": "t1"})
+            hidden = codes.refusal(codes.LOCKED, f"a key {rest}", 1)
             assert named == (await as_admin("propose", "default", envelope))[1:]
             assert (named if key == keys[0] else hidden) == (await as_shop("propose", "default", envelope))[1:]
         await n1.admin.propose(commands.encode(commands.finish("t1", 1, commit=False)), timeout=PATIENCE_S)
+
+
+@pytest.mark.parametrize("reads_everything", [False, True])
+def test_a_conflict_without_fields_names_its_key_only_to_a_reader_of_all_keys(reads_everything):
+    caller = SimpleNamespace(may_read=lambda group, start, end: reads_everything or bool(end))
+    stored = codes.refusal(codes.LOCKED, StoredMessage.KEY_LOCKED.format(key=b"SECRET", branch="t1"), 1)
+
+    assert reads_everything == (b"SECRET" in redacted("default", stored, caller))

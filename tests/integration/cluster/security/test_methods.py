@@ -176,7 +176,7 @@ async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_righ
     async with secured(tmp_path) as n1:
         await n1.admin.put("secret", "hidden")
         shop = await n1.user("shop", ROLES["both"])
-        for _ in range(1_500):
+        for _ in range(2_000):
             method, operation = rng.choice(seeds)
             try:
                 assert b"hidden" not in await getattr(shop, method)(c.encode(changed(operation, rng)), timeout=PATIENCE_S)
