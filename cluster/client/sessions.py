@@ -35,6 +35,8 @@ REFRESHES_PER_TTL = 3
 """The number of times that an idle session is refreshed per TTL. Refreshing several times lets the session survive a failed refresh."""
 WINDOW = RESULTS_MAX - 256
 """The maximum number of writes above a session's low-water mark. The nodes store a result for each of them."""
+IDLE_RESULT_BYTES_MAX = 4_096
+"""An idle session that has received more than this is closed instead of refreshed, which frees its last results on the nodes."""
 GAP_BITS = 32
 """The size of the random gap before a batch."""
 SEQUENCE_MAX = 1 << 62
@@ -54,6 +56,7 @@ class Session:
         self.ttl_ms = ttl_ms
         self.low_water = 0
         self.sequence = 0
+        self.result_bytes = 0
         self._completed: set[int] = set()
         """The completed sequence numbers above the low-water mark."""
         self._gaps: dict[int, int] = {}
@@ -113,7 +116,7 @@ class NoSession:
 
     is_exactly_once = False
     is_full = False
-    in_flight = 0
+    in_flight = result_bytes = 0
 
     def skip(self) -> None:
         pass
@@ -209,8 +212,11 @@ class SessionKeeper:
                 self.expired(session)
             if self.current is not session or not idle:
                 continue
+            request = touch
+            if session.result_bytes > IDLE_RESULT_BYTES_MAX and not session.in_flight:
+                self.current, request = None, close
             try:
-                reply = await self._propose(touch(session.id), self._requests.timing.now_ms() + interval_ms)
+                reply = await self._propose(request(session.id), self._requests.timing.now_ms() + interval_ms)
             except QuorateError:
                 continue  # The next write will detect an expired session.
             if reply and reply[0] == Status.EXPIRED:

@@ -27,6 +27,10 @@ do not retry at the same time.
 """
 
 
+class _ResultEvicted(Uncertain):
+    """The write was applied, but no retry can return its result."""
+
+
 class Writes:
     """Proposes commands to the leader within the client's session."""
 
@@ -68,6 +72,7 @@ class Writes:
             raise
         if type(reply) is bytes and reply and not reply[0]:
             session.end(sequence)
+            session.result_bytes += len(reply)
             return reply[1:]
         write = _Write(self, self._requests, command, deadline_ms)
         write.session, write.sequence = session, sequence
@@ -138,8 +143,11 @@ class _Write:
                 return SessionExpired("this client's session has expired; the write may have been applied before the expiry")
             case Status.STALE:
                 return SessionExpired(
-                    "a copy of this process, such as a restored snapshot, has taken over its session; the write may have been applied"
+                    "the cluster has evicted this session's results, or a copy of this process, such as a restored snapshot, has taken "
+                    "over its session; the write may have been applied"
                 )
+            case Status.EVICTED:
+                return _ResultEvicted("the write was applied, but its response was lost and the cluster has evicted its large result")
             case Status.FULL:
                 return Overloaded("the cluster has reached its limit of stored results for this session")
             case Status.MALFORMED:
@@ -159,6 +167,7 @@ class _Write:
                 envelope = self.session.envelope(self.sequence, self.command)
                 reply = await self.requests.send(connection, "propose", (self.requests.group, envelope), self.deadline_ms)
                 if type(reply) is bytes and reply and not reply[0]:
+                    self.session.result_bytes += len(reply)
                     return reply[1:]
                 raise self.refusal(reply)
             except QuorateError as error:
@@ -166,6 +175,8 @@ class _Write:
 
     async def _recover(self, error: QuorateError, connection: Connection | None) -> None:
         """Prepares for another attempt, or raises the error that the caller should see."""
+        if isinstance(error, _ResultEvicted):
+            raise Uncertain(error.message) from None
         if isinstance(error, SessionExpired) and self.session is not None:
             self.writes.expired(self.session)
             if self.is_uncertain:

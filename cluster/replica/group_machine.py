@@ -32,6 +32,9 @@ VERSION = 6
 CREATE_GROUP = 7
 """The type codes of control commands, which continue the numbering in sessions.py. Only a leader proposes these commands."""
 
+EVICTION_COMMANDS_VERSION = 4
+"""The command version from which stored results are evicted (sessions.py)."""
+
 RETRY_MS = 5_000
 """The time after which the leader proposes a control command again if the command has not been applied."""
 
@@ -235,6 +238,7 @@ class GroupMachine(Sessions):
 
     def _begin_version(self, version: int, machine_version: int) -> None:
         self.version, self._machine_version = version, machine_version
+        self.evicts_results = version >= EVICTION_COMMANDS_VERSION
         if self._versioned is not None:
             self._versioned.version = machine_version
         self.on_version(version)
@@ -253,9 +257,9 @@ class GroupMachine(Sessions):
         if isinstance(self.inner, RenumberedMachine):
             self.inner.begin_anew(index)
 
-    def _freeze(self, copy: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
+    def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
         header = _MARK.pack(MARKED) + _HEADER.pack(self.version, self._machine_version, len(self.created_groups))
-        created_groups, encode = self.created_groups, super()._freeze(copy)
+        created_groups, encode = self.created_groups, super()._freeze(convert)
 
         def encode_all() -> Iterator[bytes]:
             rows = [(group.encode(), members.encode()) for group, members in created_groups.items()]

@@ -6,6 +6,10 @@ the client has received all results, so the state machine can drop those results
 order. A copy is rejected, and not applied, if its sequence number is at or below the low-water mark or if its session has ended. This
 follows Ongaro's thesis, section 6.3, but keeps all unacknowledged results instead of only the last one.
 
+Idle and crashed clients acknowledge nothing, so results are evicted when they take too much memory. A retry then learns that its result is
+gone, and is not applied again. The sizes of results can differ between replicas, so they decide only which payloads are dropped, and never
+whether a command is applied. Logs that predate eviction refuse new commands instead.
+
 A session is identified by the index of the log entry that opened it, and only another log entry can end it. Either the client closes the
 session, or the leader expires it after `ttl_ms` without a command. The request to expire a session contains the index of the session's last
 entry, and has no effect if the session has been used since.
@@ -14,7 +18,8 @@ Each request is encoded as a little-endian struct that consists of a type byte, 
 byte followed by a payload.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from enum import IntEnum
 from struct import Struct
 from typing import cast
@@ -34,15 +39,27 @@ results.
 """
 
 RESULT_BYTES_MAX = 64 * 1_048_576
-"""The maximum total size of all stored results, including `RESULT_OVERHEAD` for each.
-
-The limit is checked before a command is applied, so the total can exceed the limit by one result.
-"""
+"""The maximum total size of all stored results, including `RESULT_OVERHEAD` for each."""
 
 RESULT_OVERHEAD = 100
-"""The approximate memory overhead of a stored result, in bytes. Because this overhead is counted, `RESULT_BYTES_MAX` also limits the number
-of results.
+"""The approximate memory overhead of a stored result, in bytes."""
+
+SHARE_COUNT, SHARE_BYTES, SMALL_BYTES_MAX = 16, 2_048, 128
+"""A session can always keep `SHARE_COUNT` results, and `SHARE_BYTES` of results that are larger than `SMALL_BYTES_MAX`. The shares of all
+sessions fit in `RESULT_BYTES_MAX`.
 """
+
+RESULT_COUNT_MAX = SESSIONS_MAX * SHARE_COUNT
+"""The number of results in all sessions above which some are evicted. It also bounds the time that freezing takes."""
+
+EVICTED_PART = 64
+"""An eviction aims to free this fraction (1/64) of a limit, so that the sessions are not scanned for every command."""
+
+EVICTED_SESSIONS_MAX = 256
+"""The number of sessions whose payloads one command can evict, which bounds its cost. Its own session makes up for the rest."""
+
+EXPIRIES_PER_CALL = 256
+"""The maximum number of session expiries that the leader proposes at once. The others follow 100 ms later."""
 
 TTL_MS_MIN = 1_000
 """The minimum TTL of a session. A shorter TTL could not be enforced, because the leader checks for expired sessions only periodically."""
@@ -72,6 +89,8 @@ EXPIRE = 5
 
 NONCE_BYTES = 16
 """The size of the random nonce in a request to open a session. The nonce lets a retry find the session that the first attempt opened."""
+PREFIX_BYTES = 8
+"""The size of the start of a nonce by which sessions are counted. With access control, it identifies the user."""
 
 _COMMAND = Struct("<BQQQ")
 COMMAND_OFFSET = _COMMAND.size
@@ -100,15 +119,17 @@ class Status(IntEnum):
     EXPIRED = 2
     """The session does not exist. This copy of the command was not applied, but an earlier copy may have been."""
     STALE = 3
-    """The command is a late duplicate. Its result was dropped because the client had already acknowledged it."""
+    """This copy was not applied, but an earlier one may have been. The results up to its sequence number were acknowledged or evicted."""
     FULL = 4
     """The command was not applied because there are too many sessions or stored results. A client frees results by acknowledging them."""
     MALFORMED = 5
     """The data is not a valid session request. Nothing was applied."""
+    EVICTED = 6
+    """The command was applied earlier, but its result is gone. A client that does not know this status reports an unknown outcome."""
 
 
-_DONE, _EXPIRED, _STALE, _FULL, _MALFORMED = (
-    bytes((status,)) for status in (Status.DONE, Status.EXPIRED, Status.STALE, Status.FULL, Status.MALFORMED)
+_DONE, _EXPIRED, _STALE, _FULL, _MALFORMED, _EVICTED = (
+    bytes((status,)) for status in (Status.DONE, Status.EXPIRED, Status.STALE, Status.FULL, Status.MALFORMED, Status.EVICTED)
 )
 
 
@@ -158,7 +179,7 @@ def opened(result: bytes) -> tuple[int, int]:
 class Session:
     """The state that is kept for one client."""
 
-    __slots__ = ("id", "last_index", "low_water", "nonce", "results", "ttl_ms")
+    __slots__ = ("id", "large_bytes", "last_index", "low_water", "nonce", "results", "ttl_ms")
 
     def __init__(self, id: int, nonce: bytes, ttl_ms: int) -> None:
         self.id = id
@@ -167,6 +188,8 @@ class Session:
         self.low_water = 0
         self.last_index = id
         self.results: dict[int, bytes] = {}
+        self.large_bytes = 0
+        """The total size of the results that are larger than `SMALL_BYTES_MAX`."""
 
     def __repr__(self) -> str:
         return f"<Session {self.id} low_water={self.low_water} results={len(self.results)} last_index={self.last_index}>"
@@ -178,9 +201,16 @@ class Sessions:
     def __init__(self, inner: StateMachine) -> None:
         self.inner = inner
         self._apply = inner.apply
-        self._sessions: dict[int, Session] = {}
-        self._by_nonce: dict[bytes, int] = {}
-        self._bytes = 0
+        self.evicts_results = False
+        """True if the log's command version makes room for new results instead of refusing their commands."""
+        self._adopt({}, 0)
+
+    def _adopt(self, sessions: dict[int, Session], result_bytes: int) -> None:
+        self._sessions = sessions
+        self._by_nonce = {session.nonce: session.id for session in sessions.values()}
+        self.prefix_counts = Counter(nonce[:PREFIX_BYTES] for nonce in self._by_nonce)
+        self._bytes = result_bytes
+        self._result_count = sum(len(session.results) for session in sessions.values())
         self._idleness = _IdleTracker()
 
     def __len__(self) -> int:
@@ -211,11 +241,10 @@ class Sessions:
             known = results.get(sequence)
             if known is not None:
                 return known
-            if len(results) >= RESULTS_MAX or self._bytes > RESULT_BYTES_MAX:
+            if len(results) >= RESULTS_MAX or (self._bytes > RESULT_BYTES_MAX and not self.evicts_results):
                 return _FULL
             result = _DONE + self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[COMMAND_OFFSET:]))
-            results[sequence] = result
-            self._bytes += len(result) + RESULT_OVERHEAD
+            self._store(session, sequence, (result,))
             return result
         if kind == PLAIN:
             return _DONE + self._apply(Entry(entry.index, entry.term, entry.origin, entry.kind, data[1:]))
@@ -234,12 +263,10 @@ class Sessions:
                 self._forget(session, low_water)
             results, sequences = session.results, range(first_sequence, first_sequence + len(commands))
             is_new = first_sequence > session.low_water and results.keys().isdisjoint(sequences)
-            has_room = len(results) + len(commands) <= RESULTS_MAX and self._bytes <= RESULT_BYTES_MAX // 2
-            if is_new and has_room and (applied := apply_at_once(commands)) is not None:
+            if is_new and self._has_room(session, len(commands)) and (applied := apply_at_once(commands)) is not None:
                 replies = [_DONE + result for result in applied]
-                results.update(zip(sequences, replies, strict=True))
-                self._bytes += sum(map(len, replies)) + RESULT_OVERHEAD * len(replies)
                 session.last_index = entry.index
+                self._store(session, first_sequence, replies)
                 return replies
         return [
             self.apply(Entry(entry.index, entry.term, entry.origin, entry.kind, in_session(id, sequence, low_water, command)))
@@ -255,7 +282,7 @@ class Sessions:
             yield plain(command)
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
-        return self._freeze(dict.copy)
+        return self._freeze(lambda results: results)
 
     def freeze_comparable(self) -> Callable[[], Iterator[bytes]]:
         """Does the same as `freeze`, but replaces the stored results with empty ones.
@@ -264,12 +291,12 @@ class Sessions:
         """
         return self._freeze(lambda results: dict.fromkeys(results, b""))
 
-    def _freeze(self, copy: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
-        rows = [(_row(session), copy(session.results)) for session in self._sessions.values()]
+    def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
+        rows, results = list(map(_row, self)), [session.results.copy() for session in self]
         encode_inner = self.inner.freeze()
 
         def encode() -> Iterator[bytes]:
-            yield from _encode(rows)
+            yield from _encode(rows, map(convert, results))
             yield from encode_inner()
 
         return encode
@@ -278,21 +305,63 @@ class Sessions:
         stream = ChunkReader(chunks)
         sessions: dict[int, Session] = {}
         kept = yield from _decode(stream, sessions)
-        by_nonce = {session.nonce: session.id for session in sessions.values()}
         steps = cast("Generator[None, None, Iterator[None] | None]", self.inner.restore(stream.rest()))
         freeing = yield from steps
         # The inner machine swapped its state in this same step, so its state and the sessions appear to change atomically.
-        self._sessions, self._by_nonce, self._bytes = sessions, by_nonce, kept
-        self._idleness = _IdleTracker()
+        self._adopt(sessions, kept)
         return freeing or iter(())
 
     def forget_sessions(self) -> None:
         """Drops all sessions. Their clients will be notified that the sessions have expired."""
-        self._sessions, self._by_nonce, self._bytes = {}, {}, 0
-        self._idleness = _IdleTracker()
+        self._adopt({}, 0)
+
+    def _has_room(self, session: Session, count: int) -> bool:
+        """Returns True if storing `count` small results together rejects the same commands as storing them one by one."""
+        fits = self._result_count + count <= RESULT_COUNT_MAX if self.evicts_results else self._bytes <= RESULT_BYTES_MAX // 2
+        return fits and len(session.results) + count <= RESULTS_MAX
+
+    def _store(self, session: Session, sequence: int, results: Sequence[bytes]) -> None:
+        """Stores the results of new commands, whose sequence numbers start at `sequence`."""
+        for result in results:
+            session.results[sequence] = result
+            sequence += 1
+            self._bytes += (size := len(result)) + RESULT_OVERHEAD
+            if size > SMALL_BYTES_MAX:
+                session.large_bytes += size
+        self._result_count += len(results)
+        if self._result_count > RESULT_COUNT_MAX and self.evicts_results:
+            self._evict_sequences()
+        if self._bytes > RESULT_BYTES_MAX and self.evicts_results:
+            self._evict_payloads(session)
+
+    def _evict_sequences(self) -> None:
+        """Raises the low-water marks of the least recently used sessions that exceed their share."""
+        target = self._result_count - RESULT_COUNT_MAX // EVICTED_PART
+        for session in sorted((each for each in self if len(each.results) > SHARE_COUNT), key=lambda each: each.last_index):
+            self._forget(session, max(session.results))
+            if self._result_count <= target:
+                return
+
+    def _evict_payloads(self, writer: Session) -> None:
+        """Drops the largest results of the sessions that hold over a quarter of the limit, and then of the least recently used ones."""
+        target, quarter = RESULT_BYTES_MAX - RESULT_BYTES_MAX // EVICTED_PART, RESULT_BYTES_MAX // 4
+        holders = [each for each in self if each.large_bytes > SHARE_BYTES]
+        holders.sort(key=lambda each: 0 if each.large_bytes > quarter else each.last_index)
+        for session in (*holders[:EVICTED_SESSIONS_MAX], writer):
+            results = session.results
+            # Among results of about the same size, the oldest is the most likely to have been delivered.
+            large = [(-len(result).bit_length(), sequence) for sequence, result in results.items() if len(result) > SMALL_BYTES_MAX]
+            for _, sequence in sorted(large):
+                if session.large_bytes <= SHARE_BYTES:
+                    break
+                size, results[sequence] = len(results[sequence]), _EVICTED
+                session.large_bytes -= size
+                self._bytes -= size - len(_EVICTED)
+                if self._bytes <= target:
+                    return
 
     def _forget(self, session: Session, low_water: int) -> None:
-        """Drops the results up to `low_water`, which the client has received."""
+        """Drops the results up to `low_water`, and rejects their sequence numbers from now on."""
         results = session.results
         mark, session.low_water = session.low_water, low_water
         # If the low-water mark jumps far ahead, the cost must not be proportional to the distance.
@@ -300,7 +369,10 @@ class Sessions:
         for sequence in passed:
             result = results.pop(sequence, None)
             if result is not None:
-                self._bytes -= len(result) + RESULT_OVERHEAD
+                self._result_count -= 1
+                self._bytes -= (size := len(result)) + RESULT_OVERHEAD
+                if size > SMALL_BYTES_MAX:
+                    session.large_bytes -= size
 
     def _apply_control(self, kind: int, entry: Entry) -> bytes:
         """Applies a request that opens, refreshes, closes or expires a session."""
@@ -335,13 +407,17 @@ class Sessions:
             return _FULL
         self._sessions[index] = Session(index, nonce, ttl_ms)
         self._by_nonce[nonce] = index
+        self.prefix_counts[nonce[:PREFIX_BYTES]] += 1
         return _OPENED.pack(Status.OPENED, index, ttl_ms)
 
     def _end(self, id: int) -> None:
         session = self._sessions.pop(id, None)
         if session is not None:
             del self._by_nonce[session.nonce]
-            self._bytes -= sum(map(len, session.results.values())) + RESULT_OVERHEAD * len(session.results)
+            self._forget(session, max(session.results, default=0))
+            prefix = session.nonce[:PREFIX_BYTES]
+            if count := self.prefix_counts.pop(prefix) - 1:
+                self.prefix_counts[prefix] = count
 
 
 class _IdleTracker:
@@ -358,17 +434,18 @@ class _IdleTracker:
             self._term, self._scanned_ms, self._since = term, now_ms - SCAN_INTERVAL_MS, {}
         if now_ms - self._scanned_ms < SCAN_INTERVAL_MS:
             return []
-        self._scanned_ms = now_ms
         before, self._since = self._since, {}
         found: list[bytes] = []
         for session in sessions.values():
             last_index, since_ms = before.get(session.id, (-1, now_ms))
             if last_index != session.last_index:
                 since_ms = now_ms
-            elif now_ms - since_ms >= session.ttl_ms:
+            elif now_ms - since_ms >= session.ttl_ms and len(found) < EXPIRIES_PER_CALL:
                 since_ms = now_ms - session.ttl_ms + RETRY_MS
                 found.append(expire(session.id, session.last_index))
             self._since[session.id] = (session.last_index, since_ms)
+        if len(found) < EXPIRIES_PER_CALL:
+            self._scanned_ms = now_ms
         return found
 
 
@@ -376,10 +453,10 @@ def _row(session: Session) -> bytes:
     return _ROW.pack(session.id, session.nonce, session.ttl_ms, session.low_water, session.last_index, len(session.results))
 
 
-def _encode(rows: list[tuple[bytes, dict[int, bytes]]]) -> Iterator[bytes]:
+def _encode(rows: list[bytes], results: Iterable[dict[int, bytes]]) -> Iterator[bytes]:
     parts = [_COUNT.pack(len(rows))]
     size = 0
-    for part in _pieces(rows):
+    for part in _pieces(zip(rows, results, strict=True)):
         parts.append(part)
         size += len(part)
         if size >= STEP_BYTES:
@@ -388,7 +465,7 @@ def _encode(rows: list[tuple[bytes, dict[int, bytes]]]) -> Iterator[bytes]:
     yield b"".join(parts)
 
 
-def _pieces(rows: list[tuple[bytes, dict[int, bytes]]]) -> Iterator[bytes]:
+def _pieces(rows: Iterable[tuple[bytes, dict[int, bytes]]]) -> Iterator[bytes]:
     for row, results in rows:
         yield row
         for sequence in sorted(results):
@@ -407,6 +484,7 @@ def _decode(stream: "ChunkReader", sessions: dict[int, Session]) -> Generator[No
             sequence, length = _RESULT.unpack(stream.take(_RESULT.size))
             session.results[sequence] = stream.take(length)
             kept += length + RESULT_OVERHEAD
+            session.large_bytes += length if length > SMALL_BYTES_MAX else 0
             if stream.taken >= step:
                 step = stream.taken + STEP_BYTES
                 yield

@@ -63,7 +63,7 @@ class LogPermissions:
         replica, sessions, service = self._hosted(group)
         kind = envelope[0] if envelope else PLAIN
         if kind == OPEN and len(envelope) > NONCE_BYTES:
-            if len(sessions) >= SESSIONS_PER_USER_MAX and sum(each.nonce.startswith(owner) for each in sessions) >= SESSIONS_PER_USER_MAX:
+            if sessions.prefix_counts[owner] >= SESSIONS_PER_USER_MAX:
                 raise Overloaded(f"this user has reached the limit of {SESSIONS_PER_USER_MAX} sessions; close unused clients")
             return [group, envelope[:1] + owned_nonce(owner, envelope[1 : 1 + NONCE_BYTES]) + envelope[1 + NONCE_BYTES :]]
         if kind != PLAIN and len(envelope) >= _SESSION_PREFIX.size and sessions.get(_SESSION_PREFIX.unpack_from(envelope)[1]) is None:

@@ -8,9 +8,11 @@ leases that were created before access control was enabled have no tag.
 
 from hashlib import blake2b
 
+from quorate.protocols.shared.sessions import PREFIX_BYTES
+
 MARK = b"usr"
 """The prefix of every owner tag. It distinguishes a tag from the start of a random session nonce."""
-TAG_BYTES = 8
+TAG_BYTES = PREFIX_BYTES
 """The size of an owner tag. The tag occupies half of a session nonce, and the other half stays random."""
 
 

@@ -127,3 +127,16 @@ def test_a_batch_cannot_be_proposed_as_a_single_command():
 def test_a_malformed_batch_is_refused(data):
     with pytest.raises(BadRequest, match="a batch"):
         decode_batch(data)
+
+
+def test_a_batch_evicts_the_same_sequence_numbers_as_its_writes(monkeypatch):
+    monkeypatch.setattr(sessions, "RESULT_COUNT_MAX", 64)
+    batched, single = new_machine(4), new_machine(4)
+    for index in range(4, 12):
+        data = encode_batch(SESSION, 30 * index, 0, [PUT] * 30)
+        batched.apply(entry(index, data))
+        for envelope in decode_batch(data).envelopes():
+            single.apply(entry(index, envelope))
+
+    assert batched.get(SESSION).low_water > 0
+    assert list(single.freeze()()) == list(batched.freeze()())

@@ -375,3 +375,95 @@ def test_however_copies_repeat_and_mix_each_command_is_applied_once(copies: list
 
     assert sorted(world.journal.lines) == sorted({b"c%d.%d" % copy for copy in copies})
     assert image(world.machine) == image(restore(Sessions(Journal()), [image(world.machine)]))
+
+
+@pytest.fixture
+def evicting(monkeypatch: pytest.MonkeyPatch) -> Callable[[], World]:
+    monkeypatch.setattr(sessions, "RESULT_BYTES_MAX", 100_000)
+    monkeypatch.setattr(sessions, "RESULT_COUNT_MAX", 128)
+
+    def make() -> World:
+        world = World()
+        world.machine.evicts_results = True
+        return world
+
+    return make
+
+
+def test_the_shares_of_all_sessions_fit_in_what_an_eviction_leaves() -> None:
+    share_bytes = sessions.SHARE_BYTES + sessions.SHARE_COUNT * (sessions.SMALL_BYTES_MAX + sessions.RESULT_OVERHEAD)
+    assert SESSIONS_MAX * share_bytes <= RESULT_BYTES_MAX - RESULT_BYTES_MAX // sessions.EVICTED_PART
+
+
+def test_idle_sessions_lose_their_large_results_first(evicting: Callable[[], World]) -> None:
+    world = evicting()
+    modest, *others = [world.open(nonce) for nonce in range(12)]
+    world.command(modest, 1, b"L" * 1_000)
+    assert {Status.DONE} == {world.command(each, 1, b"L" * 10_000)[0] for each in reversed(others)}
+
+    assert [Status.DONE] * 10 + [Status.EVICTED] * 2 == [world.command(each, 1)[0] for each in (modest, *others)]
+    assert 12 == len(world.journal.lines)
+
+
+def test_a_session_with_many_large_results_evicts_only_those(evicting: Callable[[], World]) -> None:
+    world = evicting()
+    idle, greedy = world.open(1), world.open(2)
+    kept = [world.command(idle, 1, b"L" * 20_000), world.command(greedy, 1, b"L" * 500)]
+    for sequence in range(2, 50):
+        world.command(greedy, sequence, b"L" * 10_000)
+
+    assert kept == [world.command(idle, 1), world.command(greedy, 1)]
+    assert [Status.EVICTED, Status.DONE] == [world.command(greedy, sequence)[0] for sequence in (2, 49)]
+
+
+def test_too_many_results_raise_the_mark_of_the_idlest_session_above_its_share(evicting: Callable[[], World]) -> None:
+    world = evicting()
+    active, modest, idle = map(world.open, range(3))
+    for session, count in ((modest, sessions.SHARE_COUNT), (idle, 50), (active, 100)):
+        assert {Status.DONE} == {world.command(session, sequence)[0] for sequence in range(1, count + 1)}
+
+    assert [Status.DONE, Status.DONE, Status.STALE] == [world.command(each, 1)[0] for each in (active, modest, idle)]
+    assert Status.DONE == world.command(idle, 51)[0]
+
+
+def test_replicas_apply_the_same_commands_once_despite_snapshots_and_results_of_other_sizes(evicting: Callable[[], World]) -> None:
+    rng, statuses = Random(1), set()
+    worlds = first, restored, terse = evicting(), evicting(), evicting()
+    for world in worlds:
+        padding = 0 if world is terse else 3_000
+        world.machine._apply = lambda entry, world=world, padding=padding: world.journal.apply(entry) + bytes(entry.index % 3 * padding)
+        ids = list(map(world.open, range(5)))
+    for step in range(1_000):
+        id, sequence = rng.choice(ids), step // 4 + rng.randint(1, 20)
+        low_water = step // 4 if id == ids[0] else 0
+        statuses |= {world.command(id, sequence, b"%d %d" % (id, sequence), low_water)[0] for world in worlds}
+        held = [len(result) + sessions.RESULT_OVERHEAD for session in first.machine for result in session.results.values()]
+        assert sum(held) <= sessions.RESULT_BYTES_MAX and len(held) <= sessions.RESULT_COUNT_MAX
+        if step % 50 == 0:
+            assert image(first.machine) == image(restored.machine)
+            restore(restored.machine, list(restored.machine.freeze()()))
+
+    assert {Status.DONE, Status.EVICTED, Status.STALE} == statuses
+    assert len(first.journal.lines) == len(set(first.journal.lines))
+    assert 1 == len({b"".join(world.machine.freeze_comparable()()) for world in worlds})
+
+
+def test_sessions_expire_in_bounded_numbers_and_leave_their_users_count(world: World) -> None:
+    count = sessions.EXPIRIES_PER_CALL + 10
+    for nonce in range(count):
+        world.open(nonce)
+    restore(world.machine, list(world.machine.freeze()()))
+    assert {bytes(sessions.PREFIX_BYTES): count} == world.machine.prefix_counts
+
+    assert [0, count - 10, 10] == [len(world.expired(now_ms)) for now_ms in (0, 10_000, 10_100)]
+    assert not world.machine.prefix_counts
+
+
+def test_a_result_that_would_displace_too_many_sessions_is_not_kept(evicting: Callable[[], World], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "EVICTED_SESSIONS_MAX", 1)
+    world = evicting()
+    ids = list(map(world.open, range(20)))
+    for id in ids:
+        world.command(id, 1, b"L" * (20_000 if id == ids[-1] else 5_000))
+
+    assert [ids[0], ids[-1]] == [id for id in ids if world.command(id, 1)[0] == Status.EVICTED]
