@@ -137,8 +137,11 @@ class Lease:
 
     async def _renew_periodically(self) -> None:
         interval_ms = max(1, self.ttl_ms // KEEP_ALIVES_PER_TTL)
+        timing, sent_ms = self._requests.timing, self._expires_ms + ROUNDING_MS - self.ttl_ms
         while not self.lost.is_set():
-            await sleep(self._requests.timing, interval_ms)
+            # The TTL counts from the request, so a slow response must not postpone the next renewal.
+            await sleep(timing, min(interval_ms, max(0, sent_ms + interval_ms - timing.now_ms())))
+            sent_ms = timing.now_ms()
             try:
                 await self._keep_alive(self._expires_ms)
             except QuorateError:

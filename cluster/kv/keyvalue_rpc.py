@@ -6,6 +6,7 @@ that proposal has been applied or has failed. If a checkpoint has recorded the e
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
@@ -25,7 +26,7 @@ from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import ExtendedTypes, Method, ServerConnection
-from quorate.errors import LeaseNotFound, Overloaded, QuorateError, Unavailable
+from quorate.errors import LeaseNotFound, Overloaded, QuorateError
 from quorate.protocols.shared.sessions import plain
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
@@ -35,6 +36,7 @@ PENDING_MAX = 10_000
 """The maximum number of waiting keep-alive requests. A request waits if the leader has already proposed to expire its lease and the outcome
 of that proposal is not known yet, or until a checkpoint has been applied. A lease usually has only one or two clients.
 """
+RETRIES_PER_STEP = 16
 GAUGES = {
     "quorate_keys": "number of keys in the store",
     "quorate_leases": "number of active leases",
@@ -77,7 +79,7 @@ class KeyValueService(Service):
     def methods(self) -> Mapping[str, Method]:
         return {
             "keep_alive": Method(
-                self._keep_alive,
+                lambda connection, id, group, *params: self._keep_alives_of(group).keep_alive(connection, id, *params),
                 ExtendedTypes((str, int), int, int),
                 lambda group, id, *_: permissions_to_use_lease(self.node.replica(group), id),
             ),
@@ -154,9 +156,6 @@ class KeyValueService(Service):
         if len(segments) > FREED_SEGMENTS_MAX:
             self.node.start(_free(segments))
 
-    def _keep_alive(self, connection: ServerConnection, id: int, group: str, lease: int, *ownership: int) -> None:
-        self._keep_alives_of(group).keep_alive(connection, id, lease, *ownership)
-
     def _lease_remaining(self, connection: ServerConnection, id: int, group: str, lease: int) -> None:
         self._keep_alives_of(group).remaining(connection, id, lease)
 
@@ -164,10 +163,9 @@ class KeyValueService(Service):
         return required_permissions(self.node.replica(group), encode(commands.lease(lease)))
 
     def _keep_alives_of(self, group: str) -> "KeepAlives":
-        keep_alives = self._keep_alives.get(group)
-        if keep_alives is None:
-            keep_alives = self._keep_alives[group] = KeepAlives(self.node.replica(group), self.node.clock)
-        return keep_alives
+        if group not in self._keep_alives:
+            self._keep_alives[group] = KeepAlives(self.node.replica(group), self.node.clock)
+        return self._keep_alives[group]
 
     def _watch(self, connection: ServerConnection, id: int, group: str, watch_id: int, request: bytes) -> None:
         self._watches(group).watch(connection, id, watch_id, request)
@@ -206,7 +204,8 @@ class KeepAlives:
         self._replica = replica
         self._machine = machine_of(replica)
         self._clock = clock
-        self._pending: list[tuple[ServerConnection, int, int]] = []
+        self._pending: deque[tuple[ServerConnection, int, int]] = deque()
+        self._retry_count = 0
         replica.on_applied.append(self._retry)
         # Retry when the replica fails, or pending keep-alives would wait for entries that the replica will never apply.
         replica.on_failed.append(lambda reason: self._retry())
@@ -214,26 +213,26 @@ class KeepAlives:
 
     def keep_alive(self, connection: ServerConnection, id: int, lease: int, serial: int = 0, nonce: int = 0) -> None:
         """Renews a lease and responds with its TTL in ms, measured from when the request was received. Only its owner sends a nonce."""
-        replica = self._replica
-        if replica.failure:
-            raise Unavailable(replica.refusal)
-        if not replica.serving:
-            raise replica.not_leader()
-        if nonce and not self._machine.deadlines.is_sole_owner(lease, serial, nonce, self._clock.now_ms(), replica.applier.term):
+        replica, deadlines, now_ms, term = self._replica, self._machine.deadlines, self._clock.now_ms(), self._replica.applier.term
+
+        def confirm() -> int:
+            deadlines.renew(lease, self._clock.now_ms(), term)  # The holder cannot renew while the barrier waits for an expensive entry.
+            return self._ttl_ms(lease)
+
+        replica.check_running()
+        if (is_serving := replica.serving) and nonce and not deadlines.is_sole_owner(lease, serial, nonce, now_ms, term):
             raise LeaseNotFound(f"lease {lease} has a second owner, such as a restored snapshot of this process; grant another lease")
-        match self._machine.deadlines.renew(lease, self._clock.now_ms(), replica.applier.term):
+        match deadlines.renew(lease, now_ms, term) if is_serving else Renewal.NOT_LEADING:
             case Renewal.PENDING:
                 if len(self._pending) >= PENDING_MAX:
-                    raise Overloaded(
-                        f"cannot renew lease {lease} yet: {PENDING_MAX} keep-alive requests (the limit) are already pending; retry later"
-                    )
+                    raise Overloaded(f"cannot renew lease {lease} yet: {PENDING_MAX} keep-alive requests are already pending; retry later")
                 self._pending.append((connection, id, lease))
-                for command in self._machine.lease_checkpoints(self._clock.now_ms(), replica.applier.term):
+                for command in self._machine.lease_checkpoints(now_ms, term):
                     replica.propose_own(plain(command))
             case Renewal.NOT_LEADING:
                 raise replica.not_leader()
             case Renewal.RENEWED | Renewal.NOT_FOUND:
-                replica.read_for(connection, id, lambda: self._ttl_ms(lease), Consistency.LINEARIZABLE)
+                replica.read_for(connection, id, confirm, Consistency.LINEARIZABLE)
 
     def remaining(self, connection: ServerConnection, id: int, lease: int) -> None:
         """Responds with the time in ms until a lease expires. Only the leader knows it."""
@@ -248,18 +247,23 @@ class KeepAlives:
         replica.read_for(connection, id, remaining_ms, Consistency.LINEARIZABLE)
 
     def _ttl_ms(self, lease: int) -> int:
-        found = self._machine.leases.get(lease)
-        if found is None:
+        if (found := self._machine.leases.get(lease)) is None:
             raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
         return found.ttl_ms
 
     def _retry(self) -> None:
-        """Retries the waiting keep-alive requests. Each request is waiting for the outcome of a proposal about its lease, and that
-        outcome may be known by now.
-        """
-        pending, self._pending = self._pending, []
-        for connection, id, lease in pending:
+        """Schedules a retry of the waiting requests, because the outcome of the proposal about their lease may be known by now."""
+        if self._pending and not self._retry_count:
+            self._replica.scheduler.add(self._retry_next, self)
+        self._retry_count = len(self._pending)
+
+    def _retry_next(self) -> None:
+        for _ in range(min(self._retry_count, RETRIES_PER_STEP)):
+            self._retry_count -= 1
+            connection, id, lease = self._pending.popleft()
             try:
                 self.keep_alive(connection, id, lease)
             except QuorateError as error:
                 connection.fail(id, error)
+        if self._retry_count:
+            self._replica.scheduler.add(self._retry_next, self)

@@ -15,10 +15,11 @@ NOT_FOUND afterwards.
 """
 
 import math
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from enum import Enum
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import islice, takewhile
 from typing import NamedTuple
 
@@ -33,6 +34,9 @@ EXPIRED_KEYS_PER_CALL = 10_000
 """The limit on the number of keys that one batch of lease expiries deletes. Once the batch reaches this number, no more leases are added to
 it. The limit exists because other requests wait while the keys are deleted.
 """
+
+VISITS_PER_CALL = 2_500
+"""The maximum number of leases that the leader starts to track at once, and of deadlines that it checks. A backlog only delays expiries."""
 
 RETRY_MS = 2_000
 """How long the leader waits for a proposed expiry to be applied. After this time, the expiry is assumed to be rejected or lost, and is
@@ -56,12 +60,23 @@ CHECKPOINT_RETRY_MS = 500
 """The time after which a checkpoint that has not been applied is proposed again. Renewals may be waiting for it."""
 
 
+@dataclass(slots=True)
+class _Timer:
+    """What the leader of one term knows about a lease. It is not replicated."""
+
+    term: int
+    deadline_ms: int
+    is_expiry_proposed: bool = False
+    renewal: tuple[float, int] = (-1, 0)
+    """The serial number and the nonce of the last renewal by the lease's owner."""
+
+
 class Lease:
     """The replicated state of one lease. `granted` is the log index of the command that granted the lease. This index distinguishes the
     lease from a later lease with the same ID.
     """
 
-    __slots__ = ("granted", "id", "keys", "owner", "ttl_ms")
+    __slots__ = ("granted", "id", "keys", "owner", "position", "timer", "ttl_ms")
 
     def __init__(self, id: int, ttl_ms: int, granted: int, owner: bytes = b"") -> None:
         self.id = id
@@ -70,6 +85,8 @@ class Lease:
         self.ttl_ms = ttl_ms
         self.granted = granted
         self.keys: set[bytes] = set()
+        self.position = 0
+        self.timer: _Timer | None = None
 
     def __repr__(self) -> str:
         return f"<Lease {self.id} ttl={self.ttl_ms}ms keys={len(self.keys)}>"
@@ -82,7 +99,7 @@ class Leases:
         self._leases: dict[int, Lease] = {}
         self.counts: Counter[bytes] = Counter()
         """The number of leases per owner."""
-        self.key_count = 0
+        self.key_count = self.added_count = 0
         self.checkpoint_count = 0
         self.clock_ms = 0
         """A clock that runs only while there is a leader, and never faster than the leader's own."""
@@ -104,6 +121,7 @@ class Leases:
     def add(self, lease: Lease) -> None:
         assert lease.id not in self._leases, lease
         self._leases[lease.id] = lease
+        lease.position = self.added_count = self.added_count + 1
         self.counts[lease.owner] += 1
 
     def remove(self, id: int) -> None:
@@ -111,11 +129,6 @@ class Leases:
         assert not lease.keys, lease
         self.counts[lease.owner] -= 1
         self.expiries.pop(id, None)
-
-    def left_ms(self, lease: Lease) -> int:
-        """Returns the time that a new leader gives a lease."""
-        expiry_ms = self.expiries.get(lease.id)
-        return lease.ttl_ms if expiry_ms is None else expiry_ms - self.clock_ms
 
     def checkpoint(self, clock_ms: int, renewed: list[int], recorded: list[int]) -> None:
         """Applies a checkpoint (see `commands.lease_checkpoint`)."""
@@ -165,23 +178,23 @@ class Deadlines:
 
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
-        self._term = -1
-        self._known: dict[int, tuple[int, int]] = {}
-        """Maps each lease ID to a pair: the log index of the lease's grant, and its deadline."""
+        self._begin_term(0, -1)
+
+    def _begin_term(self, now_ms: int, term: int) -> None:
+        self._term = term
+        self._untracked = deque(self._leases if term >= 0 else ())
+        self._untracked.rotate(term * VISITS_PER_CALL)  # Otherwise, a series of short terms would never reach some leases.
+        self._inherited_position = self._seen_position = self._leases.added_count
         self._queue: list[tuple[int, int, int]] = []
-        """A heap of (due time, lease ID, log index of the grant). The due time can be earlier than the lease's deadline, because a renewal
-        updates only `_known`. The heap entry is corrected when it becomes due.
-        """
-        self._proposed: set[int] = set()
-        self._renewals: dict[int, tuple[float, int]] = {}
-        """Maps a lease ID to the serial number and the nonce of the last renewal by the lease's owner."""
+        """A heap of (due time, lease ID, log index of the grant). After a renewal, an entry is corrected only when it becomes due."""
+        self._old_queue: list[tuple[int, int, int]] = []  # The rest of the heap from which `_queue` is being rebuilt.
         self._unrecorded: OrderedDict[int, int] = OrderedDict()
         """Maps a lease ID to the time at which its expiry is to be recorded, the earliest first."""
-        self._outdated: dict[int, None] = {}
+        self._outdated: OrderedDict[int, None] = OrderedDict()
         """The leases whose renewal waits until a checkpoint removes their recorded expiry."""
         self._checkpoint = _Checkpoint()
-        self._term_began_ms = self._checkpointed_ms = 0
-        self._offset_ms = 0
+        self._term_began_ms = self._checkpointed_ms = now_ms
+        self._offset_ms = self._leases.clock_ms - now_ms
         """The difference between the replicated clock and the leader's clock."""
 
     def is_sole_owner(self, id: int, serial: int, nonce: int, now_ms: int, term: int) -> bool:
@@ -189,27 +202,26 @@ class Deadlines:
 
         A copy that lags behind is refused. If two are level, both are refused from then on, so that the keys of both expire.
         """
-        self._observe(now_ms, max(term, self._term))
-        if id not in self._known:
+        if (lease := self._leases.get(id)) is None:
             return True
-        last_serial, last_nonce = self._renewals.get(id, (-1, 0))
+        timer = self._timer(lease, now_ms, term)
+        last_serial, last_nonce = timer.renewal
         if serial > last_serial:
-            self._renewals[id] = (serial, nonce)
+            timer.renewal = (serial, nonce)
         elif serial == last_serial and nonce != last_nonce:
-            self._renewals[id] = (math.inf, 0)
-        return self._renewals.get(id) == (serial, nonce)
+            timer.renewal = (math.inf, 0)
+        return timer.renewal == (serial, nonce)
 
     def renew(self, id: int, now_ms: int, term: int) -> Renewal:
         """Resets a lease's TTL. The caller must pass a read barrier before it confirms the renewal to the client."""
         if term < self._term:
             return Renewal.NOT_LEADING
-        self._observe(now_ms, term)
-        lease = self._leases.get(id)
-        if lease is None:
+        if (lease := self._leases.get(id)) is None:
             return Renewal.NOT_FOUND
-        if id in self._proposed:
+        if (timer := self._timer(lease, now_ms, term)).is_expiry_proposed:
             return Renewal.PENDING
-        self._restart(lease, now_ms)
+        timer.deadline_ms = now_ms + lease.ttl_ms
+        self._record_when_silent(lease, now_ms)
         if id in self._leases.expiries or (id in self._checkpoint.recorded and self._is_checkpointing):
             self._outdated[id] = None
             return Renewal.PENDING
@@ -218,11 +230,8 @@ class Deadlines:
 
     def remaining_ms(self, id: int, now_ms: int, term: int) -> int:
         """Returns the remaining lifetime of a lease on the leader of `term`, or 0 if the lease does not exist."""
-        self._observe(now_ms, max(term, self._term))
-        lease, known = self._leases.get(id), self._known.get(id)
-        if lease is None or known is None or known[0] != lease.granted:
-            return 0
-        return max(0, known[1] - now_ms)
+        lease = self._leases.get(id)
+        return 0 if lease is None else max(0, self._timer(lease, now_ms, term).deadline_ms - now_ms)
 
     def overdue(self, now_ms: int, term: int) -> Iterable[bytes]:
         """Returns the commands that the leader should propose now to expire overdue leases."""
@@ -231,18 +240,21 @@ class Deadlines:
         self._observe(now_ms, term)
         found: list[bytes] = []
         key_count = 0
-        while self._queue and self._queue[0][0] <= now_ms and len(found) < EXPIRIES_PER_CALL and key_count < EXPIRED_KEYS_PER_CALL:
-            _, id, granted = heappop(self._queue)
-            lease = self._leases.get(id)
+        for _ in range(VISITS_PER_CALL):
+            queue = self._queue if self._queue and self._queue[0][0] <= now_ms else self._old_queue
+            if not queue or len(found) >= EXPIRIES_PER_CALL or key_count >= EXPIRED_KEYS_PER_CALL:
+                break
+            due_ms, id, granted = heappop(queue)
+            if (lease := self._leases.get(id)) is None:
+                self._unrecorded.pop(id, None)
             if lease is None or lease.granted != granted:
-                self._forget(id, granted)
                 continue
-            deadline = self._known[id][1]
-            if deadline > now_ms:
-                heappush(self._queue, (deadline, id, granted))
+            timer = self._timer(lease, now_ms, term)
+            if (due_ms := max(due_ms, timer.deadline_ms)) > now_ms:
+                heappush(self._queue, (due_ms, id, granted))
                 continue
             key_count += len(lease.keys)
-            self._proposed.add(id)
+            timer.is_expiry_proposed = True
             heappush(self._queue, (now_ms + RETRY_MS, id, granted))
             found.append(encode(lease_expire(id, granted, term)))
         return found
@@ -254,11 +266,10 @@ class Deadlines:
     def checkpoints(self, now_ms: int, term: int) -> list[bytes]:
         """Returns the checkpoint that the leader should propose now, if there is one. `overdue` or `renew` must be called first."""
         waited_ms = now_ms - self._checkpointed_ms
-        if term != self._term or (self._is_checkpointing and waited_ms < CHECKPOINT_RETRY_MS):
+        has_work = waited_ms >= CHECKPOINT_RETRY_MS if self._is_checkpointing else self._leases.expiries or self._unrecorded
+        if term != self._term or not has_work:
             return []
         if not self._is_checkpointing:
-            if not (self._leases.expiries or self._unrecorded):
-                return []
             renewed = self._take_outdated()
             recorded = self._take_silent(now_ms, CHECKPOINT_LEASES_MAX - len(renewed))
             interval_ms = min(max((now_ms - self._term_began_ms) // CHECKPOINTS_PER_TERM_MIN, CHECKPOINT_MS_MIN), CHECKPOINT_MS_MAX)
@@ -271,63 +282,48 @@ class Deadlines:
         return [self._checkpoint.command]
 
     def _take_outdated(self) -> list[int]:
-        outdated = filter(self._leases.expiries.__contains__, self._outdated)
-        taken = list(islice(outdated, CHECKPOINT_LEASES_MAX))
-        self._outdated = dict.fromkeys(outdated)
-        return taken
+        taken = [self._outdated.popitem(last=False)[0] for _ in range(min(len(self._outdated), CHECKPOINT_LEASES_MAX))]
+        return [id for id in taken if id in self._leases.expiries]
 
     def _take_silent(self, now_ms: int, count_max: int) -> list[int]:
         recorded: list[int] = []
         for id, _ in list(takewhile(lambda item: item[1] <= now_ms, islice(self._unrecorded.items(), count_max))):
             del self._unrecorded[id]
-            if self._leases.get(id) is not None and id not in self._proposed:
-                granted, deadline = self._known[id]
-                recorded += id, granted, deadline + self._offset_ms
+            if (lease := self._leases.get(id)) is not None and not (timer := self._timer(lease, now_ms, self._term)).is_expiry_proposed:
+                recorded += id, lease.granted, timer.deadline_ms + self._offset_ms
         return recorded
 
-    def _restart(self, lease: Lease, now_ms: int) -> None:
-        self._known[lease.id] = (lease.granted, now_ms + lease.ttl_ms)
+    def _record_when_silent(self, lease: Lease, now_ms: int) -> None:
         self._unrecorded.pop(lease.id, None)
         if lease.ttl_ms > SILENT_MS:
             self._unrecorded[lease.id] = now_ms + SILENT_MS
 
+    def _timer(self, lease: Lease, now_ms: int, term: int) -> _Timer:
+        """Returns a lease's timer, which is created on its first use in each term."""
+        if term > self._term:
+            self._begin_term(now_ms, term)
+        if lease.timer is None or lease.timer.term != self._term:
+            is_new = lease.position > self._inherited_position
+            deadline_ms = (now_ms if is_new else self._term_began_ms) + lease.ttl_ms
+            if is_new:
+                self._record_when_silent(lease, now_ms)
+            elif lease.id in self._leases.expiries:
+                deadline_ms = self._leases.expiries[lease.id] - self._offset_ms
+            elif lease.ttl_ms >= RECORDED_TTL_MS_MIN:
+                self._unrecorded[lease.id] = now_ms
+                self._unrecorded.move_to_end(lease.id, last=False)
+            lease.timer = _Timer(self._term, deadline_ms)
+            heappush(self._queue, (deadline_ms, lease.id, lease.granted))
+        return lease.timer
+
     def _observe(self, now_ms: int, term: int) -> None:
-        """Resets all deadlines if a new term has started, and starts tracking newly granted leases. New leases are always the last entries
-        in `Leases`.
-        """
-        if term != self._term:
-            self._term = term
-            self._proposed, self._renewals = set(), {}
-            leases = self._leases
-            self._known = {lease.id: (lease.granted, now_ms + leases.left_ms(lease)) for lease in leases}
-            inherited = (lease.id for lease in leases if lease.ttl_ms >= RECORDED_TTL_MS_MIN and lease.id not in leases.expiries)
-            self._unrecorded, self._outdated, self._checkpoint = OrderedDict.fromkeys(inherited, now_ms), {}, _Checkpoint()
-            self._term_began_ms = self._checkpointed_ms = now_ms
-            self._offset_ms = leases.clock_ms - now_ms
-            self._rebuild()
-        for lease in reversed(self._leases):
-            known = self._known.get(lease.id)
-            if known is not None and known[0] == lease.granted:
-                break
-            self._proposed.discard(lease.id)
-            self._renewals.pop(lease.id, None)
-            self._restart(lease, now_ms)
-            heappush(self._queue, (now_ms + lease.ttl_ms, lease.id, lease.granted))
-        if len(self._queue) > 2 * len(self._leases) + QUEUE_SLACK:
-            self._known = {lease.id: self._known[lease.id] for lease in self._leases}
-            self._proposed &= self._known.keys()
-            self._renewals = {id: last for id, last in self._renewals.items() if id in self._known}
-            self._unrecorded = OrderedDict(item for item in self._unrecorded.items() if item[0] in self._known)
-            self._rebuild()
-
-    def _rebuild(self) -> None:
-        self._queue = [(deadline, id, granted) for id, (granted, deadline) in self._known.items()]
-        heapify(self._queue)
-
-    def _forget(self, id: int, granted: int) -> None:
-        """Stops tracking a removed lease. A later lease with the same ID is not affected."""
-        if id in self._known and self._known[id][0] == granted:
-            del self._known[id]
-            self._unrecorded.pop(id, None)
-            self._renewals.pop(id, None)
-            self._proposed.discard(id)
+        """Starts tracking some of the leases that are new or inherited from an earlier term."""
+        if term > self._term:
+            self._begin_term(now_ms, term)
+        self._untracked += takewhile(lambda lease: lease.position > self._seen_position, reversed(self._leases))
+        self._seen_position = self._leases.added_count
+        for _ in range(min(len(self._untracked), VISITS_PER_CALL)):
+            if (lease := self._untracked.pop()) is self._leases.get(lease.id):
+                self._timer(lease, now_ms, term)
+        if len(self._queue) > 2 * len(self._leases) + QUEUE_SLACK and not self._old_queue:
+            self._queue, self._old_queue = [], self._queue

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.kv.keyvalue_rpc import KeepAlives
+from quorate.cluster.kv.keyvalue_rpc import RETRIES_PER_STEP, KeepAlives
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.errors import LeaseNotFound, NotLeader, QuorateError, Unavailable
@@ -111,6 +111,7 @@ async def test_who_waits_for_the_log_is_answered_when_another_leads_or_the_disk_
             await served.do(commands.put(b"k", b"v"))
         else:
             served.world.replica.fail(OSError("the disk is gone"))
+        await served.world.turn()
         client.take()
         errors.append(client.errors[1])
 
@@ -148,3 +149,27 @@ async def test_a_clock_that_jumps_ahead_ends_a_lease_early_by_that_much_and_no_m
     served.world.pass_time(60_000)
 
     assert 1 == len(expiries(served))
+
+
+async def test_the_time_that_a_renewal_waits_for_its_barrier_does_not_count(served: Served, keep_alives: KeepAlives) -> None:
+    keep_alives.keep_alive(Client().connection, 1, LEASE)
+    served.world.clock.pass_ms(TTL_MS)
+    await served.barrier()
+    served.world.pass_time(TTL_MS - 1_000)
+
+    assert [] == expiries(served)
+
+
+async def test_waiting_renewals_are_retried_in_steps(served: Served, keep_alives: KeepAlives, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, jobs, counts = Client(), [], []
+    served.world.pass_time(TTL_MS)
+    for id in range(2 * RETRIES_PER_STEP):
+        keep_alives.keep_alive(client.connection, id, LEASE)
+    monkeypatch.setattr(served.world.replica.scheduler, "add", lambda job, owner: jobs.append(job))
+    served.world.replica.fail(OSError("the disk is gone"))
+    for job in jobs:
+        job()
+        client.take()
+        counts.append(len(client.errors))
+
+    assert [RETRIES_PER_STEP, 2 * RETRIES_PER_STEP] == counts

@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 
+from quorate.cluster.kv import leases
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import CHECKPOINT_LEASES_MAX, CHECKPOINT_MS_MAX, CHECKPOINT_RETRY_MS, SILENT_MS, Deadlines, Renewal
 from quorate.cluster.kv.snapshot import digest
@@ -171,3 +172,16 @@ def test_a_restored_backup_gives_leases_their_full_ttl() -> None:
 @pytest.mark.parametrize("arguments", [("", [], []), (2**64 - 1, [], []), (0, [[]], []), (0, [], [1, 1, None]), (0, 0, [])])
 def test_a_malformed_checkpoint_is_refused(arguments: tuple) -> None:
     assert isinstance(decoding.error_of(World().commit(commands.encode((codes.LEASE_CHECKPOINT, 1, 0, *arguments)))), BadRequest)
+
+
+def test_leases_expire_although_no_term_is_long_enough_to_visit_them_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leases, "VISITS_PER_CALL", 1)
+    world = World()
+    for id in range(1, 11):
+        world.grant(id, 2_000 if id == 5 else HOUR_MS)
+    for _ in range(40):
+        world.elect()
+        world.run(300)
+
+    assert world.machine.leases.get(5) is None
+    assert not any(map(expires_early, range(2)))

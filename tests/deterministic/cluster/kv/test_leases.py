@@ -2,6 +2,7 @@
 
 import pytest
 
+from quorate.cluster.kv import leases
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import EXPIRED_KEYS_PER_CALL, EXPIRIES_PER_CALL, QUEUE_SLACK, RETRY_MS, Renewal
 from quorate.cluster.kv_api import commands, decoding
@@ -196,7 +197,7 @@ def test_leases_that_are_gone_are_swept_from_the_leaders_memory(world: World) ->
 
     deadlines = world.machine.deadlines
     assert len(deadlines._queue) <= QUEUE_SLACK + 2
-    assert len(deadlines._known) <= QUEUE_SLACK + 2
+    assert len(deadlines._unrecorded) <= QUEUE_SLACK + 2
 
 
 def test_a_key_leaves_its_lease_when_it_is_put_without_it(world: World) -> None:
@@ -277,3 +278,25 @@ def test_an_empty_revision_is_created_only_when_no_revision_follows_the_compacte
     world.do(commands.compact(2))
     assert [3, 3] == [revision_after_empty(), revision_after_empty()]
     assert [] == list(world.machine.history.since(2))
+
+
+@pytest.mark.parametrize("event", ["new term", "renewals", "revocations"])
+def test_each_call_visits_few_leases_and_none_expires_early(world: World, event: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    ids, term, visits = [world.grant(1_000) for _ in range(200)], 1 + (event == "new term"), []
+    world.due(0)
+    monkeypatch.setattr(leases, "VISITS_PER_CALL", 10)
+    monkeypatch.setattr(leases, "QUEUE_SLACK", 0)
+    while event == "revocations" and len(ids) > 50:
+        world.do(commands.lease_revoke(ids.pop()))
+    for id in ids if term == 1 else ():
+        world.renew(id, 500)
+    monkeypatch.setattr(leases.Leases, "get", lambda self, id, get=leases.Leases.get: visits.append(id) or get(self, id))
+
+    for now_ms in range(500, 1_700, 10):
+        visits.clear()
+        expiries = world.due(now_ms, term)
+        assert len(visits) <= 20
+        assert not expiries or now_ms >= 1_500
+        for expiry in expiries:
+            world.commit(expiry, term)
+    assert 0 == len(world.machine.leases)

@@ -33,7 +33,7 @@ from tests.deterministic.cluster.safeguards.restore_campaigns import (
 from tests.deterministic.cluster.safeguards.upgrade_campaign import nothing_new_before_finish
 from tests.support.cluster.safeguards.campaign import Ablation
 
-_find, _observe = MemberDiscovery.find, Deadlines._observe
+_find, _begin_term = MemberDiscovery.find, Deadlines._begin_term
 
 
 async def find_any_number(discovery):
@@ -55,7 +55,7 @@ def renumbered_without_compacting(chunks, revision):
 
 
 def no_time_in_a_new_term(deadlines, now_ms, term):
-    _observe(deadlines, now_ms - TTL_MS * (term != deadlines._term), term)
+    _begin_term(deadlines, now_ms - TTL_MS, term)
 
 
 class Everything:
@@ -90,7 +90,7 @@ ABLATIONS = {
         "NothingIsCompacted": Ablation([keyvalue], "renumbered", renumbered_without_compacting, 0, "old watch survives"),
     },
     leases_begin_anew: {
-        "LeasesEndAtOnce": Ablation([Deadlines], "_observe", no_time_in_a_new_term, 0, "lease ended early"),
+        "LeasesEndAtOnce": Ablation([Deadlines], "_begin_term", no_time_in_a_new_term, 0, "lease ended early"),
     },
     used_directories_stay: {
         "RestoresOverData": Ablation([directory], "IGNORED_ENTRIES", Everything(), 0, "directory in use changed"),
