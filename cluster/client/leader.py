@@ -1,8 +1,8 @@
 """Leader discovery. The client queries the status of all nodes, or follows the redirect from a node that rejects a request.
 
 A search accepts only a node that reports itself as the leader, and never a leader of an older term. While there is no leader, requests wait
-in the client. During a failover, each node therefore receives only occasional status requests and does not have to reject every client
-request.
+in the client. A node holds a repeated status request until it learns of a leader (node/rpc/status_polls.py), so a search costs it only a
+few responses.
 """
 
 import asyncio

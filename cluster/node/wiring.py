@@ -13,7 +13,7 @@ from functools import partial
 from quorate import logs
 from quorate.clock import SkewedClock
 from quorate.cluster.alarms import Alarms
-from quorate.cluster.config.settings import UNSAFE, GroupConfig, NodeConfig
+from quorate.cluster.config.settings import TICK_MS, UNSAFE, GroupConfig, NodeConfig
 from quorate.cluster.node.addresses import AddressRecorder, announces_addresses
 from quorate.cluster.node.capacity.disk_reserve import DiskReserve, DiskSpace
 from quorate.cluster.node.capacity.quota import Quota, own_limit, with_bounded_log
@@ -38,7 +38,7 @@ from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replica.turns import TurnScheduler
+from quorate.cluster.replica.turns import GAPS_PER_ELECTION_TIMEOUT, TurnScheduler
 from quorate.cluster.replicated_log import DEFAULT_GROUP, version_of_group
 from quorate.cluster.security.access.control import AccessControl
 from quorate.cluster.security.tls.credentials import Credentials
@@ -121,7 +121,8 @@ class WiredNode(ServingNode):
             witness.changed.set()
 
         journal.on_synced = on_synced
-        scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
+        gap_ticks = self.config.timing.election_timeout_ms // TICK_MS // GAPS_PER_ELECTION_TIMEOUT
+        scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks, gap_ticks)
         start = self._tasks.create_task  # An exception in one of these tasks stops the node, unlike in tasks from `self.start`.
         hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
         hosting.on_hosted = on_hosted

@@ -79,7 +79,7 @@ class Driver:
         self._handler = handler
         self._ticked = scheduler.ticks
         """The number of ticks that have been delivered to the core."""
-        self._timer_count = scheduler.timer_count
+        self._running_ticks = scheduler.running_ticks
         self.due = 0
         self._is_idle = False
         self.is_woken = False
@@ -98,7 +98,7 @@ class Driver:
 
     def start(self) -> None:
         """Starts delivering ticks to the core."""
-        self._ticked, self._timer_count = self._scheduler.ticks, self._scheduler.timer_count
+        self._ticked, self._running_ticks = self._scheduler.ticks, self._scheduler.running_ticks
         self._scheduler.add(self)
         self.wake()
 
@@ -217,9 +217,8 @@ class Driver:
             if self._idling is None:
                 self.core.tick(elapsed)
             else:
-                # Election timeouts depend on how often the timer fired while the core was idle, so pass that count too.
-                self._idling.tick(elapsed, max(1, scheduler.timer_count - self._timer_count))
-        self._timer_count = scheduler.timer_count
+                self._idling.tick(elapsed, scheduler.running_ticks - self._running_ticks)
+        self._running_ticks = scheduler.running_ticks
         self._is_idle = False
 
     def _execute(self, effects: Effects) -> None:

@@ -14,6 +14,7 @@ from quorate.clock import Clock, perf_counter
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder, WriteResponder
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.leader_wait import LeaderWait
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
@@ -168,6 +169,7 @@ class RequestHandler:
         self.on_leadership: list[Callable[[], None]] = []
         """Callbacks that are called when this node gains or loses leadership, and when it is re-elected in a new term."""
         self.current_leadership = Leadership(0, False)
+        self.leader_wait = LeaderWait(self.scheduler)
         self.leadership_change_count = 0
         self.leadership_since_ms = clock.now_ms()
         """The time at which this node last saw the leader or the term change."""
@@ -476,6 +478,7 @@ class RequestHandler:
             self.leadership_change_count += 1
             self.leadership_since_ms = self._clock.now_ms()
             self._set_leadership(now)
+        self.leader_wait.observe(now.term, self.core.leader)
 
     def _stop_leading(self) -> None:
         """Reports a loss of leadership when the replica stops, which cancels all leader-only work."""

@@ -17,6 +17,8 @@ from quorate.cluster.scheduler import Scheduler
 
 # Larger clock jumps, such as a pause of several hours, are capped at this value. It is longer than any timeout.
 ELAPSED_TICKS_MAX = 1 << 20
+GAPS_PER_ELECTION_TIMEOUT = 5
+"""A pause counts as at most a fifth of the election timeout. Heartbeats are at most a third apart, so a pause alone starts no election."""
 CHECK_INTERVAL = 10
 """The number of timer ticks between a driver's deadline checks."""
 
@@ -46,11 +48,14 @@ class TurnScheduler:
     The scheduler's timer runs only while there is at least one driver. All methods must be called from the event loop's thread.
     """
 
-    def __init__(self, clock: Clock, flush: Callable[[], None], work_s: Callable[[], float] = perf_counter, timer_ticks: int = 1) -> None:
+    def __init__(
+        self, clock: Clock, flush: Callable[[], None], work_s: Callable[[], float] = perf_counter, timer_ticks: int = 1, gap_ticks: int = 1
+    ) -> None:
         """Creates the scheduler.
 
         `flush` writes buffered messages to their sockets immediately, instead of in the next iteration of the event loop. The timer fires
-        every `timer_ticks` ticks, and then does the work of all those ticks.
+        every `timer_ticks` ticks, and then does the work of all those ticks. If the clock is not read for more than `gap_ticks`, the
+        process is considered paused for the rest of that gap.
         """
         assert 1 <= timer_ticks <= CHECK_INTERVAL, timer_ticks
         self._clock = clock
@@ -63,8 +68,10 @@ class TurnScheduler:
         self._read_ms = clock.now_ms()
         self.ticks = 0
         """The number of ticks that had elapsed when the clock was last read."""
-        self.timer_count = 0
-        """The number of ticks counted by timer events. Unlike `ticks`, it excludes the time during which the process was paused."""
+        self.running_ticks = 0
+        """The same without the time during which the process was paused, and could not hear its peers. Election timers use this count."""
+        self._gap_ticks = max(gap_ticks, timer_ticks)
+        self._timer_count = 0
         self._drivers: tuple[dict[ScheduledDriver, None], ...] = tuple({} for _ in range(CHECK_INTERVAL))
         """The drivers, divided into as many buckets as `CHECK_INTERVAL` specifies. On each tick, only the drivers in one bucket check their
         deadlines.
@@ -104,13 +111,13 @@ class TurnScheduler:
 
     def _on_timer(self) -> None:
         self._start_timer()
-        first, self.timer_count = self.timer_count + 1, self.timer_count + self._timer_ticks
+        first, self._timer_count = self._timer_count + 1, self._timer_count + self._timer_ticks
         ticks = self.read_clock()
         for drivers in self._drivers:
             for driver in drivers:
                 if driver.due <= ticks and not driver.is_woken:
                     self.wake(driver)
-        for position in range(first, self.timer_count + 1):
+        for position in range(first, self._timer_count + 1):
             for driver in list(self._drivers[position % CHECK_INTERVAL]):
                 driver.check_deadlines()
 
@@ -121,6 +128,7 @@ class TurnScheduler:
         self._read_ms += elapsed * TICK_MS
         if elapsed > 0:
             self.ticks += min(elapsed, ELAPSED_TICKS_MAX)
+            self.running_ticks += min(elapsed, self._gap_ticks)
         return self.ticks
 
     def _turn(self) -> None:

@@ -327,7 +327,7 @@ class Idling(Core, Protocol):
 
         Args:
             elapsed: The number of ticks since the last call.
-            turns: The number of times that the runtime checked its clock during those ticks. Election timers advance by one tick per check.
+            turns: How many of those ticks passed while the process was running rather than paused. Election timers count only these.
         """
 
 

@@ -60,9 +60,11 @@ class KRaft(TermCore[Fetcher]):
 
     # Events
 
-    def tick(self, elapsed: int = 1) -> None:
+    due_ticks = 1
+
+    def tick(self, elapsed: int = 1, turns: int = 1) -> None:
         state = self.state
-        state.pass_time(elapsed)
+        state.pass_time(elapsed, turns)
         if self.succession.tick():
             state.note("quorum_lost")
             assert isinstance(state.role, Leader), state

@@ -70,9 +70,11 @@ class Logship(NodeCore):
 
     # Events
 
-    def tick(self, elapsed: int = 1) -> None:
+    due_ticks = 1
+
+    def tick(self, elapsed: int = 1, turns: int = 1) -> None:
         state = self.state
-        state.pass_time(elapsed)
+        state.pass_time(elapsed, turns)
         self.transitions.tick()
 
     def receive(self, sender: NodeId, message: Message) -> None:

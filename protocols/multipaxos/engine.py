@@ -83,9 +83,11 @@ class MultiPaxos(LeaderBasedCore[Leader]):
 
     # Events
 
-    def tick(self, elapsed: int = 1) -> None:
+    due_ticks = 1
+
+    def tick(self, elapsed: int = 1, turns: int = 1) -> None:
         state = self.state
-        state.pass_time(elapsed)
+        state.pass_time(elapsed, turns)
         timed_out = self.elections.tick()
         self.reads.tick()
         self.handover.tick()

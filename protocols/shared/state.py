@@ -105,7 +105,7 @@ class NodeState(ABC, Generic[Role]):
         self.now = 0
         """The total number of elapsed ticks. Leases use this clock."""
         self.timer = 0
-        """A clock that advances by at most one tick each time the driver checks the time.
+        """A clock that omits the ticks during which the process was paused.
 
         Timers use this clock, so that a local stall is not mistaken for a silent peer.
         """
@@ -141,7 +141,6 @@ class NodeState(ABC, Generic[Role]):
 
     def pass_time(self, elapsed: int, turns: int = 1) -> None:
         self.now += elapsed
-        # A long gap between two calls means that this process stalled, not that the peers were silent, so the gap counts as one tick.
         self.timer += min(turns, elapsed)
 
     def is_covered(self, snapshot: Snapshot) -> bool:

@@ -100,9 +100,11 @@ class Zab(LeaderBasedCore[Leader]):
 
     # Events
 
-    def tick(self, elapsed: int = 1) -> None:
+    due_ticks = 1
+
+    def tick(self, elapsed: int = 1, turns: int = 1) -> None:
         state = self.state
-        state.pass_time(elapsed)
+        state.pass_time(elapsed, turns)
         self.promises.tick()
         self.reads.tick()
         self.handover.tick()

@@ -11,6 +11,7 @@ from quorate.cluster.config.settings import checked_name
 from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
+from quorate.cluster.node.rpc.status_polls import StatusPolls
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
@@ -54,7 +55,7 @@ class ClientService:
             "ping": Method(lambda connection, id: connection.reply(id, "pong"), (), ANYBODY),
             "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), (), ANY_USER),
             "status": Method(lambda connection, id: connection.reply(id, self._node.status()), (), OPERATOR),
-            "status_of": Method(lambda connection, id, group: connection.reply(id, self._node.status_of(group)), (str,), ANY_USER),
+            "status_of": Method(StatusPolls(self._node, self._node.status_of).serve, (str,), ANY_USER),
             "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim, log.written_key),
             **BatchService(self._node, log).methods(),
             "query": Method(self._query, (str, int, bytes), log.to_query),
