@@ -18,7 +18,6 @@ from typing import Any
 import xxhash
 from msgpack import unpackb
 
-from quorate.backoff import Backoff
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
@@ -34,6 +33,7 @@ from quorate.cluster.kv_api.codes import LOCKED, OK
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.leader_wait import HOLD_MS_MAX
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import Permission
@@ -46,8 +46,6 @@ REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
 REQUEST_BYTES_MAX = 3 << 19
 """The maximum size of a write, 1.5 MiB as in etcd."""
-LEADER_BACKOFF_MS = Backoff(10, 100)
-"""The delays between attempts to pass a read barrier while there is no leader."""
 
 Result = tuple[Any, ...]
 """The decoded result of a successful command (see kv_api/codes.py)."""
@@ -178,18 +176,21 @@ class Group:
 
     async def barrier(self) -> None:
         """Waits until this node has applied all writes that were acknowledged before the call. It outlasts an election."""
-        clock, pause_ms = self.node.clock, LEADER_BACKOFF_MS.first
+        clock, leader_wait = self.node.clock, self.replica.leader_wait
         deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
         while True:
+            found_count = leader_wait.found_count
             try:
                 return await self.replica.barrier(timeout=max(1, deadline_ms - clock.now_ms()) / 1000)
             except NotLeader:
                 if isinstance(self.replica.core, HearsPrimary):  # With log shipping, only the primary serves barriers.
                     return await self._reach((await self.client.stats()).revision)
-                if clock.now_ms() + pause_ms >= deadline_ms:
+                if clock.now_ms() + HOLD_MS_MAX >= deadline_ms:
                     raise
-            await asyncio.sleep(pause_ms / 1000)
-            pause_ms = LEADER_BACKOFF_MS.after(pause_ms)
+            if found_count == leader_wait.found_count:
+                released = asyncio.Event()
+                leader_wait.hold(released.set)
+                await released.wait()
 
     async def ensure_revision(self) -> None:
         """Waits until the store has a revision that can be both read and watched."""

@@ -147,6 +147,21 @@ async def test_a_read_waits_for_a_barrier_and_outlasts_an_election(node):
     assert [b"1"] == [kv.value for kv in call.responses[0].kvs]
 
 
+async def test_a_read_without_a_leader_is_not_retried_until_there_is_one(node):
+    call = await node.call("Range", key=b"a")
+    for _ in range(2):
+        await node.no_barrier()
+        await settle()
+    await asyncio.sleep(0.2)
+    assert [] == node.world.core.all("read")
+
+    node.world.replica.leader_wait.observe(2, "n2")
+    await settle()
+    await node.barrier()
+    await settle()
+    assert 1 == len(call.responses)
+
+
 async def test_a_transaction_that_only_compares_is_linearizable(node):
     call = await node.call("Txn", compare=[{"key": b"a", "target": "VERSION", "version": 0}])
     await node.do(commands.put("a", "1"))
