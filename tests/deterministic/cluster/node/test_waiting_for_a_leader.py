@@ -13,6 +13,8 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet
 
+ENGINES = [pytest.param(engine, marks=() if engine == "raft" else pytest.mark.full) for engine in CONSENSUS]
+
 
 @contextmanager
 def running(**settings):
@@ -22,7 +24,7 @@ def running(**settings):
         yield cluster, leader, leader.config.timing.election_timeout_ms * MILLISECOND
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", ENGINES)
 def test_a_searching_client_is_answered_when_there_is_a_leader(engine, monkeypatch):
     polls = []
     monkeypatch.setattr(leader_wait, "HOLD_MS_MAX", 60_000)
@@ -60,7 +62,7 @@ def test_the_election_timeout_follows_the_clock_when_the_loop_is_slow(engine, mo
         assert cluster.run_until(lambda: cluster.leader() != leader.name, 3 * timeout_ns)
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", ENGINES)
 def test_a_pause_of_all_nodes_starts_no_election(engine):
     with running(engine=engine) as (cluster, _, timeout_ns):
         before = [replica.current_leadership for replica in cluster.replicas()]
