@@ -1,8 +1,8 @@
 """Shares a node's event loop fairly between its clients and its background work.
 
-Connections are sorted into classes by the time that they usually need before they are idle again, and the node's own work is one more
-class. The classes share the time equally, and so do the members of a class, both by start-time fair queueing. A light client therefore does
-not queue behind heavy ones, however many they are, and nobody starves.
+Connections are sorted into classes by the time that they usually need before they are idle again. New connections and the node's own work
+are two more classes. The classes share the time equally, and so do the members of a class, both by start-time fair queueing. A light client
+therefore does not queue behind heavy ones, however many they are, and nobody starves.
 
 Consensus messages and timers do not pass through the scheduler, so they wait for at most one turn.
 """
@@ -25,9 +25,13 @@ Job = Callable[[], object]
 STEP_S = 0.00025
 """The time for long work in one iteration of the event loop. A write needs about four iterations, and waits this long in each."""
 TURN_S_MAX = 0.004
-"""The time for requests in one iteration, unless a much lighter client is active. It lets about a hundred writes share a log record."""
+"""The time for requests as they arrive in one iteration, and again for those that had to wait. It lets about a hundred writes share a log
+record. While a much lighter client is active, a connection gets only STEP_S.
+"""
 LIGHT_S, CLASS_COUNT = 0.0001, 6
 """The time that the connections of class 0 need at most, and the number of classes. The time doubles from class to class."""
+NEW_COUNT = 4
+"""The number of times that a connection becomes idle before it is no longer new."""
 ACTIVE_S = 0.1
 """How long after its last request a light client keeps the turns of heavy ones short."""
 WAKE_S = 0.00005
@@ -38,12 +42,13 @@ SHORT_READ_S = 0.001
 """A read that ends within this time does not wait for the long ones."""
 
 _HEAVY_S = LIGHT_S * 2 ** (CLASS_COUNT - 2)
+_NEW, _NODE = CLASS_COUNT, CLASS_COUNT + 1
 
 
 class Share:
     """The jobs of one owner, and the time that they have used."""
 
-    __slots__ = ("busy_s", "is_connection", "jobs", "lead_s", "owner", "rank", "usual_s")
+    __slots__ = ("busy_s", "idle_count", "is_connection", "jobs", "lead_s", "owner", "rank", "usual_s")
 
     def __init__(self, owner: Hashable, *, is_connection: bool) -> None:
         self.owner = owner
@@ -52,11 +57,12 @@ class Share:
         """The jobs that wait, after the one that is running."""
         self.busy_s = 0.0
         """The time used since the owner was last idle."""
+        self.idle_count = 0
         self.usual_s = LIGHT_S
-        """The moving average of `busy_s`. A new connection has yet to show that it is light."""
+        """The moving average of `busy_s`."""
         self.lead_s = 0.0
         """The duration of the last job, which the others in the class may catch up with before the next one."""
-        self.rank = 1 if is_connection else CLASS_COUNT
+        self.rank = _NEW if is_connection else _NODE
         """The number of the class."""
 
 
@@ -78,11 +84,12 @@ class Scheduler:
     def __init__(self, work_s: Callable[[], float] = perf_counter) -> None:
         self.work_s = work_s
         self._shares: dict[Hashable, Share] = {}
-        self._classes = [_Class() for _ in range(CLASS_COUNT + 1)]
+        self._classes = [_Class() for _ in range(_NODE + 1)]
         self._waiting: list[_Class] = []
         self._virtual_s = 0.0
         self._numbers = count()
         self._active_until_s = [0.0] * CLASS_COUNT
+        self._last_active: list[Share | None] = [None] * CLASS_COUNT
         self._is_scheduled = False
         self._began_s = self._inline_s = self._charged_s = self._batch_end_s = 0.0
         self._is_batching = False
@@ -183,12 +190,22 @@ class Scheduler:
         used_s = now_s - self._began_s
         self._inline_s += used_s
         if used_s < LIGHT_S and not share.rank:  # A shortcut for the most common request, which cannot change the class.
-            share.usual_s = share.lead_s = used_s
-            self._active_until_s[0] = now_s + ACTIVE_S
+            share.usual_s = 0.75 * share.usual_s + 0.25 * used_s
+            self._active_until_s[0], self._last_active[0] = now_s + ACTIVE_S, share
         else:
             self._record(share, used_s, now_s)
         if self._inline_s > STEP_S and not self._is_scheduled:
             self._schedule()  # Only a turn shows that the iteration has ended.
+
+    def call(self, job: Job, share: Share) -> None:
+        """Runs a connection's job now if the iteration has time left, and otherwise adds it."""
+        self._batch_end_s = self.begin(share)
+        if self._batch_end_s:
+            job()
+            self._began_s, self._charged_s = self._began_s - self._charged_s, 0.0
+            self.end(share)
+        else:
+            self.add(job, share.owner)
 
     def now_s(self) -> float:
         """Returns the time, including the work that the running job has been charged in advance."""
@@ -217,22 +234,27 @@ class Scheduler:
 
     def _is_outweighed(self, rank: int, now_s: float) -> bool:
         """Returns True if a client is active that is at least two classes lighter. Similar clients often differ by one class."""
-        return rank == CLASS_COUNT or max(self._active_until_s[: rank - 1]) > now_s
+        return rank == _NODE or max(self._active_until_s[: rank - 1]) > now_s
 
     def _record(self, share: Share, used_s: float, now_s: float) -> None:
         share.lead_s = used_s
         if not share.is_connection:
             return
-        needed_s = share.busy_s = share.busy_s + used_s
-        if not share.jobs:
+        busy_s, usual_s = share.busy_s + used_s, share.usual_s
+        if share.jobs:
+            share.busy_s, needed_s = busy_s, max(busy_s, usual_s)
+        else:
             # A sample is capped, so that one pause of the process does not make a light client heavy.
-            needed_s = share.usual_s = 0.75 * share.usual_s + 0.25 * min(needed_s, 4 * share.usual_s + LIGHT_S, 4 * _HEAVY_S)
+            needed_s = share.usual_s = 0.75 * usual_s + 0.25 * min(busy_s, 8 * usual_s + LIGHT_S, 4 * _HEAVY_S)
             share.busy_s = 0.0
-        elif needed_s < share.usual_s:
-            needed_s = share.usual_s
-        share.rank = int(needed_s / LIGHT_S).bit_length() if needed_s < _HEAVY_S else CLASS_COUNT - 1
-        if not share.jobs and used_s < 2 * needed_s:
-            self._active_until_s[share.rank] = now_s + ACTIVE_S
+            share.idle_count += 1
+        if share.rank < CLASS_COUNT and self._last_active[share.rank] is share:
+            self._active_until_s[share.rank] = 0.0  # A connection must not give way to its own past.
+        if needed_s >= _HEAVY_S:
+            share.rank = CLASS_COUNT - 1
+        elif share.idle_count >= NEW_COUNT:
+            share.rank = int(needed_s / LIGHT_S).bit_length()
+            self._active_until_s[share.rank], self._last_active[share.rank] = now_s + ACTIVE_S, share
 
     def _enqueue(self, share: Share) -> None:
         chosen = self._classes[share.rank]

@@ -110,7 +110,7 @@ class Call(ABC):
     def reserve(self, size_bytes: int) -> bool:
         """Raises the memory that is set aside for building and encoding a large response to `size_bytes`, or returns False."""
         missing_bytes = max(0, size_bytes - self._reserved_bytes)
-        if not self.is_open or not self.peer.unsent.take(missing_bytes):
+        if not self.is_open or (missing_bytes and not self.peer.unsent.take_spare(missing_bytes)):
             return False
         self._reserved_bytes += missing_bytes
         return True

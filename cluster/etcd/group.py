@@ -60,6 +60,8 @@ Respond = Callable[[Message, Result], Message | Steps[Message]]
 """A function that builds a response, given the request and the result of its command."""
 SMALL_RESULT_BYTES = 2_048
 """The size up to which the result of a write is turned into a response at once. It has at most about 200 key-value pairs."""
+RESULT_COPIES = 3
+"""A larger result is held in encoded form, in decoded form and as a message."""
 
 _LINEARIZABLE = Consistency.LINEARIZABLE
 
@@ -375,7 +377,7 @@ class _Write:
 
     async def forwarded(self) -> None:
         encoded = await self._group._forward(self._command, self._call.caller)
-        if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(2 * len(encoded)):
+        if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(RESULT_COPIES * len(encoded)):
             await self._group._reach(_revision_of(_decoded(encoded)))
             self._finish(encoded)
         else:
@@ -383,7 +385,7 @@ class _Write:
 
     def _finish(self, encoded: bytes) -> None:
         if len(encoded) > SMALL_RESULT_BYTES:
-            respond_later(self._group.replica.scheduler, self._call, 2 * len(encoded), self._finish_in_steps(encoded))
+            respond_later(self._group.replica.scheduler, self._call, RESULT_COPIES * len(encoded), self._finish_in_steps(encoded))
         else:
             response = self._respond(self._request, _decoded(encoded))
             self._call.finish(run_at_once(response) if type(response) is GeneratorType else response)

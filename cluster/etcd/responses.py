@@ -10,7 +10,7 @@ from quorate.cluster.etcd.tasks import fail
 from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.wire.budgets import SMALL_BYTES
-from quorate.steps import Steps, run_at_once
+from quorate.steps import Steps
 
 T = TypeVar("T")
 
@@ -44,7 +44,8 @@ def respond_to_read(scheduler: Scheduler, call: Call, find: Callable[[], Steps[D
 def _read(scheduler: Scheduler, call: Call, find: Callable[[], Steps[Draft]], reserved_bytes: int) -> Steps[None]:
     draft = yield from find()
     if draft.size_bytes <= SMALL_BYTES:
-        run_at_once(draft.filling)
+        for _ in draft.filling:
+            pass
         call.finish(draft.response)
         return
     unsent = call.peer.unsent

@@ -10,7 +10,8 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from functools import partial
-from itertools import takewhile
+from itertools import groupby, takewhile
+from operator import itemgetter
 from types import GeneratorType
 from typing import NamedTuple, Protocol, TypeVar, cast
 
@@ -29,6 +30,7 @@ ENTRY_BYTES = 230
 """The memory overhead of a log entry, in addition to its data."""
 RESPONSES_PER_STEP = 64
 """The number of waiting requests that are released or failed in one step."""
+_RESPONDER = itemgetter(0)
 
 
 class WriteResponder(Protocol):
@@ -228,14 +230,20 @@ class Applier:
             else:
                 ready += reads
         self._reads = later
-        self._scheduler.start(_for_each(ready, self._release_read))
+        self._scheduler.start(self._release_reads(ready))
 
-    def _release_read(self, read: Read) -> None:
-        self.waiting_reads -= 1
-        if isinstance(read.responder, ServerConnection):
-            read.responder.in_turn(partial(self.answer, read))
-        else:
-            self.answer(read)
+    def _release_reads(self, ready: list[Read]) -> Steps[None]:
+        for start in range(0, len(ready), RESPONSES_PER_STEP):
+            if start:
+                yield
+            some = ready[start : start + RESPONSES_PER_STEP]
+            self.waiting_reads -= len(some)
+            for responder, reads in groupby(some, _RESPONDER):
+                if isinstance(responder, ServerConnection):
+                    responder.in_turn(self.answer, reads)
+                else:
+                    for read in reads:
+                        self.answer(read)
 
     def answer(self, read: Read, *, is_large: bool = False) -> None:
         """Serves a read from the current state. If the result turns out to be large and there is no room for it, the read is deferred."""
@@ -278,7 +286,7 @@ class Applier:
 
     def fail_each(self, requests: Iterable[Read | Waiter], error: QuorateError) -> None:
         """Fails requests that are no longer tracked. If they are many, this takes several steps."""
-        self._scheduler.start(_for_each(requests, lambda request: request[0].fail(request[1], error)))
+        self._scheduler.start(_fail_in_steps(requests, error))
 
     def needs(self, snapshot: Snapshot) -> bool:
         """Returns True if the snapshot is ahead of all entries that this node knows to be committed."""
@@ -417,9 +425,9 @@ class Applier:
         self.fail_each(abandoned, error)
 
 
-def _for_each(requests: Iterable[T], respond: Callable[[T], None]) -> Steps[None]:
-    for number, request in enumerate(requests, 1):
-        respond(request)
+def _fail_in_steps(requests: Iterable[Read | Waiter], error: QuorateError) -> Steps[None]:
+    for number, (responder, request_id, _) in enumerate(requests, 1):
+        responder.fail(request_id, error)
         if number % RESPONSES_PER_STEP == 0:
             yield
 

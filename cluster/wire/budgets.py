@@ -64,9 +64,13 @@ class Budget:
     def demand_progress(self) -> None:
         if not self._is_watching:
             self._is_watching = True
-            for account in self.holders:
-                account.owed_bytes = min(account.used_bytes, PROGRESS_BYTES)
-            asyncio.get_running_loop().call_later(PROGRESS_S, self.scheduler.start, self._evict_stalled())
+            self.scheduler.add(partial(self.scheduler.start, self._mark_holders()))
+
+    def _mark_holders(self) -> Steps[None]:
+        for account in list(self.holders):
+            account.owed_bytes = min(account.used_bytes, PROGRESS_BYTES) if account.awaits_client() else 0
+            yield
+        asyncio.get_running_loop().call_later(PROGRESS_S, self.scheduler.start, self._evict_stalled())
 
     def _evict_stalled(self) -> Steps[None]:
         for account in list(self.holders):
@@ -149,6 +153,13 @@ class Account:
         self.used_bytes, self._is_next = wanted_bytes, False
         budget.used_bytes += size_bytes
         return True
+
+    def take_spare(self, size_bytes: int) -> bool:
+        """Does the same as `take` for a large response, which can be dropped. It closes no connection, and leaves space for small ones."""
+        if self.budget.used_bytes + size_bytes <= self.budget.bytes_max * 15 // 16:
+            return self.take(size_bytes)
+        self.budget.demand_progress()
+        return False
 
     def release(self, size_bytes: int) -> None:
         if self.used_bytes:

@@ -6,9 +6,9 @@ is kept as plain bytes, because a decoder's objects can be a thousand times larg
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Iterator, Sized
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgpack
 
@@ -16,6 +16,8 @@ from quorate.cluster.wire.budgets import Account, Budgets
 from quorate.cluster.wire.request_limits import too_large
 from quorate.cluster.wire.stream import DECODER_BYTES, INVALID_DATA, WRITE_HIGH_WATER, Outbox, Stream
 from quorate.errors import Overloaded, QuorateError, TooLarge
+
+T = TypeVar("T")
 
 CLIENT_ELEMENTS_MAX = 256
 """The maximum number of elements in an array or map in a client frame. Methods have few parameters, and commands are bytes.
@@ -137,13 +139,21 @@ class PacedStream(Stream):
             self._deferred.append(work)
             self._schedule()
 
-    def in_turn(self, work: Callable[[], None]) -> None:
-        """Does the same as `defer` for a callback that may send a small response even if the node has no room.
+    def in_turn(self, answer: Callable[[T], None], requests: Iterator[T]) -> None:
+        """Answers requests in this connection's share of time. `answer` may send small responses even if the node has no room.
 
         :meta private:
         """
-        if self._transport is not None:
-            self._due.append(work)
+        if self._transport is None:
+            return
+        if not (self._is_scheduled or self._paused) and (end_s := self._scheduler.begin(self._share)):
+            for request in requests:
+                answer(request)
+                if self._scheduler.work_s() >= end_s or self._outgoing_size >= WRITE_HIGH_WATER:
+                    break
+            self._scheduler.end(self._share)
+        for request in requests:
+            self._due.append(partial(answer, request))
             self._schedule()
 
     def _takes_small(self) -> bool:
@@ -266,7 +276,7 @@ class PacedStream(Stream):
                 if served_bytes == len(data):
                     _spare_decoders.append(decoder)
                     break
-                if self._scheduler.work_s() >= end_s or not self._takes_requests():
+                if self._scheduler.work_s() >= end_s or self._refusal or self._outgoing_size >= WRITE_HIGH_WATER:
                     break
             else:
                 self._is_incomplete = len(data) < DECODER_BYTES

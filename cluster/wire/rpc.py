@@ -175,11 +175,7 @@ class ServerConnection(PacedStream):
     def _on_closed(self, error: Exception | None) -> None:
         if self._closed_callback is not None:
             self._closed_callback(self)
-        if self._scheduler.begin(self._share):
-            self._release()
-            self._scheduler.end(self._share)
-        else:
-            self._scheduler.add(self._release, self)
+        self._scheduler.call(self._release, self._share)
 
     def _release(self) -> None:
         for callback in self.at_end:
@@ -289,7 +285,7 @@ class ServerConnection(PacedStream):
         """
         # Pack first. If the result cannot be packed, the request is still in flight and the handler can report the error.
         frame = pack((RESPONSE, request_id, None, result))
-        if len(frame) > SMALL_BYTES and not self._unsent.resize(self.unsent_size + len(frame)):
+        if len(frame) > SMALL_BYTES and not self._unsent.take_spare(len(frame)):
             self.fail(request_id, Uncertain(DROPPED))
             return
         self.in_flight -= 1

@@ -176,7 +176,9 @@ class Http2Connection(asyncio.Protocol, Peer):
                 self._unparsed_bytes = self._h2.unparsed_bytes
             else:
                 self._received.evict()
-        self._schedule()
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._scheduler.call(self._work, self._share)
 
     def pause_writing(self) -> None:
         self._blocked_since_ms = self._timing.now_ms()
@@ -204,8 +206,7 @@ class Http2Connection(asyncio.Protocol, Peer):
         return self._blocked_since_ms is not None or (not self._can_send() and any(call._pieces for call in self._calls.values()))
 
     def _is_uploading(self) -> bool:
-        is_behind = not self._is_reading and self._blocked_since_ms is None
-        return not is_behind and any(call._admitted_bytes and call._buffer for call in self._calls.values())
+        return not self._is_scheduled and any(call._admitted_bytes and call._buffer for call in self._calls.values())
 
     def announce_stop(self) -> None:
         self._h2.announce_stop()
