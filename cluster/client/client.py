@@ -593,7 +593,7 @@ class Client(AwaitableClient):
             The number of deleted keys, and whether keys remain in the range.
 
         Raises:
-            TooLarge: The previous pairs exceed 4 MiB, or there are over 10,000 keys during an upgrade from 0.3.0. Use `limit` in that case.
+            TooLarge: The previous pairs exceed 10,000 keys or 4 MiB, or there are over 10,000 keys during an upgrade. Use `limit`.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
         return decoding.decode_delete(await self._write(commands.delete_range(start, end, limit=limit, previous=previous), timeout))
@@ -611,7 +611,7 @@ class Client(AwaitableClient):
             The number of deleted keys, and whether keys with the prefix remain.
 
         Raises:
-            TooLarge: The previous pairs exceed 4 MiB, or there are over 10,000 keys during an upgrade from 0.3.0. Use `limit` in that case.
+            TooLarge: The previous pairs exceed 10,000 keys or 4 MiB, or there are over 10,000 keys during an upgrade. Use `limit`.
             KeyLocked: A distributed transaction kept a key locked until the timeout expired.
         """
         return decoding.decode_delete(

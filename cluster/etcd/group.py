@@ -27,13 +27,13 @@ from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
-from quorate.cluster.etcd.tasks import Tasks, fail
+from quorate.cluster.etcd.tasks import Tasks, Work, fail
 from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.kv.decoder import with_leases
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.codes import LOCKED, OK
+from quorate.cluster.kv_api.codes import LOCKED, OK, TOO_LARGE
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.node.services import HostingNode
@@ -62,6 +62,7 @@ SMALL_RESULT_BYTES = 2_048
 """The size up to which the result of a write is turned into a response at once. It has at most about 200 key-value pairs."""
 RESULT_COPIES = 3
 """A larger result is held in encoded form, in decoded form and as a message."""
+Serve = Callable[[Call, Message], Work]
 
 _LINEARIZABLE = Consistency.LINEARIZABLE
 
@@ -233,8 +234,11 @@ class Group:
 
     # Writes
 
-    def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
-        """Authorizes and applies a command whose result has a revision, and ends the call with the response that `respond` builds."""
+    def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond, on_too_large: Serve | None = None) -> None:
+        """Authorizes and applies a command whose result has a revision, and ends the call with the response that `respond` builds.
+
+        `on_too_large` serves the call instead if the command is refused as too large.
+        """
         command = commands.encode(operation)
         if len(command) > REQUEST_BYTES_MAX:
             raise RpcError(*status.REQUEST_TOO_LARGE)
@@ -243,15 +247,10 @@ class Group:
                 self.tasks.serve(call, self._write_later(call, request, operation, respond))
                 return
             self.authorize(call, operation)
-        write = _Write(self, call, request, command, respond)
-        if self.replica.pacer.admits(call.peer, command):
-            write.start()
-        else:
-            self.replica.pacer.hold(call.peer, Held(command, write.start, partial(write.fail, 0), lambda: call.is_open))
+        _Write(self, call, request, command, respond, on_too_large).pace()
 
     async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
-        command = commands.encode(await self.authorized(call, operation))
-        await _Write(self, call, request, command, respond).forwarded()
+        _Write(self, call, request, commands.encode(await self.authorized(call, operation)), respond, None).pace()
 
     async def write(self, operation: Operation) -> Result:
         """Applies an authorized command, and waits until this node has applied it too."""
@@ -354,10 +353,11 @@ class _Read:
 class _Write:
     """The `WriteResponder` of a write. If the leader's own proposal had no effect but could succeed later, the write is forwarded."""
 
-    __slots__ = ("_call", "_command", "_group", "_request", "_respond")
+    __slots__ = ("_call", "_command", "_group", "_on_too_large", "_request", "_respond")
 
-    def __init__(self, group: Group, call: Call, request: Message, command: bytes, respond: Respond) -> None:
+    def __init__(self, group: Group, call: Call, request: Message, command: bytes, respond: Respond, on_too_large: Serve | None) -> None:
         self._group, self._call, self._request, self._command, self._respond = group, call, request, command, respond
+        self._on_too_large = on_too_large
 
     def reply(self, request_id: int, result: object) -> None:
         assert type(result) is bytes, result
@@ -375,6 +375,13 @@ class _Write:
         else:
             fail(self._call, error)
 
+    def pace(self) -> None:
+        call, pacer = self._call, self._group.replica.pacer
+        if pacer.admits(call.peer, self._command):
+            self.start()
+        else:
+            pacer.hold(call.peer, Held(self._command, self.start, partial(self.fail, 0), lambda: call.is_open))
+
     def start(self) -> None:
         if self._group.replica.is_leader:
             self._group.replica.propose_for(self, 0, plain(self._command))
@@ -387,13 +394,15 @@ class _Write:
     async def forwarded(self) -> None:
         encoded = await self._group._forward(self._command, self._call.caller)
         if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(RESULT_COPIES * len(encoded)):
-            await self._group._reach(_revision_of(_decoded(encoded)))
+            await self._group._reach(_revision_of(_decoded(encoded)) if encoded[1] == OK else 0)
             self._finish(encoded)
         else:
             raise response_dropped(is_stream=False)
 
     def _finish(self, encoded: bytes) -> None:
-        if len(encoded) > SMALL_RESULT_BYTES:
+        if encoded[1] == TOO_LARGE and self._on_too_large is not None:
+            self._group.tasks.serve(self._call, self._on_too_large(self._call, self._request))
+        elif len(encoded) > SMALL_RESULT_BYTES:
             respond_later(self._group.replica.scheduler, self._call, RESULT_COPIES * len(encoded), self._finish_in_steps(encoded))
         else:
             response = self._respond(self._request, _decoded(encoded))

@@ -1,5 +1,6 @@
 """etcd's KV service: Range, Put, DeleteRange, Txn and Compact."""
 
+import asyncio
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
@@ -9,11 +10,12 @@ from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import Group, Result
 from quorate.cluster.etcd.messages import ONEOF, Message, pb
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
-from quorate.cluster.etcd.status import RpcError
+from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.kv.reads import Branch, Selected, read_in_slices
 from quorate.cluster.kv.store import fields
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import Operation
+from quorate.cluster.kv_api.limits import Refusal
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.steps import Steps
 
@@ -38,6 +40,11 @@ class Keys:
 
     def __init__(self, group: Group) -> None:
         self._group = group
+        self._large_deletion = asyncio.Lock()
+
+    @property
+    def _response_bytes_max(self) -> int:
+        return min(RESPONSE_BYTES_MAX, self._group.node.budgets.response_bytes_max)
 
     def range(self, call: Call, request: Message) -> None:
         operation = translation.select(request)
@@ -52,7 +59,33 @@ class Keys:
             self._group.write_for(call, request, operation, self._on_put)
 
     def delete_range(self, call: Call, request: Message) -> None:
-        self._group.write_for(call, request, translation.delete(request), self._on_deleted)
+        self._group.write_for(
+            call, request, translation.delete(request), self._on_deleted, self._delete_and_recall if request.prev_kv else None
+        )
+
+    async def _delete_and_recall(self, call: Call, request: Message) -> None:
+        """Serves a deletion whose previous pairs are too large for the result of a command, by reading them from the history."""
+        group, (start, end) = self._group, translation.bounds(request.key, request.range_end)
+
+        def read(revision: int) -> Steps[Selected | Branch]:
+            operation = codes.SELECT, start, end, 0, revision, 0, 0, 0, 0, 0, 0
+            return (yield from read_in_slices(group.machine.store, operation, self._response_bytes_max))
+
+        def find() -> Steps[Draft]:
+            try:
+                found = (yield from read(revision - 1)) if count else Selected(0, False, [])
+            except Refusal:
+                raise RpcError(Code.DATA_LOSS, f"{count} keys were deleted, but their previous values are no longer available") from None
+            assert isinstance(found, Selected), found
+            response = pb.DeleteRangeResponse(header=group.header(revision), deleted=count)
+            filling = each_in_steps(found.pairs, lambda pair: set_pair(response.prev_kvs.add(), pair[0], fields(pair[1])))
+            return Draft(response, (yield from _measure(pb.RangeRequest(), found)), filling)
+
+        async with self._large_deletion:
+            await group.barrier()
+            await group.replica.scheduler.run(read(0), call.peer)  # This refuses a response that is too large, before anything is deleted.
+            _, revision, count, *_ = await group.write_keys(commands.encode(commands.delete_range(start, end)), call.caller)
+        respond_to_read(group.replica.scheduler, call, find)
 
     def txn(self, call: Call, request: Message) -> None:
         transaction = translation.Transaction(request)
@@ -105,7 +138,7 @@ class Keys:
     def _find(self, call: Call, request: Message, operation: Operation) -> Steps[Draft]:
         group = self._group
         revision, response = group.machine.revision, call.method.response(header=group.header())
-        found = yield from read_in_slices(group.machine.store, operation, min(RESPONSE_BYTES_MAX, group.node.budgets.response_bytes_max))
+        found = yield from read_in_slices(group.machine.store, operation, self._response_bytes_max)
         return Draft(response, (yield from _measure(request, found)), _fill_read(response, request, found, revision))
 
 

@@ -205,6 +205,8 @@ class Evaluator:
             keys = keys.slice(start, end)
         yield from locks.check_writes(keys)
         self._count_deleted(count)
+        if delete.flags & codes.PREVIOUS and self._deleted_count > (limit := limits.DELETED_KEYS_MAX):
+            raise Refusal(codes.TOO_LARGE, StoredMessage.TOO_MANY_PREVIOUS.format(limit=limit), limit)
         previous, size = [], 0
         for key in keys if delete.flags & codes.PREVIOUS else ():
             previous.append(pair := pack_pair(key, draft.record(key)))

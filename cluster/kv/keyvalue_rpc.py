@@ -212,11 +212,6 @@ class KeepAlives:
     def keep_alive(self, connection: ServerConnection, id: int, lease: int, serial: int = 0, nonce: int = 0) -> None:
         """Renews a lease and responds with its TTL in ms, measured from when the request was received. Only its owner sends a nonce."""
         replica, deadlines, now_ms, term = self._replica, self._machine.deadlines, self._clock.now_ms(), self._replica.applier.term
-
-        def confirm() -> int:
-            deadlines.renew(lease, self._clock.now_ms(), term)  # The holder cannot renew while the barrier waits for an expensive entry.
-            return self._ttl_ms(lease)
-
         replica.check_running()
         if (is_serving := replica.serving) and nonce and not deadlines.is_sole_owner(lease, serial, nonce, now_ms, term):
             raise LeaseNotFound(f"lease {lease} has a second owner, such as a restored snapshot of this process; grant another lease")
@@ -229,8 +224,10 @@ class KeepAlives:
                     replica.propose_own(plain(command))
             case Renewal.NOT_LEADING:
                 raise replica.not_leader()
-            case Renewal.RENEWED | Renewal.NOT_FOUND:
-                replica.read_for(connection, id, confirm, Consistency.LINEARIZABLE)
+            case renewal:
+                # Only this leader can expire a lease that it has renewed, so the confirmation need not wait for an expensive entry.
+                leader_term = term if renewal is Renewal.RENEWED else 0
+                replica.read_for(connection, id, partial(self._ttl_ms, lease), Consistency.LINEARIZABLE, leader_term)
 
     def remaining(self, connection: ServerConnection, id: int, lease: int) -> None:
         """Responds with the time in ms until a lease expires. Only the leader knows it."""

@@ -66,6 +66,8 @@ class Read(NamedTuple):
     responder: Responder
     request_id: int
     query: bytes | Callable[[], object]
+    leader_term: int = 0
+    """If this is set, the read needs only the proof that this node still leads in that term, and does not wait for expensive entries."""
 
 
 class _Steps:

@@ -8,6 +8,7 @@ barrier.
 
 from collections.abc import Callable, Collection, Iterable
 from itertools import count
+from operator import attrgetter
 from typing import Protocol
 
 from quorate.clock import Clock, perf_counter
@@ -54,6 +55,8 @@ CHANGE_RETRY_S = 0.05
 
 A change must wait until the previous change, or a new leader's first entry, has committed. That usually happens within this time.
 """
+
+_LEADER_TERM = attrgetter("leader_term")
 
 
 class Snapshots(Protocol):
@@ -324,10 +327,12 @@ class RequestHandler:
     def is_restricted(self) -> bool:
         return self._check_command is not self._check_known
 
-    def read_for(self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency) -> None:
+    def read_for(
+        self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency, leader_term: int = 0
+    ) -> None:
         """Serves `query` at the given consistency level."""
         self.check_running()
-        read = Read(responder, request_id, query)
+        read = Read(responder, request_id, query, leader_term)
         if consistency == 2:  # Consistency.LOCAL
             self.applier.answer(read)
             return
@@ -395,6 +400,9 @@ class RequestHandler:
         for ready in effects.reads:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)
+            if ready.index > self.applier.index and any(map(_LEADER_TERM, reads)) and self.serving:
+                self.applier.read(0, [read for read in reads if read.leader_term == self.applier.term])
+                reads = [read for read in reads if read.leader_term != self.applier.term]
             self.applier.read(ready.index, reads)
         for token in effects.done:
             if token in self._changing:

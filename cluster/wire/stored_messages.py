@@ -72,6 +72,9 @@ class StoredMessage(Enum):
         "more than {limit} keys to delete at once; delete them in pieces, with a limit",
         "cannot delete more than {limit} keys at once during an upgrade; run `quorate upgrade finish`, or delete smaller ranges",
     )
+    TOO_MANY_PREVIOUS = (
+        "a request that returns the previous pairs of a range can delete at most {limit} keys; omit the pairs, or delete less"
+    )
     FUTURE_REVISION = (
         "revision {revision} does not exist yet; the last is {current}",
         "revision {revision} does not exist yet; the current revision is {current}",

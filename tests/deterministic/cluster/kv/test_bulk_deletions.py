@@ -116,6 +116,7 @@ def test_previous_pairs_that_no_client_could_receive_are_refused_before_anything
     world = filled(5, bytes(1_000_000))
 
     assert TooLarge is world.do(commands.delete_range(prefix="k/", previous=True))
+    assert TooLarge is filled().do(commands.delete_range(prefix="k/", previous=True))
     assert 4 == len(world.do(commands.delete_range(prefix="k/", previous=True, limit=4)).previous)
 
 
