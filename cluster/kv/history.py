@@ -60,6 +60,8 @@ class History:
         self.tail: Segment = []
         """The segment that is still being filled, which is the last one in `_segments`. The store appends to it directly."""
         self.tail_bytes = 0
+        self.before_discarding: list[Callable[[], None]] = []
+        """Callbacks that run between two revisions, before segments may be discarded. Watches use them to see every change."""
         self._segments: list[Segment] = [self.tail]
         self._firsts: list[int] = []
         """The first revision of each full segment."""
@@ -110,6 +112,8 @@ class History:
 
     def limit(self, limits: HistoryLimits) -> None:
         """Sets the limits, and evicts the oldest segments until the history is within them."""
+        for callback in self.before_discarding:
+            callback()
         self.limits, evicted = limits, []
         while self._limited_bytes > limits.bytes_max or self._limited_events > limits.changes_max:
             evicted.append(self._drop_oldest())
@@ -120,6 +124,8 @@ class History:
         discarded.
         """
         assert revision >= self.compacted, (revision, self.compacted)
+        for callback in self.before_discarding:
+            callback()
         self.compacted, discarded = revision, []
         while self._firsts and self._segments[0][-1][0] <= revision:
             discarded.append(self._drop_oldest())

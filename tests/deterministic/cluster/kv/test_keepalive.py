@@ -173,3 +173,15 @@ async def test_waiting_renewals_are_retried_in_steps(served: Served, keep_alives
         counts.append(len(client.errors))
 
     assert [RETRIES_PER_STEP, 2 * RETRIES_PER_STEP] == counts
+
+
+@pytest.mark.parametrize("still_leads", [True, False])
+async def test_only_the_leader_that_renewed_a_lease_confirms_it_without_waiting_for_the_log(served, keep_alives, still_leads):
+    client, core = Client(), served.world.core
+    keep_alives.keep_alive(client.connection, 1, LEASE)
+    core.commit += 1  # The barrier covers an entry that has not been applied.
+    core.term += not still_leads
+    await served.barrier()
+    client.take()
+
+    assert ({1: TTL_MS} if still_leads else {}) == client.replies
