@@ -75,6 +75,7 @@ class TurnScheduler:
         """The drivers that the last time slice for applying entries did not reach."""
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
+        self.on_tick: Callable[[], None] = lambda: None
 
     def add(self, driver: ScheduledDriver) -> None:
         self._drivers[next(self._slots) % CHECK_INTERVAL][driver] = None
@@ -103,6 +104,7 @@ class TurnScheduler:
         self._timer = self._loop.call_later(self._timer_ticks * TICK_MS / 1000, self._on_timer)
 
     def _on_timer(self) -> None:
+        self.on_tick()
         self._start_timer()
         first, self.timer_count = self.timer_count + 1, self.timer_count + self._timer_ticks
         ticks = self.read_clock()
