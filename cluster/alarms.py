@@ -22,6 +22,7 @@ class AlarmKind(Enum):
     NODE_CLONED = "a-node-is-cloned"
     REPLICA_DIVERGED = "a-replica-has-diverged"
     CLOCK_SKEW = "clocks-disagree"
+    LOOP_BLOCKED = "the-event-loop-is-blocked"
 
     @property
     def label(self) -> str:

@@ -232,3 +232,11 @@ groups:
           summary: "{{ $labels.instance }}: its clock differs from a peer's"
           action: "Run `quorate status` to see the details."
           runbook: docs/operations/runbooks.md#clocks-disagree
+
+      - alert: QuorateLoopBlocked
+        expr: quorate_alarm{kind="loop_blocked"} > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }}: one step of its event loop took at least 0.5 s of CPU time"
+          action: "Run `quorate status` to see the details."
+          runbook: docs/operations/runbooks.md#the-event-loop-is-blocked

@@ -47,6 +47,7 @@ class Runbook(Enum):
     NODE_CLONED = AlarmKind.NODE_CLONED.value
     REPLICA_DIVERGED = AlarmKind.REPLICA_DIVERGED.value
     CLOCK_SKEW = AlarmKind.CLOCK_SKEW.value
+    LOOP_BLOCKED = AlarmKind.LOOP_BLOCKED.value
     OTHER = "alarms"
 
     @property

@@ -44,6 +44,8 @@ class Environment:
     unix_ms: Callable[[], int] = unix_ms
     work_s: Callable[[], float] = perf_counter
     """Returns a timer reading in seconds. The node uses it to split long-running work into time slices."""
+    cpu_s: Callable[[], float] = lambda: 0.0
+    """Returns the CPU time of the event loop's thread. By default it returns 0, because the loop may also run an application."""
     files: Files = field(default_factory=RealFiles)
     free_bytes: Callable[[Path], int | None] = _free_bytes
     """Returns the free space on a directory's file system, or None if the directory no longer exists."""

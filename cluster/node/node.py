@@ -215,6 +215,7 @@ class Node(WiredNode):
         if self.environment.has_ports:
             self.start(ClockComparison(network, self.alarms, self.unix_ms).keep_comparing())
         self.environment.on_hosting()
+        self.steps.start()
 
     def _on_hosted(self, replica: Replica) -> None:
         self.quota.add(replica, self.service_of(replica.group))

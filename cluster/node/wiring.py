@@ -23,6 +23,7 @@ from quorate.cluster.node.divergence.checks import ReplicaChecks
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.hosting import GroupHost
 from quorate.cluster.node.monitoring.activity import ActivityRecorder, Readings
+from quorate.cluster.node.monitoring.loop_steps import StepMeter
 from quorate.cluster.node.monitoring.metrics import RecentSyncs
 from quorate.cluster.node.monitoring.readiness import Readiness
 from quorate.cluster.node.ports import CONNECTIONS_MAX, Ports
@@ -85,6 +86,7 @@ class WiredNode(ServingNode):
         self.groups: dict[str, Replica] = {}
         self._log = logs.logger()
         self.alarms = Alarms()
+        self.steps = StepMeter(environment.clock, environment.cpu_s, self.alarms)
         self.started_ms = environment.clock.now_ms()
         self.stopping = asyncio.Event()
         self._outbox = Outbox()
@@ -124,6 +126,7 @@ class WiredNode(ServingNode):
         scheduler = TurnScheduler(self.clock, self._outbox.flush, environment.work_s, environment.timer_ticks)
         start = self._tasks.create_task  # An exception in one of these tasks stops the node, unlike in tasks from `self.start`.
         hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
+        scheduler.on_tick = self.steps.on_tick
         hosting.on_hosted = on_hosted
         identity = PeerIdentity(
             config.cluster,

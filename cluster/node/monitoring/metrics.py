@@ -21,6 +21,10 @@ RECENT_MS = 60_000
 METRICS: dict[str, tuple[Literal["counter", "gauge", "histogram"], str]] = {
     "up": ("gauge", "1 while the process is running; the labels identify the node and its version"),
     "alarm": ("gauge", "active alarms of each kind that this node has raised"),
+    "loop_longest_step_seconds": (
+        "gauge",
+        "CPU time of the event loop's longest step in the last minute, including up to 10 ms of other work",
+    ),
     "client_connections": ("gauge", "open client connections"),
     "connections_refused": ("counter", "connections refused because too few file descriptors were left"),
     "requests": ("counter", "client requests by kind (write, read, other), excluding pings, logins and status requests"),

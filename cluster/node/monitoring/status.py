@@ -125,6 +125,7 @@ def _readings(node: WiredNode) -> Iterator[metrics.Reading]:
     yield "up", {"node": node.config.node, "version": VERSION}, 1
     for kind in AlarmKind:
         yield "alarm", {"kind": kind.label}, node.alarms.count(kind)
+    yield "loop_longest_step_seconds", {}, node.steps.longest_s
     yield "client_connections", {}, len(node.ports.connections)
     yield "connections_refused", {}, node.ports.limit.refused_count
     yield from metrics.request_readings(node.ports.meters)

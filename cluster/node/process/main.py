@@ -13,7 +13,7 @@ from threading import Thread
 import uvloop
 
 from quorate import logs
-from quorate.clock import sleep_blocking
+from quorate.clock import sleep_blocking, thread_time
 from quorate.cluster.config.loading import unknown_variables
 from quorate.cluster.config.settings import ConfigError, NodeConfig
 from quorate.cluster.node.capacity.memory_limits import conserve_address_space
@@ -123,7 +123,7 @@ def run(
     gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
-        return uvloop.run(_run(config, environment or Environment(in_background=_disk_threads()), stop_within_s))
+        return uvloop.run(_run(config, environment or Environment(in_background=_disk_threads(), cpu_s=thread_time), stop_within_s))
     except (QuorateError, OSError) as error:
         logs.logger().error("cannot run", reason=str(error))
         return 1

@@ -63,6 +63,7 @@ async def while_all_nodes_run(operator: Operator) -> None:
     assert "MATCH" in operator.follow("A node is behind")
     for title in ("A disk is stalled", "A file is damaged", "A node has lost writes", "A node is cloned", "Clocks disagree"):
         assert "is the leader" in operator.follow(title)
+    assert "is the leader" in operator.follow("The event loop is blocked")
     assert "nothing was rebuilt" in operator.follow("A replica has diverged")
     assert "Rebuilt group default on n2" in operator.follow("A replica has diverged", 1)
     operator.follow("Corrupt frames")
