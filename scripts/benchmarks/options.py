@@ -59,6 +59,7 @@ examples:
   scripts/bench --transactions --in-flight 1,16,64       compare two-phase commit on PostgreSQL with its upper bound
   scripts/bench --transactions --workloads saga,dbos --in-flight 1,16      compare a two-step saga with a DBOS workflow
   scripts/bench --locks --against etcd,zookeeper,redis --in-flight 1,16,64,128    measure lock throughput and handover latency
+  scripts/bench --expensive --against etcd               measure a light client beside expensive requests, on both ports
   scripts/bench --local                                  compare in-process primitives with libraries from PyPI; takes 30 seconds
   scripts/bench --state --soak 600                       measure memory, restarts and snapshots of a million keys; count elections
 
@@ -88,6 +89,8 @@ class Options:
     transactions: bool
     workloads: list[str]
     local: bool
+    expensive: bool
+    loads: list[str]
     json: Path | None
     data: Path | None
     install_peers: bool
@@ -98,13 +101,13 @@ class Options:
         return [(op, count) for op in self.ops if op != "failover" for count in (self.watches if op == "watch" else self.in_flight)]
 
 
-def _names(known: tuple[str, ...]) -> Callable[[str], list[str]]:
+def names(known: tuple[str, ...]) -> Callable[[str], list[str]]:
     def parse(text: str) -> list[str]:
-        names = [name for name in text.split(",") if name]
-        for name in names:
+        given = [name for name in text.split(",") if name]
+        for name in given:
             if name not in known:
                 raise argparse.ArgumentTypeError(f"must be one of {', '.join(known)}, got {name!r}")
-        return list(dict.fromkeys(names))
+        return list(dict.fromkeys(given))
 
     return parse
 
@@ -136,10 +139,10 @@ def parse(words: list[str]) -> Options:
         prog="scripts/bench", description=DESCRIPTION, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--against", type=_names(PEERS), default=[], metavar="LIST", help=f"other systems to compare with: {','.join(PEERS)}")
+    add("--against", type=names(PEERS), default=[], metavar="LIST", help=f"other systems to compare with: {','.join(PEERS)}")
     add(
         "--engines",
-        type=_names(ENGINES),
+        type=names(ENGINES),
         default=["raft"],
         metavar="LIST",
         help=f"Quorate engines to measure in addition to raft: {','.join(ENGINES)}",
@@ -148,14 +151,14 @@ def parse(words: list[str]) -> Options:
     add("--etcd-api", action="store_true", help="also measure Quorate's etcd port, with the Go client that measures etcd")
     add(
         "--clients",
-        type=_names(KINDS),
+        type=names(KINDS),
         default=list(KINDS),
         metavar="LIST",
         help="which clients to use for the other systems: native,python (default: both)",
     )
     add(
         "--ops",
-        type=_names((*OPS, *LOCK_OPS)),
+        type=names((*OPS, *LOCK_OPS)),
         metavar="LIST",
         help=f"operations to measure: {', '.join((*OPS, *LOCK_OPS))} (default: {','.join(OPS)}, or none with --state or --soak)",
     )
@@ -171,7 +174,7 @@ def parse(words: list[str]) -> Options:
         "--secs",
         type=_positive,
         metavar="N",
-        help="seconds to measure each operation at each concurrency, after a 2 s warm-up (default: 10; with --quick: 2)",
+        help="seconds to measure each operation at each concurrency, after a 2 s warm-up (default: 10; with --quick or --expensive: 2)",
     )
     add("--rounds", type=_count, metavar="N", help="number of times to repeat each measurement (default: 5; with --quick: 2)")
     add("--trials", type=_count, metavar="N", help="number of failovers per system (default: the number of rounds)")
@@ -186,7 +189,7 @@ def parse(words: list[str]) -> Options:
     )
     add(
         "--workloads",
-        type=_names((*WORKLOADS, *DBOS_WORKLOADS)),
+        type=names((*WORKLOADS, *DBOS_WORKLOADS)),
         metavar="LIST",
         help=f"what --transactions measures: {', '.join((*WORKLOADS, *DBOS_WORKLOADS))} (default: all but the last two, which install "
         "DBOS from PyPI); failover is measured only with quorate",
@@ -196,6 +199,8 @@ def parse(words: list[str]) -> Options:
         action="store_true",
         help="compare only the in-process rate limiters, circuit breakers and hashing with libraries from PyPI",
     )
+    add("--expensive", action="store_true", help="measure only the latency of a light client beside each load of expensive requests")
+    add("--loads", metavar="LIST", help="the loads of --expensive, such as ranges,million-deletion (default: all)")
     add("--locks", action="store_true", help="measure writes and all lock operations; skips clients that do not support locks")
     add("--json", type=Path, metavar="FILE", help="write the results to this file, one JSON row per line")
     add("--data", type=Path, metavar="DIR", help="an existing directory for the data of all systems (default: a temporary one)")
@@ -211,6 +216,11 @@ def parse(words: list[str]) -> Options:
         parser.error("--baseline cannot be combined with --only-peers, --transactions, --local, --state or --soak")
     if given.etcd_api and (given.transactions or given.local):
         parser.error("--etcd-api cannot be combined with --transactions or --local")
+    if given.loads and not given.expensive:
+        parser.error("--loads requires --expensive")
+    others = given.transactions or given.local or given.locks or given.ops or given.only_peers or given.rounds or given.engines != ["raft"]
+    if given.expensive and (others or set(given.against) - {"etcd"}):
+        parser.error("--expensive can be combined only with --loads, --against etcd, --baseline, --secs, --json and --data")
     if given.workloads and not given.transactions:
         parser.error("--workloads requires --transactions")
     if given.data is not None and not given.data.is_dir():
@@ -225,7 +235,7 @@ def parse(words: list[str]) -> Options:
     rounds = given.rounds or (2 if quick else 5)
     durations = Durations(
         warm=0.5 if quick else 2.0,
-        measured=given.secs or (2.0 if quick else 10.0),
+        measured=given.secs or (2.0 if quick or given.expensive else 10.0),
         kill_at=2.0 if quick else KILL_AT_S,
         failover=8.0 if quick else FAILOVER_S,
     )
@@ -249,6 +259,8 @@ def parse(words: list[str]) -> Options:
         transactions=given.transactions,
         workloads=given.workloads or list(WORKLOADS),
         local=given.local,
+        expensive=given.expensive,
+        loads=given.loads.split(",") if given.loads else [],
         json=given.json,
         data=given.data,
         install_peers=given.install_peers,

@@ -124,3 +124,10 @@ def cpu_seconds(pid: int) -> float:
 
 def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES
+
+
+def peak_resident_bytes(pid: int) -> int:
+    """Returns the most resident memory that a process has had. Raises `BenchError` if the process has exited."""
+    if not (peak := Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2]):
+        raise BenchError(f"process {pid} has exited")
+    return int(peak.split()[0]) << 10

@@ -115,5 +115,8 @@ class QuorateAsEtcd(Cluster):
     def all_up(self) -> bool:
         return self._nodes.all_up()
 
+    def metrics(self, number: int) -> str:
+        return self._nodes.metrics(number)
+
     def fsync_counts(self) -> list[float]:
         return self._nodes.fsync_counts()

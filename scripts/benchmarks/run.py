@@ -223,6 +223,13 @@ def main(options: Options) -> int:
             intact = transactions.measure(options, data, children, run.emit, progress)
             transactions.report(run.rows)
             run.rows.clear()
+        elif options.expensive:
+            from benchmarks.expensive import latency  # Only this benchmark needs the `etcd` extra.
+
+            try:
+                intact = latency.measure(options, data, children, run.emit, progress)
+            finally:
+                run.rows.clear()
         elif options.local:
             local.measure(options.rounds, run.emit)
             local.report(run.rows[1:])

@@ -98,7 +98,7 @@ def prepare(names: list[str], kinds: list[str]) -> tuple[list[Peer], list[str]]:
     notes: list[str] = []
     peers: list[Peer] = []
     for name in names:
-        _check_server(name)
+        check_server(name)
         clients: list[tuple[str, Command, bool]] = []
         if "native" in kinds:
             command = _native(name)
@@ -127,7 +127,7 @@ def etcd_api() -> Peer:
     return Peer(QuorateAsEtcd, [(ETCD_API, command, True)])
 
 
-def _check_server(name: str) -> None:
+def check_server(name: str) -> None:
     there = {
         "etcd": shutil.which("etcd"),
         "zookeeper": shutil.which("java") and ZOOKEEPER_JAR.exists(),

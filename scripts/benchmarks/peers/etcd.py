@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.cluster import MEMBERS, Cluster, call, samples
@@ -14,8 +15,9 @@ SYNC_COUNTERS = ("etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backen
 class Etcd(Cluster):
     name = "etcd"
 
-    def __init__(self, children: Children, data: Path) -> None:
+    def __init__(self, children: Children, data: Path, flags: Sequence[str] = ()) -> None:
         super().__init__(children, data)
+        self._flags = flags
         ports = free_ports(2 * MEMBERS, data)
         self._clients = [f"127.0.0.1:{port}" for port in ports[:MEMBERS]]
         self._peers = [f"http://127.0.0.1:{port}" for port in ports[MEMBERS:]]
@@ -31,7 +33,7 @@ class Etcd(Cluster):
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
         command += ["--initial-cluster", members, "--initial-cluster-state", "existing" if restart else "new"]
-        return self.children.spawn(command, self.log)
+        return self.children.spawn([*command, *self._flags], self.log)
 
     def _leaders(self) -> list[tuple[str, str]]:
         """Returns a (member ID, leader ID) pair for each member. The leader ID is "0" if the member does not know the leader."""
@@ -51,5 +53,11 @@ class Etcd(Cluster):
         known = self._leaders()
         return all(own for own, _ in known) and len({leader for _, leader in known}) == 1
 
+    def term(self) -> int:
+        return max(int(json.loads(call(f"http://{endpoint}/v3/maintenance/status", {}))["raftTerm"]) for endpoint in self._clients)
+
+    def metrics(self, number: int) -> str:
+        return call(f"http://{self._clients[number]}/metrics")
+
     def fsync_counts(self) -> list[float]:
-        return [samples(call(f"http://{endpoint}/metrics"), SYNC_COUNTERS) for endpoint in self._clients]
+        return [samples(self.metrics(number), SYNC_COUNTERS) for number in range(MEMBERS)]
