@@ -128,26 +128,32 @@ class CountedNode:
         async with AsyncExitStack() as light_stack, AsyncExitStack() as stack:
             light = self._connect(PORTS[result.port], "light", light_stack)
             heavy = self._connect(PORTS[result.port], LOADS[result.load].user, stack)
-            requests = light.put(b"light", b"v"), light.get(b"light")
             burst = await prepare(result.load, heavy, seed, scale)
             await self._command("start")
             sending = asyncio.ensure_future(burst())
             stack.callback(sending.cancel)
             while not sending.done():
-                await light.burst(requests)
+                await _use_lightly(light)
                 await asyncio.wait([sending], timeout=POLL_S)
             sending.result()
-            await light.burst(requests)  # The heavy clients are idle now, but the node may still hold their results.
+            await _use_lightly(light)  # The heavy clients are idle now, but the node may still hold their results.
             await stack.aclose()
-            await light.burst(requests)  # Their disconnection is work too.
+            await _use_lightly(light)  # Their disconnection is work too.
             longest = await self._command("stop")
         result.step_ms = longest["step_ms"]
         if result.step_ms > STEP_MS_MAX:
             result.problems.append(f"a step did {result.step_ms:.0f} ms of work, most often in {longest['stack']}")
-        # A node may shed part of a load, but none of the light client's requests.
-        for name, port, allowed in (("light", light, {DONE}), ("expensive", heavy, {DONE, OVERLOADED})):
-            if not port.outcomes[DONE] or port.outcomes.keys() - allowed:
-                result.problems.append(f"{name} requests failed: {dict(port.outcomes.most_common(4))}")
+        if not heavy.outcomes[DONE] or heavy.outcomes.keys() - {DONE, OVERLOADED}:  # A node may shed part of a load.
+            result.problems.append(f"expensive requests failed: {dict(heavy.outcomes.most_common(4))}")
+
+
+async def _use_lightly(port: Port) -> None:
+    try:
+        async with asyncio.timeout(TIMEOUT_S / 2):
+            await port.send(port.put(b"light", b"v"))
+            await port.send(port.get(b"light"))
+    except ERRORS as error:
+        raise BenchError(f"the light client was not served: {error!r}") from error
 
 
 @asynccontextmanager
