@@ -131,6 +131,7 @@ class CountedNode:
             burst = await prepare(result.load, heavy, seed, scale)
             await self._command("start")
             sending = asyncio.ensure_future(burst())
+            stack.push_async_callback(asyncio.gather, sending, return_exceptions=True)
             stack.callback(sending.cancel)
             while not sending.done():
                 await _use_lightly(light)
