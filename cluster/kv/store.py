@@ -190,11 +190,11 @@ class Store:
 
     def hide(self, index: KeyIndex, segments: list[tuple[Segment, int]]) -> None:
         """Publishes a bulk deletion, given the remaining keys and the deletion's segments with their sizes. `sweep` must follow."""
-        self.revision += 1
-        self.index = self.records.visible = index
         for segment, size in segments:
             self.history.add_bulk(segment, size)
             self.byte_count -= size - EVENT_OVERHEAD * len(segment)
+        self.revision += 1
+        self.index = self.records.visible = index
 
     def sweep(self, segments: list[Segment]) -> Work[None]:
         """Removes the records that `hide` has hidden."""

@@ -12,7 +12,7 @@ import httpx
 import pytest
 from aetcd import rpc
 
-from quorate import connect
+from quorate import connect, txn
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.processes import follower, running_cluster
 from tests.support.etcd.servers import Etcdctl
@@ -173,3 +173,24 @@ asyncio.run(main())
     done = subprocess.run([sys.executable, "-c", program, tmp_path], capture_output=True, text=True, timeout=PATIENCE_S, check=True)
 
     assert "quorate.cluster.etcd.service" == done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("at_leader", [True, False])
+@pytest.mark.parametrize(("count", "prev_kv"), [(30_000, True), (250_000, False)])
+async def test_a_large_prefix_is_deleted_in_one_revision_for_readers_and_watchers(cluster: LocalCluster, at_leader, count, prev_kv) -> None:
+    keys, node = [b"d/%06d" % number for number in range(count)], cluster.wait_leader() if at_leader else follower(cluster)
+    async with channel_to(cluster, node) as channel, connect(cluster.endpoints, timeout=PATIENCE_S) as native:
+        for first in range(0, count, 500):
+            await native.txn().then(*(txn.put(key, key) for key in keys[first : first + 500])).commit()
+        kv, prefix = rpc.KVStub(channel), {"key": b"d/", "range_end": b"d0"}
+        async with native.watch(prefix="d/") as watch, native.watch("other") as other:
+            counts = {(await kv.Range(rpc.RangeRequest(**prefix, count_only=True))).count}
+            deletion = asyncio.ensure_future(kv.DeleteRange(rpc.DeleteRangeRequest(**prefix, prev_kv=prev_kv)))
+            while not deletion.done():
+                counts.add((await kv.Range(rpc.RangeRequest(**prefix, count_only=True, serializable=True))).count)
+            deleted, events = await deletion, [await anext(watch) for _ in keys]
+
+            assert (count, keys * prev_kv) == (deleted.deleted, [each.value for each in deleted.prev_kvs])
+            assert {count} == counts - {0}
+            assert [(deleted.header.revision, key) for key in keys] == [(event.revision, event.key) for event in events]
+            assert (await native.put("other", "")).revision == (await anext(other)).revision
