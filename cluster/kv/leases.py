@@ -17,7 +17,7 @@ NOT_FOUND afterwards.
 import math
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from heapq import heappop, heappush
 from itertools import islice, takewhile
@@ -71,25 +71,20 @@ class _Timer:
     """The serial number and the nonce of the last renewal by the lease's owner."""
 
 
+@dataclass(slots=True, eq=False)
 class Lease:
     """The replicated state of one lease. `granted` is the log index of the command that granted the lease. This index distinguishes the
     lease from a later lease with the same ID.
     """
 
-    __slots__ = ("granted", "id", "keys", "owner", "position", "timer", "ttl_ms")
-
-    def __init__(self, id: int, ttl_ms: int, granted: int, owner: bytes = b"") -> None:
-        self.id = id
-        self.owner = owner
-        """An opaque identifier of the user who requested the lease. It is empty if access control was disabled at that time."""
-        self.ttl_ms = ttl_ms
-        self.granted = granted
-        self.keys: set[bytes] = set()
-        self.position = 0
-        self.timer: _Timer | None = None
-
-    def __repr__(self) -> str:
-        return f"<Lease {self.id} ttl={self.ttl_ms}ms keys={len(self.keys)}>"
+    id: int
+    ttl_ms: int
+    granted: int
+    owner: bytes = b""
+    """An opaque identifier of the user who requested the lease. It is empty if access control was disabled at that time."""
+    keys: set[bytes] = field(default_factory=set, repr=False)
+    position: int = 0
+    timer: _Timer | None = None
 
 
 class Leases:

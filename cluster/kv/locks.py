@@ -12,7 +12,7 @@ transaction.
 """
 
 from bisect import bisect_left
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple, TypeVar
@@ -40,8 +40,6 @@ NO_ROLLBACK_HORIZON_VERSION = 4
 
 Earlier versions refuse every branch that did not start later. One wrong ID or clock can move that horizon far into the future.
 """
-OLDEST_COUNT = 1_000
-"""The number of branch IDs that are selected at once for eviction from the remembered outcomes. The oldest branches are selected first."""
 
 ITEM_BYTES = 400
 """The approximate memory overhead of one locked key or range."""
@@ -203,7 +201,7 @@ class Outcomes:
     ROLLED_BACK = -1
 
     def __init__(self) -> None:
-        self.ended: dict[str, tuple[int, int]] = {}
+        self.ended: OrderedDict[str, tuple[int, int]] = OrderedDict()
         """Maps the ID of each finished branch that had been prepared to a pair: the start time of its transaction, and its commit revision
         or ROLLED_BACK. The oldest entry comes first.
         """
@@ -213,19 +211,13 @@ class Outcomes:
         """The latest start time among the branches that were evicted from `ended`."""
         self.forgotten_rolled_back = 0
         """The latest start time among the branches that were evicted from `rolled_back`."""
-        self._oldest: deque[str] = deque()
-        """The IDs of the oldest branches in `ended`, which are evicted next. The IDs are fetched in batches, because finding the first key
-        of a Python dict is slow after many deletions.
-        """
 
     def add(self, id: str, began: int, revision: int) -> None:
         """Records the outcome of a branch that was prepared."""
         self.ended[id] = began, revision
         if len(self.ended) > ENDED_MAX:
-            if not self._oldest:
-                self._oldest.extend(islice(self.ended, OLDEST_COUNT))
-            oldest = self._oldest.popleft()
-            self.forgotten_ended = max(self.forgotten_ended, self.ended.pop(oldest)[0])
+            _, (oldest_began, _) = self.ended.popitem(last=False)
+            self.forgotten_ended = max(self.forgotten_ended, oldest_began)
 
     def add_rollback(self, id: str, began: int) -> None:
         """Records the rollback of a branch that was never prepared."""

@@ -6,8 +6,8 @@ An end marker holds the number of keys. Equal stores produce identical bytes, be
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from hashlib import blake2b
 from itertools import islice
+from typing import TypeVar
 
 from msgpack import Unpacker
 from msgpack.exceptions import UnpackException
@@ -20,7 +20,8 @@ from quorate.cluster.kv.store import HAS_LEASE, Store, lease_of, pack
 from quorate.cluster.kv.views import View
 from quorate.cluster.kv.work import batches
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from quorate.protocols.core import StateMachine
+
+Row = TypeVar("Row", bound=tuple[object, ...])
 
 VERSION = 1
 """The version of the snapshot format. A reader rejects unknown versions."""
@@ -104,10 +105,13 @@ def encoder(store: Store) -> Callable[[], Iterator[bytes]]:
             for _ in range(0, len(view.lease_expiries) + 1 if any(view.lease_clock) else 0, SLICE_ITEMS):
                 yield pack((LEASE_CHECKPOINT, *view.lease_clock, list(islice(expiries, SLICE_ITEMS))))
             for end in (*view.segment_ends, (HISTORY_END, True)):
-                yield from _segment(view.segments.pop(0))  # Segments that have been compacted in the meantime are freed one at a time.
+                yield from _arrays(
+                    HISTORY, view.segments.pop(0), event_size
+                )  # Segments that were compacted meanwhile are freed one at a time.
                 yield pack(end)
-            yield from _keys(view)
-            yield from _transactions(view)
+            yield from _arrays(KEYS, view.pairs(), lambda pair: len(pair[1]))
+            yield from (pack((PREPARED, id, branch)) for id, branch in view.branches.items())
+            yield from (pack((OUTCOMES, rows)) for rows in view.outcomes.rows(SLICE_ITEMS))
             yield pack((END, len(view.index)))
         finally:
             view.close()
@@ -193,48 +197,18 @@ def _revisions(head: object) -> tuple[int, int]:
             )
 
 
-def digest(machine: StateMachine) -> str:
-    """Returns a hash of a state machine's state. Equal states have the same hash on every replica."""
-    hashed = blake2b(digest_size=16)
-    for part in machine.freeze()():
-        hashed.update(part)
-    return hashed.hexdigest()
-
-
-def _segment(segment: Segment) -> Iterator[bytes]:
+def _arrays(kind: int, rows: Iterable[Row], size_of: Callable[[Row], int]) -> Iterator[bytes]:
+    """Encodes rows as flat arrays. They are split by size and not by index chunk, so that every node produces the same bytes."""
     items: list[object] = []
     size = 0
-    for event in segment:
-        items += event
-        size += event_size(event) + ITEM_WEIGHT
+    for row in rows:
+        items += row
+        size += size_of(row) + ITEM_WEIGHT
         if size >= SLICE_BYTES:
-            yield pack((HISTORY, items))
+            yield pack((kind, items))
             items, size = [], 0
     if items:
-        yield pack((HISTORY, items))
-
-
-def _keys(view: FrozenView) -> Iterator[bytes]:
-    items: list[bytes] = []
-    size = 0
-    for key, record in view.pairs():
-        items += (key, record)
-        # Split the keys by size, so that every node produces the same bytes. The index chunks cannot be used for this, because their
-        # boundaries differ between nodes.
-        size += len(record) + ITEM_WEIGHT
-        if size >= SLICE_BYTES:
-            yield pack((KEYS, items))
-            items, size = [], 0
-    if items:
-        yield pack((KEYS, items))
-
-
-def _transactions(view: FrozenView) -> Iterator[bytes]:
-    """Yields the snapshot arrays that hold the state of distributed transactions. Yields nothing if the store has no such state."""
-    for id, branch in view.branches.items():
-        yield pack((PREPARED, id, branch))
-    for rows in view.outcomes.rows(SLICE_ITEMS):
-        yield pack((OUTCOMES, rows))
+        yield pack((kind, items))
 
 
 def _slices(chunks: Iterable[bytes]) -> Iterator[object]:

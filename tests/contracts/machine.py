@@ -1,6 +1,7 @@
 """What every StateMachine keeps: subclass MachineContract and give it a `world` fixture."""
 
 from collections.abc import Iterator
+from hashlib import blake2b
 from random import Random
 from typing import Protocol
 
@@ -199,3 +200,8 @@ class MachineContract:
         assert image(machine) == before
         for result in run(machine, due, COMMANDS + 1):
             assert isinstance(result, bytes)
+
+
+def digest(machine: StateMachine) -> str:
+    """Returns a hash of a state machine's state. Equal states have the same hash on every replica."""
+    return blake2b(image(machine), digest_size=16).hexdigest()

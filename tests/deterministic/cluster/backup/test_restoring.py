@@ -12,7 +12,7 @@ import pytest
 from quorate.cluster.backup.restoring import restore
 from quorate.cluster.config.settings import ConfigError, GroupConfig, Listener, MemberConfig, NodeConfig
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.snapshot import digest, renumbered
+from quorate.cluster.kv.snapshot import renumbered
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN
 from quorate.cluster.node.restored import STEP, install_restored, renumbered_state, start_index
@@ -24,6 +24,7 @@ from quorate.cluster.storage.files import RealFiles
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import Configuration, Entry, Kind
 from quorate.protocols.shared.sessions import open_session, plain
+from tests.contracts.machine import digest
 
 
 def backup(machine: str = "keyvalue", revision: int = 0) -> bytes:

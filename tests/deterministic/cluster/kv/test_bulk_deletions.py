@@ -7,13 +7,12 @@ from quorate import txn
 from quorate.cluster.kv import drafts
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import encode
 from quorate.cluster.kv_api.limits import BULK_KEYS
 from quorate.errors import Compacted, TooLarge
 from quorate.steps import finished
-from tests.contracts.machine import entry
+from tests.contracts.machine import digest, entry
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 from tests.deterministic.cluster.kv.random_logs import KEYS, Requests, lower_limits
 

@@ -7,13 +7,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.kv_api.commands import Operation, Relation, Target, encode
 from quorate.cluster.kv_api.results import FutureRevision, GetResult, KeyValue, RangeResult
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError
 from quorate.protocols.shared.sessions import NONCE_BYTES, Sessions, in_session, open_session, plain
-from tests.contracts.machine import MachineContract, MachineWorld, entry
+from tests.contracts.machine import MachineContract, MachineWorld, digest, entry
 from tests.deterministic.cluster.kv import operations
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 from tests.deterministic.cluster.kv.model import Model

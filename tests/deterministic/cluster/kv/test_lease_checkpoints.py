@@ -7,11 +7,10 @@ import pytest
 from quorate.cluster.kv import leases
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.leases import CHECKPOINT_LEASES_MAX, CHECKPOINT_MS_MAX, CHECKPOINT_RETRY_MS, SILENT_MS, Deadlines, Renewal
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.kv_api.limits import LEASES_MAX
 from quorate.errors import BadRequest
-from tests.contracts.machine import entry, restore
+from tests.contracts.machine import digest, entry, restore
 
 HOUR_MS = 3_600_000
 

@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 from msgpack import packb, unpackb
 
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands, decoding, limits
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -20,7 +19,7 @@ from quorate.cluster.kv_api.results import (
     TxnResult,
 )
 from quorate.errors import BadRequest, Compacted, TooLarge
-from tests.contracts.machine import entry, restore
+from tests.contracts.machine import digest, entry, restore
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 
 

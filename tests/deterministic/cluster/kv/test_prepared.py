@@ -5,7 +5,6 @@ import pytest
 from quorate.cluster.kv import locks
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.locks import Rules
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.kv_api.commands import Operation, Write, encode
 from quorate.cluster.kv_api.limits import PREPARED_ITEMS_MAX
@@ -23,7 +22,7 @@ from quorate.cluster.kv_api.results import (
 from quorate.errors import BadRequest, LeaseNotFound, QuorateError, Refused, TooLarge
 from quorate.protocols.shared.sessions import Sessions, open_session
 from quorate.steps import run_at_once
-from tests.contracts.machine import entry, image, restore
+from tests.contracts.machine import digest, entry, image, restore
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 from tests.support.cluster.commands import decode
 

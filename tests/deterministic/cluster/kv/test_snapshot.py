@@ -6,11 +6,11 @@ import pytest
 from msgpack import packb, unpackb
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.snapshot import SLICE_BYTES, SLICE_ITEMS, VERSION, digest
+from quorate.cluster.kv.snapshot import SLICE_BYTES, SLICE_ITEMS, VERSION
 from quorate.cluster.kv.store import KEYS_FREED_PER_STEP
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import encode
-from tests.contracts.machine import entry, image, restore
+from tests.contracts.machine import digest, entry, image, restore
 
 COUNT = 5_000
 

@@ -10,13 +10,13 @@ from quorate.cluster.config.settings import ServicesConfig
 from quorate.cluster.kv import keyvalue_rpc
 from quorate.cluster.kv.history import DEFAULT_LIMITS, HistoryLimits
 from quorate.cluster.kv.settings import MIB, KeyValueSettings
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api.commands import encode, limit_history
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.settings import RunSettings
+from tests.contracts.machine import digest
 from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet, logged, restart, unfinished_cluster
 
 SMALL = HistoryLimits(100_000, 8 * MIB)
