@@ -10,7 +10,7 @@ The common cases, a read while there is a leader and a write on the leader, need
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from heapq import heappop, heappush
 from itertools import count
 from types import GeneratorType
@@ -19,24 +19,26 @@ from typing import Any
 import xxhash
 from msgpack import unpackb
 
-from quorate.backoff import Backoff
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Caller
 from quorate.cluster.etcd.messages import Message, pb
-from quorate.cluster.etcd.named_leases import leases_in, random_lease_id, with_leases
+from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
-from quorate.cluster.etcd.tasks import Tasks, fail
+from quorate.cluster.etcd.tasks import Tasks, Work, fail
 from quorate.cluster.etcd.transport.resources import response_dropped
+from quorate.cluster.kv.decoder import with_leases
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
-from quorate.cluster.kv_api.codes import LOCKED, OK
+from quorate.cluster.kv_api.codes import LOCKED, OK, TOO_LARGE
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.leader_wait import HOLD_MS_MAX
+from quorate.cluster.replica.pacing import Held
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.budgets import SMALL_BYTES
@@ -51,8 +53,6 @@ REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
 REQUEST_BYTES_MAX = 3 << 19
 """The maximum size of a write, 1.5 MiB as in etcd."""
-LEADER_BACKOFF_MS = Backoff(10, 100)
-"""The delays between attempts to pass a read barrier while there is no leader."""
 
 Result = tuple[Any, ...]
 """The decoded result of a successful command (see kv_api/codes.py)."""
@@ -60,6 +60,9 @@ Respond = Callable[[Message, Result], Message | Steps[Message]]
 """A function that builds a response, given the request and the result of its command."""
 SMALL_RESULT_BYTES = 2_048
 """The size up to which the result of a write is turned into a response at once. It has at most about 200 key-value pairs."""
+RESULT_COPIES = 3
+"""A larger result is held in encoded form, in decoded form and as a message."""
+Serve = Callable[[Call, Message], Work]
 
 _LINEARIZABLE = Consistency.LINEARIZABLE
 
@@ -185,18 +188,21 @@ class Group:
 
     async def barrier(self) -> None:
         """Waits until this node has applied all writes that were acknowledged before the call. It outlasts an election."""
-        clock, pause_ms = self.node.clock, LEADER_BACKOFF_MS.first
+        clock, leader_wait = self.node.clock, self.replica.leader_wait
         deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
         while True:
+            found_count = leader_wait.found_count
             try:
                 return await self.replica.barrier(timeout=max(1, deadline_ms - clock.now_ms()) / 1000)
             except NotLeader:
                 if isinstance(self.replica.core, HearsPrimary):  # With log shipping, only the primary serves barriers.
                     return await self._reach((await self.client.stats()).revision)
-                if clock.now_ms() + pause_ms >= deadline_ms:
+                if clock.now_ms() + HOLD_MS_MAX >= deadline_ms:
                     raise
-            await asyncio.sleep(pause_ms / 1000)
-            pause_ms = LEADER_BACKOFF_MS.after(pause_ms)
+            if found_count == leader_wait.found_count:
+                released = asyncio.Event()
+                leader_wait.hold(released.set)
+                await released.wait()
 
     async def ensure_revision(self) -> None:
         """Waits until the store has a revision that can be both read and watched."""
@@ -228,8 +234,11 @@ class Group:
 
     # Writes
 
-    def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
-        """Authorizes and applies a command whose result has a revision, and ends the call with the response that `respond` builds."""
+    def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond, on_too_large: Serve | None = None) -> None:
+        """Authorizes and applies a command whose result has a revision, and ends the call with the response that `respond` builds.
+
+        `on_too_large` serves the call instead if the command is refused as too large.
+        """
         command = commands.encode(operation)
         if len(command) > REQUEST_BYTES_MAX:
             raise RpcError(*status.REQUEST_TOO_LARGE)
@@ -238,15 +247,10 @@ class Group:
                 self.tasks.serve(call, self._write_later(call, request, operation, respond))
                 return
             self.authorize(call, operation)
-        write = _Write(self, call, request, command, respond)
-        if self.replica.is_leader:
-            self.replica.propose_for(write, 0, plain(command))
-        else:
-            write.forward()
+        _Write(self, call, request, command, respond, on_too_large).pace()
 
     async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
-        command = commands.encode(await self.authorized(call, operation))
-        await _Write(self, call, request, command, respond).forwarded()
+        _Write(self, call, request, commands.encode(await self.authorized(call, operation)), respond, None).pace()
 
     async def write(self, operation: Operation) -> Result:
         """Applies an authorized command, and waits until this node has applied it too."""
@@ -349,10 +353,11 @@ class _Read:
 class _Write:
     """The `WriteResponder` of a write. If the leader's own proposal had no effect but could succeed later, the write is forwarded."""
 
-    __slots__ = ("_call", "_command", "_group", "_request", "_respond")
+    __slots__ = ("_call", "_command", "_group", "_on_too_large", "_request", "_respond")
 
-    def __init__(self, group: Group, call: Call, request: Message, command: bytes, respond: Respond) -> None:
+    def __init__(self, group: Group, call: Call, request: Message, command: bytes, respond: Respond, on_too_large: Serve | None) -> None:
         self._group, self._call, self._request, self._command, self._respond = group, call, request, command, respond
+        self._on_too_large = on_too_large
 
     def reply(self, request_id: int, result: object) -> None:
         assert type(result) is bytes, result
@@ -370,20 +375,35 @@ class _Write:
         else:
             fail(self._call, error)
 
+    def pace(self) -> None:
+        call, pacer = self._call, self._group.replica.pacer
+        if pacer.admits(call.peer, self._command):
+            self.start()
+        else:
+            pacer.hold(call.peer, Held(self._command, self.start, partial(self.fail, 0), lambda: call.is_open))
+
+    def start(self) -> None:
+        if self._group.replica.is_leader:
+            self._group.replica.propose_for(self, 0, plain(self._command))
+        else:
+            self.forward()
+
     def forward(self) -> None:
         self._group.tasks.serve(self._call, self.forwarded())
 
     async def forwarded(self) -> None:
         encoded = await self._group._forward(self._command, self._call.caller)
-        if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(2 * len(encoded)):
-            await self._group._reach(_revision_of(_decoded(encoded)))
+        if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(RESULT_COPIES * len(encoded)):
+            await self._group._reach(_revision_of(_decoded(encoded)) if encoded[1] == OK else 0)
             self._finish(encoded)
         else:
             raise response_dropped(is_stream=False)
 
     def _finish(self, encoded: bytes) -> None:
-        if len(encoded) > SMALL_RESULT_BYTES:
-            respond_later(self._group.replica.scheduler, self._call, 2 * len(encoded), self._finish_in_steps(encoded))
+        if encoded[1] == TOO_LARGE and self._on_too_large is not None:
+            self._group.tasks.serve(self._call, self._on_too_large(self._call, self._request))
+        elif len(encoded) > SMALL_RESULT_BYTES:
+            respond_later(self._group.replica.scheduler, self._call, RESULT_COPIES * len(encoded), self._finish_in_steps(encoded))
         else:
             response = self._respond(self._request, _decoded(encoded))
             self._call.finish(run_at_once(response) if type(response) is GeneratorType else response)

@@ -7,13 +7,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands, decoding
 from quorate.cluster.kv_api.commands import Operation, Relation, Target, encode
 from quorate.cluster.kv_api.results import FutureRevision, GetResult, KeyValue, RangeResult
 from quorate.errors import BadRequest, Compacted, LeaseNotFound, QuorateError
 from quorate.protocols.shared.sessions import NONCE_BYTES, Sessions, in_session, open_session, plain
-from tests.contracts.machine import MachineContract, MachineWorld, entry
+from tests.contracts.machine import MachineContract, MachineWorld, digest, entry
 from tests.deterministic.cluster.kv import operations
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 from tests.deterministic.cluster.kv.model import Model
@@ -102,7 +101,7 @@ def test_sizes_are_those_of_what_is_there(run: list[Operation]) -> None:
 
     assert store.byte_count == sum(len(key) + len(store.records[key]) for key in store.records)
     assert list(store.index.ascending(b"", b"")) == sorted(store.records)
-    assert list(store.index.descending(b"", b"")) == sorted(store.records, reverse=True)
+    assert list(reversed(store.index)) == sorted(store.records, reverse=True)
     attached = {(key, lease.id) for lease in store.leases for key in lease.keys}
     assert attached == {(key, record.lease) for key in store.records if (record := _current(world, key)).lease}
     copy = copied(world.machine).store

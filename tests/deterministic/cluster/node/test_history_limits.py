@@ -10,13 +10,13 @@ from quorate.cluster.config.settings import ServicesConfig
 from quorate.cluster.kv import keyvalue_rpc
 from quorate.cluster.kv.history import DEFAULT_LIMITS, HistoryLimits
 from quorate.cluster.kv.settings import MIB, KeyValueSettings
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api.commands import encode, limit_history
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.settings import RunSettings
+from tests.contracts.machine import digest
 from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet, logged, restart, unfinished_cluster
 
 SMALL = HistoryLimits(100_000, 8 * MIB)
@@ -93,13 +93,13 @@ def test_lower_limits_discard_the_excess_at_once_and_free_it_in_steps(monkeypatc
     with configured({}) as (cluster, client):
         first = min(do(cluster, client.put(f"key-{number}", bytes(MIB))).revision for number in range(10))
         [replica] = cluster.replicas()
-        discarded, free = [], replica.machine.on_discarded
-        replica.machine.on_discarded = lambda segments: (free(segments), discarded.append((len(segments), segments)))
+        discarded, free = [], replica.machine.history.on_discarded
+        replica.machine.history.on_discarded = lambda segments: (free(segments), discarded.append((len(segments), segments)))
 
         replica.machine.wanted_history_limits = SMALL
         cluster.run_for(SECOND // 2)
 
-        assert [(3, [])] == discarded
+        assert [(2, [])] == discarded, "the first step frees one of three segments"
         with pytest.raises(Compacted):
             do(cluster, client.get("key-0", revision=first))
 
