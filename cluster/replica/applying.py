@@ -462,7 +462,7 @@ class Applier:
 
 
 def _fail_in_steps(requests: Iterable[Read | Waiter], error: QuorateError) -> Steps[None]:
-    for number, (responder, request_id, _) in enumerate(requests, 1):
+    for number, (responder, request_id, *_) in enumerate(requests, 1):
         responder.fail(request_id, error)
         if number % RESPONSES_PER_STEP == 0:
             yield
