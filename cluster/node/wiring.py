@@ -155,7 +155,7 @@ class WiredNode(ServingNode):
         network.witness, network.log_sequence = witness, lambda: journal.sequence
         network.set_listed({name: member.peer for name, member in config.members.items()})
         hosting.connect(network)
-        self.replica_checks = ReplicaChecks(self, config, self.alarms, network, hosting.quarantines, environment.work_s)
+        self.replica_checks = ReplicaChecks(self, config, self.alarms, network, hosting.quarantines)
         hosting.on_call = self.replica_checks.calls.receive
         addresses, upgrade = AddressRecorder(self, network), Upgrade(self, directory, network)
         hosting.on_version = upgrade.on_version

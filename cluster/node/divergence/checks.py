@@ -22,7 +22,7 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.peers.peers import PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replica.state_hash import hash_in_slices
+from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.wire.codec import pack_value
 from quorate.cluster.wire.permissions import OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
@@ -51,14 +51,12 @@ class ReplicaChecks:
         alarms: Alarms,
         network: PeerNetwork,
         quarantines: Mapping[str, Quarantine],
-        work_s: Callable[[], float],
     ) -> None:
         self._node = node
         self._config = config
         self._alarms = alarms
         self._network = network
         self._quarantines = quarantines
-        self._work_s = work_s
         self.calls = PeerCalls(node, network, self._serve)
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._log = logger()
@@ -182,7 +180,7 @@ class ReplicaChecks:
         except TimeoutError:
             raise Unavailable(f"the replica did not apply the entry within {LAG_S_MAX:g} s") from None
         try:
-            return (await hash_in_slices(encode(), self._work_s)).encode()
+            return (await replica.scheduler.run(hash_in_steps(encode()), self)).encode()
         except (LookupError, TypeError, ValueError) as error:
             self._log.error("the state cannot be encoded", group=replica.group, exc_info=error)
             return f"unreadable on {replica.node}".encode()  # The name keeps unreadable replicas from forming a majority.

@@ -13,10 +13,12 @@ from xxhash import xxh3_128
 from quorate.clock import thread_time
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replicated_log import ACCESS_GROUP
+from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
+from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
+from quorate.steps import Steps
 
 CHUNK_BYTES = 256 << 10
 """The size of a backup chunk. A chunk is small enough not to delay other responses, and large enough to make the cost of a round trip
@@ -53,9 +55,12 @@ class FrozenState:
         self._hash = xxh3_128()
         self._is_complete = False
 
-    async def next(self) -> bytes | dict[str, object]:
+    async def next(self, scheduler: Scheduler) -> bytes | dict[str, object]:
         """Returns the next chunk. After the last chunk, returns a dictionary with the `size` and `digest` of the entire state."""
         await self._throttle()
+        return await scheduler.run(self._encode(), self)
+
+    def _encode(self) -> Steps[bytes | dict[str, object]]:
         while len(self._ready) < CHUNK_BYTES and not self._is_complete:
             began = self._cpu_s()
             part = next(self._parts, None)
@@ -66,7 +71,7 @@ class FrozenState:
             self._ready += part
             self._size += len(part)
             self._hash.update(part)
-            await asyncio.sleep(0)
+            yield
         if not self._ready:
             return {"size": self._size, "digest": self._hash.hexdigest()}
         piece = bytes(self._ready[:CHUNK_BYTES])
@@ -138,7 +143,7 @@ class BackupService:
         self._node.answer(connection, id, self._next(connection, state))
 
     async def _next(self, connection: ServerConnection, state: FrozenState) -> bytes | dict[str, object]:
-        piece = await state.next()
+        piece = await state.next(self._node.replica(DEFAULT_GROUP).scheduler)
         if isinstance(piece, dict) and self._reading.get(connection) is state:
             self._reading[connection] = None
         return piece

@@ -1,10 +1,7 @@
 """The core RPC methods of a node's client port. Parameter types are checked before a handler runs."""
 
-import asyncio
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
-
-import xxhash
 
 from quorate.cluster.config.address_checks import destination_problems
 from quorate.cluster.config.settings import checked_name
@@ -13,6 +10,7 @@ from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audited
 from quorate.cluster.wire.rpc import Method, ServerConnection
@@ -162,8 +160,4 @@ async def digest(replica: Replica) -> dict[str, object]:
     applier = replica.applier
     async with applier.paused():
         index, term, encode = applier.index, applier.term, applier.machine.freeze()
-    hashed = xxhash.xxh3_128()
-    for part in encode():
-        hashed.update(part)
-        await asyncio.sleep(0)
-    return {"index": index, "term": term, "digest": hashed.hexdigest()}
+    return {"index": index, "term": term, "digest": await replica.scheduler.run(hash_in_steps(encode()), digest)}

@@ -18,9 +18,10 @@ from quorate.cluster.node.divergence.comparison import Comparison
 from quorate.cluster.node.divergence.quarantine import Quarantine
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshot_transfers import Chunk, Offer
-from quorate.cluster.replica.state_hash import hash_in_slices
+from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.security.access.accounts import User
 from quorate.errors import ChangeRefused, Unavailable
+from quorate.steps import run_at_once
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_faults.corrupt_state import corrupt_state
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
@@ -152,7 +153,7 @@ def test_a_run_with_corruptions_passes_only_if_the_hash_covers_the_state(engine:
     result = run(1, settings)
     assert ("", True) == (result.violation, result.events["replica rebuilt"] > 0)
 
-    monkeypatch.setattr(checks, "hash_in_slices", lambda parts, work_s: hash_in_slices(()))
+    monkeypatch.setattr(checks, "hash_in_steps", lambda parts: hash_in_steps(()))
     assert "states differ" in run(1, settings).violation
 
 
@@ -255,7 +256,7 @@ def test_the_wording_of_a_stored_result_is_no_difference(world: World) -> None:
 
 def test_one_wrong_hash_stops_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count()
-    monkeypatch.setattr(checks, "hash_in_slices", lambda parts, work_s: hash_in_slices(parts if next(numbers) else ()))
+    monkeypatch.setattr(checks, "hash_in_steps", lambda parts: hash_in_steps(parts if next(numbers) else ()))
 
     assert ("equal", set()) == (world.check().result, world.alarmed())
 
@@ -339,10 +340,10 @@ def test_only_a_majority_of_several_voters_outvotes_a_replica(voters: str, hashe
     assert list(minority) == Comparison(1, set(voters), dict(zip("abcd", hashes))).minority
 
 
-async def test_hashing_yields_after_each_slice_and_ignores_how_the_bytes_are_divided() -> None:
+def test_hashing_yields_after_each_part_and_ignores_how_the_bytes_are_divided() -> None:
     parts = iter([b"a", b"b", b"c"])
-    hashing = asyncio.create_task(hash_in_slices(parts, count().__next__))
-    await asyncio.sleep(0)
+    hashing = hash_in_steps(parts)
+    next(hashing)
 
     assert b"b" == next(parts)
-    assert await hash_in_slices([b"ac"]) == await hashing
+    assert run_at_once(hash_in_steps([b"ac"])) == run_at_once(hashing)
