@@ -22,7 +22,7 @@ from quorate.cluster.node.services import make_machine
 from quorate.cluster.peers.peers import GroupTransport, PeerNetwork
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replica.snapshotting import AUTOMATIC_COUNT_MAX, ReplicaSnapshots
+from quorate.cluster.replica.snapshotting import ReplicaSnapshots, SnapshotResources
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import DEFAULT_GROUP, OWN_GROUP
 from quorate.cluster.storage.directory import DataDirectory
@@ -66,7 +66,7 @@ class GroupHost:
         A group stays in this mapping for as long as the number of bytes that it pins keeps growing.
         """
         journal.on_held_back = self._on_held_back
-        self._snapshot_permits = asyncio.Semaphore(AUTOMATIC_COUNT_MAX)
+        self._snapshot_resources = SnapshotResources(environment.in_background, environment.work_s, 1 + len(config.groups))
         self._clock = clock
         self._scheduler = scheduler
         self._start = start
@@ -126,7 +126,7 @@ class GroupHost:
         inner = make_machine(config.machine)
         machine = self._service_groups.default_machine(inner, self._committed_members) if group == DEFAULT_GROUP else GroupMachine(inner)
         machine.allowed_version, machine.on_version = lambda: directory.commands_version, self.on_version
-        work = ReplicaSnapshots(snapshots, transport, self._start, config.log.snapshot_mib << 20, self._snapshot_permits)
+        work = ReplicaSnapshots(snapshots, transport, self._start, config.log.snapshot_mib << 20, self._snapshot_resources)
         replica = Replica(
             group,
             config.node,

@@ -12,8 +12,10 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterat
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from quorate.clock import perf_counter
+from quorate.cluster.scheduler import Scheduler
 from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
+from quorate.steps import Steps
 
 T = TypeVar("T")
 
@@ -88,6 +90,8 @@ class Applier:
         """The number of reads that are waiting for a log index to be applied."""
         self.unreported_bytes = 0
         """The memory size of the entries applied since `RequestHandler` last reset this counter."""
+        self.applying_s = 0.0
+        """The total time spent applying entries, which predicts the time to replay them."""
         self.index = 0
         """The index of the last applied entry."""
         self.term = 0
@@ -141,11 +145,13 @@ class Applier:
         if self._stopped or self._holds or self._suspension:
             return
         if self._queue:
+            began_s = self._work_s()
             try:
                 self._apply_slice()
             except Exception as error:
                 self._on_failed(error)
                 return
+            self.applying_s += self._work_s() - began_s
             self._on_applied()
         if self._reads:
             self._serve_reads()
@@ -263,7 +269,7 @@ class Applier:
         self._fail_waiting(Uncertain(reason))
         self._fail_reads(reason)
 
-    async def replace(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
+    async def replace(self, snapshot: Snapshot, chunks: Iterable[bytes], scheduler: Scheduler) -> None:
         """Replaces the state of a suspended replica with a snapshot that the core does not know of. Queued entries are kept."""
         assert self._suspension, "suspend() must be called first"
         if self._holds > 0 or snapshot.index < self.index:
@@ -271,7 +277,7 @@ class Applier:
         self._hold()
         self._expected = snapshot
         try:
-            await self.restore(snapshot, chunks)
+            await self.restore(snapshot, chunks, scheduler)
         except Exception:
             if self._holds:
                 self._release()
@@ -298,15 +304,18 @@ class Applier:
         # would wait forever.
         self._fail_waiting(Uncertain(f"a snapshot up to entry {snapshot.index} replaced the log; the command may have been applied"))
 
-    async def restore(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> None:
+    async def restore(self, snapshot: Snapshot, chunks: Iterable[bytes], scheduler: Scheduler) -> None:
         """Replaces the state with the snapshot that was passed to `expect`, yielding to the event loop between steps.
 
         Local reads see the old state until the new state is complete.
         """
         assert self._holds, "expect() must be called first"
+        await scheduler.run(self._restore(snapshot, chunks), self)
+
+    def _restore(self, snapshot: Snapshot, chunks: Iterable[bytes]) -> Steps[None]:
         steps = _Steps(self.machine.restore(chunks))
         for _ in steps:
-            await asyncio.sleep(0)
+            yield
             if self._stopped:
                 return
             if snapshot is not self._expected:
@@ -318,8 +327,7 @@ class Applier:
         self.unreported_bytes += snapshot.size
         self._on_applied()
         self._release()
-        for _ in steps.result or ():
-            await asyncio.sleep(0)
+        yield from steps.result or ()
 
     def _hold(self) -> None:
         self._holds += 1

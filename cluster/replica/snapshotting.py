@@ -1,12 +1,16 @@
 """Takes and restores the snapshots of one replica in small steps, so that the replica can keep serving requests."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 
+from quorate.clock import perf_counter
+from quorate.cluster.replica.applying import ENTRY_BYTES
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replica.snapshot_transfers import SnapshotTransfers
+from quorate.cluster.replica.snapshot_transfers import STALL_TIMEOUT_MS, SnapshotTransfers, TransferResources
+from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.errors import DamagedSnapshot, StorageError
 from quorate.cluster.storage.snapshots import SnapshotStore, SnapshotWriter
@@ -14,16 +18,25 @@ from quorate.errors import ChangeRefused, Unavailable
 from quorate.logs import logger
 from quorate.protocols.core import NodeId, Snapshot, Transport
 from quorate.protocols.shared import sessions
+from quorate.steps import Steps
 
 DURABLE_POLL_S = 0.001
 """The interval at which a pending snapshot checks whether the log is durable up to the snapshot's index."""
 RETRY_MS = 5_000
 """The delay before the next automatic snapshot, after a snapshot has failed or has been ignored by the core."""
 AUTOMATIC_COUNT_MAX = 4
-"""The maximum number of automatic snapshots that a node takes at a time.
+"""The maximum number of automatic snapshots that a node takes at a time. Each needs a buffer, a file and a frozen view of its state."""
+REPLAY_FACTOR = 5
+"""A snapshot is due once replaying the log would take this many times as long as taking the snapshot."""
+REPLAY_S_MIN, NODE_REPLAY_S_MIN = 0.5, 4.0
+"""The replay time that is not worth a snapshot, for one group and for all groups together."""
+FILE_COST_S, BYTE_COST_S = 0.005, 0.5e-9
+"""The estimated CPU time that other threads spend on a snapshot's file, and on each of its bytes."""
+CATCH_UP_FACTOR = 4
+"""How far the log may grow while its compaction is postponed, in multiples of the growth that triggers a snapshot.
 
-Each snapshot does one step in every iteration of the event loop. Groups with similar loads become due together, and a thousand steps in one
-iteration would delay the heartbeats for long enough to cause elections.
+A follower needs the snapshot and the log after it, which are up to one such multiple each. If four are written in that time, the follower
+is slower than the writes and would never catch up.
 """
 WRITE_BYTES = 1 << 20
 """The amount of encoded state that is collected for one write, which makes the cost of using another thread negligible."""
@@ -33,11 +46,37 @@ FILLER = sessions.touch(0)
 """A command without any effect, because no session has the id 0."""
 
 
+class SnapshotResources(TransferResources):
+    """What the snapshots of all groups of a node share."""
+
+    def __init__(
+        self, in_background: Callable[[Callable[[], None]], None], work_s: Callable[[], float] = perf_counter, group_count: int = 1
+    ) -> None:
+        super().__init__(in_background)
+        self.work_s = work_s
+        self.permits = asyncio.Semaphore(AUTOMATIC_COUNT_MAX)
+        self.scheduler = Scheduler(work_s)
+        """Snapshots have their own turns. As one owner among thousands of clients, a snapshot would fall behind the growth of the log."""
+        self.replay_s_min = min(REPLAY_S_MIN, NODE_REPLAY_S_MIN / group_count)
+
+
+@dataclass(slots=True)
+class _PostponedCompaction:
+    """A durable snapshot that the core does not know of yet, because a follower still needs the entries that it covers."""
+
+    snapshot: Snapshot
+    progress_ms: int
+    progress: int = 0
+    """A number that changes whenever such a follower receives something."""
+    log_bytes: int = 0
+    """The memory size of the covered entries."""
+
+
 class ReplicaSnapshots:
     """Takes, installs and transfers a replica's snapshots.
 
     `start` runs a coroutine in the node's task group. A snapshot is taken automatically once the log has grown by `snapshot_bytes`, or by
-    the size of the last snapshot if that is larger. An automatic snapshot first acquires `permits`, which all groups of a node share.
+    the size of the last snapshot if that is larger. It is taken earlier if the entries were expensive to apply.
     """
 
     def __init__(
@@ -46,18 +85,25 @@ class ReplicaSnapshots:
         transport: Transport,
         start: Callable[[Coroutine[object, object, None]], object],
         snapshot_bytes: int,
-        permits: asyncio.Semaphore | None = None,
+        shared: SnapshotResources | None = None,
     ) -> None:
+        self._shared = shared or SnapshotResources(store.in_background)
         self.store = store
         self._disk = DiskQueue(store.in_background)
-        self._transfers = SnapshotTransfers(store, transport, start, lambda: self.newest)
+        self._transfers = SnapshotTransfers(store, transport, start, lambda: self.newest, self._shared)
         self.receive = self._transfers.receive
         """Handles a peer's message, and returns True if the message was part of a snapshot transfer. It is called for every incoming
         message.
         """
         self._start = start
         self._snapshot_bytes = snapshot_bytes
-        self._permits = permits or asyncio.Semaphore()
+        self._encoding_s = 0.0
+        """The time that this process needed to encode its last snapshot."""
+        self._covered_s = 0.0
+        """The part of `Applier.applying_s` that the newest snapshot covers."""
+        self._receivers: set[NodeId] = set()
+        """The peers that were sent a snapshot, and have needed older entries at every compaction since."""
+        self._postponed: _PostponedCompaction | None = None
         self._replica: Replica
         self._log = logger()
         self._logged_bytes = 0
@@ -94,8 +140,8 @@ class ReplicaSnapshots:
 
     @property
     def uncovered_bytes(self) -> int:
-        """The encoded size of the log entries that are not yet covered by a completed automatic snapshot."""
-        return self._logged_bytes + self._taking_bytes
+        """The encoded size of the log entries that are not yet covered by a completed automatic snapshot, or are kept for a follower."""
+        return self._logged_bytes + self._taking_bytes + (self._postponed.log_bytes if self._postponed else 0)
 
     @property
     def is_receiving(self) -> bool:
@@ -115,7 +161,7 @@ class ReplicaSnapshots:
         if recovered is not None:
             self.newest = recovered
             replica.applier.expect(recovered)
-            await replica.applier.restore(recovered, self.store.read(recovered))
+            await replica.applier.restore(recovered, self.store.read(recovered), self._shared.scheduler)
 
     # Taking snapshots.
 
@@ -125,20 +171,22 @@ class ReplicaSnapshots:
         Triggers a snapshot once the log growth reaches both `snapshot_bytes` and the size of the last snapshot.
         """
         self._logged_bytes += size
-        if self._logged_bytes >= max(self._snapshot_bytes, self.size):
+        if self._logged_bytes >= (due_bytes := max(self._snapshot_bytes, self.size)):
+            if self._logged_bytes >= CATCH_UP_FACTOR * due_bytes:
+                self.release_log("the log grows faster than the follower receives it")
             self.take_soon()
 
     def take_soon(self) -> None:
-        """Starts a snapshot in the background, unless a snapshot is in progress or the last attempt failed recently."""
+        """Starts a snapshot in the background, unless one is in progress, a compaction is postponed, or an attempt failed recently."""
         # While the recovered log is being replayed, a snapshot would cover only part of it but still reset the byte count.
         is_replayed = self._replica.applier.index >= self._replayed_index
-        if is_replayed and not self._taking and not self._taking_bytes and self._failed_ms is None:
-            self._taking_bytes, self._logged_bytes = self._logged_bytes, 0
+        if is_replayed and not self._taking and not self._taking_bytes and self._failed_ms is None and self._postponed is None:
+            self._taking_bytes, self._logged_bytes = max(1, self._logged_bytes), 0
             self._start(self._take_automatically(self._taking_bytes))
 
     async def _take_automatically(self, logged_bytes: int) -> None:
         try:
-            async with self._permits:
+            async with self._shared.permits:
                 await self.take()
         except (ChangeRefused, Unavailable, StorageError, OSError) as error:
             self._failed_ms = self._now_ms
@@ -170,6 +218,7 @@ class ReplicaSnapshots:
 
         The method then takes a new snapshot if there is enough free space (`free_bytes`).
         """
+        self.release_log("the disk is almost full")
         await asyncio.to_thread(self.store.prune)
         if self.newest is None or self.newest.size < free_bytes:
             await self.take()
@@ -192,8 +241,8 @@ class ReplicaSnapshots:
                 raise ChangeRefused(
                     "cannot take a snapshot, because this node has not yet applied the entry that added it to the group; try again later"
                 )
-            encode, rollback_count = applier.machine.freeze(), self._rollback_count
-        snapshot = await self._write(partial(self.store.create, index, term, configuration), encode())
+            encode, rollback_count, applying_s = applier.machine.freeze(), self._rollback_count, applier.applying_s
+        snapshot = await self._write(partial(self.store.create, index, term, configuration), iter(encode()))
         if replica.driver.stopped:
             raise Unavailable("cannot finish the snapshot, because this replica has stopped")
         if self._rollback_count != rollback_count:
@@ -202,24 +251,64 @@ class ReplicaSnapshots:
             # A newer snapshot from a peer was installed in the meantime.
             assert self.newest is not None
             return self.newest
-        self.newest = snapshot
-        replica.driver.feed(lambda: core.compact(snapshot))
+        if self._postponed is None:
+            self._postponed = _PostponedCompaction(snapshot, self._now_ms)
+        else:
+            self.store.remove(self.store.path(self._postponed.snapshot))
+        self._postponed.log_bytes += self._taking_bytes + ENTRY_BYTES * (index - self.index)
+        self.newest = self._postponed.snapshot = snapshot
+        self._covered_s = applying_s
+        self._compact_unless_needed(self._postponed)
         self._log.info("snapshot taken", index=index, bytes=snapshot.size)
         return snapshot
 
-    async def _write(self, create: Callable[[], SnapshotWriter], chunks: Iterable[bytes]) -> Snapshot:
+    async def _write(self, create: Callable[[], SnapshotWriter], chunks: Iterator[bytes]) -> Snapshot:
+        self._encoding_s = 0.0
         with await self._disk.run(create) as writing:
-            collected = bytearray()
-            for chunk in chunks:
-                collected += chunk
-                if len(collected) >= WRITE_BYTES:
-                    await self._disk.run(partial(writing.write, collected))
-                    collected = bytearray()
-                await asyncio.sleep(0)
-                if self._replica.driver.stopped:
-                    raise Unavailable("cannot finish the snapshot, because this replica has stopped")
-            await self._disk.run(partial(writing.write, collected))
+            while collected := await self._shared.scheduler.run(self._collect(chunks), self):
+                await self._disk.run(partial(writing.write, collected))
             return await asyncio.to_thread(writing.finish)
+
+    def _collect(self, chunks: Iterator[bytes]) -> Steps[bytearray]:
+        """Encodes the data for one write. The result is empty at the end of the state."""
+        collected, work_s = bytearray(), self._shared.work_s
+        while not self._replica.driver.stopped:
+            began_s = work_s()
+            if len(collected) >= WRITE_BYTES or (chunk := next(chunks, None)) is None:
+                return collected
+            collected += chunk
+            self._encoding_s += work_s() - began_s
+            yield
+        raise Unavailable("cannot finish the snapshot, because this replica has stopped")
+
+    # Compacting the log.
+
+    def _compact_unless_needed(self, postponed: _PostponedCompaction) -> None:
+        """Keeps the log while a follower catches up from an earlier snapshot, which would otherwise be outdated when it arrives."""
+        matches = {
+            name: peer.match
+            for name, peer in self._replica.core.status.progress.items()
+            if name in self._receivers and peer.recently_active and peer.match < postponed.snapshot.index
+        }
+        if not matches:
+            if not postponed.progress:
+                self._receivers.clear()
+            self._compact(postponed)
+        elif postponed.progress != (progress := 1 + sum(matches.values()) + self._transfers.sent_chunk_count):
+            postponed.progress, postponed.progress_ms = progress, self._now_ms
+        elif self._now_ms - postponed.progress_ms > STALL_TIMEOUT_MS:
+            self.release_log("the follower makes no progress")
+
+    def release_log(self, reason: str) -> None:
+        """Stops keeping entries for the followers that are catching up. They will need another snapshot."""
+        if self._postponed is not None:
+            self._log.warning("log no longer kept for a follower", peers=sorted(self._receivers), reason=reason)
+            self._compact(self._postponed)
+        self._receivers.clear()
+
+    def _compact(self, postponed: _PostponedCompaction) -> None:
+        self._postponed, self._offered_ms = None, self._now_ms
+        self._replica.driver.feed(partial(self._replica.core.compact, postponed.snapshot))
 
     def begin_after(self, snapshot: Snapshot) -> None:
         """Handles the core's report that its log now starts after `snapshot`.
@@ -248,13 +337,13 @@ class ReplicaSnapshots:
     async def _rewrite(self, snapshot: Snapshot) -> bool:
         """Writes the same snapshot again if the state has not changed since, because a core ignores a new snapshot at the same index."""
         applier = self._replica.applier
-        async with self._permits:
+        async with self._shared.permits:
             async with applier.paused():
                 if applier.index != snapshot.index:
                     return False
                 encode = applier.machine.freeze()
             with suppress(DamagedSnapshot):
-                await self._write(partial(SnapshotWriter, self.store, snapshot), encode())
+                await self._write(partial(SnapshotWriter, self.store, snapshot), iter(encode()))
                 return True
         return False
 
@@ -263,8 +352,9 @@ class ReplicaSnapshots:
         replica = self._replica
         if self.store.marked_index >= index or self._taking:
             return
+        self.release_log("a damaged file must be replaced")
         if self.index < index <= replica.applier.index or replica.applier.index >= self.index + FILLER_COUNT:
-            async with self._permits:
+            async with self._shared.permits:
                 await self.take()
         else:
             # The group must advance first, and it might be idle. A core that cannot propose refuses the commands.
@@ -277,6 +367,7 @@ class ReplicaSnapshots:
         """Replaces the state with a received snapshot that the core has accepted."""
         self.newest = snapshot
         self._logged_bytes = self._offered_bytes = self._replayed_index = 0
+        self._postponed, self._covered_s = None, self._replica.applier.applying_s
         self._replica.applier.expect(snapshot)
         self._start(self._install(snapshot))
 
@@ -289,13 +380,14 @@ class ReplicaSnapshots:
         self.newest = to if to.index else None
         self._transfers.forget_received()
         self._logged_bytes = self._offered_bytes = self._replayed_index = 0
+        self._postponed, self._covered_s = None, self._replica.applier.applying_s
         self._replica.applier.roll_back(to)
         self._start(self._install(to))
 
     async def _install(self, snapshot: Snapshot) -> None:
         try:
             chunks = await asyncio.to_thread(self.store.read, snapshot) if snapshot.index else self._empty
-            await self._replica.applier.restore(snapshot, chunks)
+            await self._replica.applier.restore(snapshot, chunks, self._shared.scheduler)
         except Exception as error:
             self._replica.fail(error)
             return
@@ -305,16 +397,22 @@ class ReplicaSnapshots:
     # Transfers.
 
     def send(self, to: NodeId, snapshot: Snapshot) -> None:
+        self._receivers.add(to)
         self._transfers.send(to, snapshot)
 
     def check_deadlines(self, now_ms: int) -> None:
-        """Re-enables automatic snapshots once the retry delay has passed, and checks the timeouts of snapshot transfers.
+        """Starts a snapshot or a compaction that has become due, and checks the timeouts of snapshot transfers.
 
         It is called ten times per second.
         """
         self._now_ms = now_ms
         if self._failed_ms is not None and now_ms - self._failed_ms > RETRY_MS:
             self._failed_ms = None
-        if self._offered_bytes and now_ms - self._offered_ms > RETRY_MS:
+        if self._postponed is not None:
+            self._compact_unless_needed(self._postponed)
+        elif self._offered_bytes and now_ms - self._offered_ms > RETRY_MS:
             self._logged_bytes, self._offered_bytes, self._is_retry = self._logged_bytes + self._offered_bytes, 0, True
+        replay_s = self._replica.applier.applying_s - self._covered_s
+        if replay_s > self._shared.replay_s_min and replay_s > REPLAY_FACTOR * (self._encoding_s + FILE_COST_S + self.size * BYTE_COST_S):
+            self.take_soon()
         self._transfers.check_deadlines(now_ms)

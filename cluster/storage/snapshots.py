@@ -12,7 +12,7 @@ An old snapshot is kept until the log has durably recorded that it starts after 
 
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from random import Random, SystemRandom
@@ -75,7 +75,7 @@ class SnapshotStore:
         """The snapshots that are being repaired, and must not be sent."""
         self._marked = marked
         self._rng = rng or SystemRandom()
-        self._sending: tuple[str, File] | None = None
+        self._sending: dict[str, File] = {}
         make_directory(self.files, self.directory)
         self._clean()
 
@@ -170,20 +170,17 @@ class SnapshotStore:
 
         The file is kept open, so it stays readable during the transfer even if a newer snapshot replaces it.
         """
-        if self._sending is None or self._sending[0] != snapshot.id:
-            file = self.files.open(self._path(snapshot.id, SNAPSHOT))
-            self.close()
-            self._sending = (snapshot.id, file)
-        return self._sending[1].read(offset, max(0, min(size, snapshot.size - offset)))
+        if snapshot.id not in self._sending:
+            self._sending[snapshot.id] = self.files.open(self.path(snapshot))
+        return self._sending[snapshot.id].read(offset, max(0, min(size, snapshot.size - offset)))
 
-    def close(self) -> None:
-        """Closes the file that was being sent.
+    def close(self, needed_ids: Container[str] = ()) -> None:
+        """Closes the files that were being sent, except those that are still needed.
 
         This happens outside the event loop. If a newer snapshot has replaced the file, closing it frees its blocks, which is slow.
         """
-        if self._sending is not None:
-            self.in_background(self._sending[1].close)
-            self._sending = None
+        for id in [id for id in self._sending if id not in needed_ids]:
+            self.in_background(self._sending.pop(id).close)
 
     def install(self, file: File, snapshot: Snapshot) -> None:
         """Turns a complete, verified file into a snapshot. The file is synced and renamed before any older snapshots are pruned."""

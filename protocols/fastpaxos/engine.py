@@ -66,6 +66,8 @@ class FastPaxos(MultiPaxos):
         """The highest commit index that a leader has announced, as (ballot, slot)."""
         self.snapshots: list[Snapshot] = []
         """The local snapshots for which compaction has been postponed."""
+        self._keeps_log = False
+        """True from the start of a snapshot transfer until the next call of `compact`, because the receiver needs the log afterwards."""
 
     # Events
 
@@ -167,6 +169,7 @@ class FastPaxos(MultiPaxos):
 
     def compact(self, snapshot: Snapshot) -> None:
         self.snapshots.append(snapshot)
+        self._keeps_log = False
         self._drop_covered()
 
     def _drop_covered(self) -> None:
@@ -218,9 +221,12 @@ class FastPaxos(MultiPaxos):
         self.proposer.flush()
         self._vote_for_waiting()
         self.voting.flush()
-        if self.snapshots:
+        if self.snapshots and not self._keeps_log:
             self._drop_covered()
-        return super().take()
+        effects = super().take()
+        if effects is not None and effects.transfers:
+            self._keeps_log = True
+        return effects
 
     def _vote_for_waiting(self) -> None:
         if not self.voting.is_full:

@@ -54,6 +54,8 @@ IN_FLIGHT_SHARE, SNAPSHOT_SHARE, KEPT_LOG_SHARE, SEGMENT_SHARE = 1 / 16, 1 / 2, 
 - the log that is retained after a snapshot
 - one log segment
 """
+CATCH_UP_SHARE = 7 / 8
+"""The fraction of the working memory up to which the log is kept for followers that are catching up. Writes stop if the log fills it."""
 WORKING_BYTES_MIN = 32 * MIB
 """The minimum working memory, which is the budget for proposals in flight and the log.
 
@@ -282,6 +284,8 @@ class Quota(AdmissionControl):
         if self._log_bytes > self._working_bytes * SNAPSHOT_SHARE:
             for group in groups:
                 if group.log_bytes * len(groups) >= self._log_bytes:
+                    if self._log_bytes > self._working_bytes * CATCH_UP_SHARE:
+                        group.replica.snapshots.release_log("the log needs too much memory; raise store.quota_mib")
                     group.replica.snapshots.take_soon()
         budget = max(0, self.limit_bytes - self._data_bytes) * HISTORY_SHARE
         if self._history_bytes > budget:

@@ -117,7 +117,7 @@ class Quarantine:
     async def _rebuild(self, calls: PeerCalls, source: NodeId) -> None:
         replica, applier = self.replica, self.replica.applier
         snapshot = await self._download(calls, source)
-        await applier.replace(snapshot, await asyncio.to_thread(self.store.read, snapshot))
+        await applier.replace(snapshot, await asyncio.to_thread(self.store.read, snapshot), replica.scheduler)
         self.stage, self.suspect_index = Stage.REJOINING, snapshot.index
         await self._pad_until(calls, lambda: applier.queued_index > snapshot.index, "catch up with a leader")
         replica.resume()

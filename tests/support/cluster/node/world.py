@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from itertools import count
 from pathlib import Path
 
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replica.snapshotting import ReplicaSnapshots
+from quorate.cluster.replica.snapshotting import ReplicaSnapshots, SnapshotResources
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.storage.files import Files
 from quorate.cluster.storage.snapshots import SnapshotStore
@@ -192,7 +193,7 @@ class Directory:
 class World:
     """One replica of "n1"; `sent` is what left it, `tasks` the work that it started."""
 
-    def __init__(self, path: Path, machine: StateMachine | None = None, files: Files | None = None) -> None:
+    def __init__(self, path: Path, machine: StateMachine | None = None, files: Files | None = None, shared: SnapshotResources | None = None) -> None:
         self.core = ScriptedCore()
         self.clock = VirtualClock(1_000)
         self.words = Words()
@@ -200,7 +201,9 @@ class World:
         self.sent: list[tuple[NodeId, Message]] = []
         self.tasks: list[asyncio.Task[None]] = []
         self.store = SnapshotStore(path, files=files, in_background=lambda work: work())
-        self.work = ReplicaSnapshots(self.store, self, self._start, SNAPSHOT_BYTES)
+        # With this clock, a snapshot makes one step in each iteration of the event loop.
+        self.shared = shared or SnapshotResources(self.store.in_background, count(step=0.01).__next__)
+        self.work = ReplicaSnapshots(self.store, self, self._start, SNAPSHOT_BYTES, self.shared)
         self.scheduler = TurnScheduler(self.clock, lambda: None)
         self.replica = Replica(
             "default",
