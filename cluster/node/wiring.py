@@ -154,6 +154,7 @@ class WiredNode(ServingNode):
         )
         network.witness, network.log_sequence = witness, lambda: journal.sequence
         network.set_listed({name: member.peer for name, member in config.members.items()})
+        scheduler.encoded_bytes = lambda: network.encoded_bytes
         hosting.connect(network)
         self.replica_checks = ReplicaChecks(self, config, self.alarms, network, hosting.quarantines)
         hosting.on_call = self.replica_checks.calls.receive

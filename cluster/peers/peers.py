@@ -45,6 +45,8 @@ REFUSED_BACKOFF_S = 2.0
 """The delay before reconnecting after a rejected handshake. Rejections usually persist until an operator intervenes."""
 FRAME_TIMEOUT_S = 4.0
 """The timeout for receiving one frame. The largest frames are snapshot chunks and full batches."""
+READ_BYTES_MAX = 512 << 10
+"""The amount of data after which a connection waits for the next iteration of the event loop. libuv would read 8 MB at once."""
 SLOW_DISK_PROTOCOL = 8
 """The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
 NONMEMBERS_MAX = 64
@@ -65,6 +67,7 @@ class PeerInbound(Stream):
         self._sequence = 0
         """The position of the peer's log in its latest message."""
         self._pings = Pings()
+        self._read_bytes = 0
         self._contest: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -76,6 +79,18 @@ class PeerInbound(Stream):
             self.close(refusal)
             return
         self._hello_timer = asyncio.get_running_loop().call_later(HELLO_S_MAX, self._on_hello_timeout)
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        self._read_bytes += len(data)
+        if self._read_bytes >= READ_BYTES_MAX and self.is_open:
+            self._read_bytes = 0
+            self.transport.pause_reading()
+            asyncio.get_running_loop().call_soon(self._continue_reading)
+
+    def _continue_reading(self) -> None:
+        if self.is_open:
+            self.transport.resume_reading()
 
     def _on_hello_timeout(self) -> None:
         if self.hello is None:
@@ -242,6 +257,7 @@ class PeerLink:
 
     def send(self, frame: bytes) -> None:
         stream = self._stream
+        self._network.encoded_bytes += len(frame)
         if stream is None or stream.unsent_size > self._queue_max:
             self.dropped_count += 1
         else:
@@ -376,6 +392,8 @@ class PeerNetwork:
         self.sent_count = 0
         self.frame_count = 0
         self.byte_count = 0
+        self.encoded_bytes = 0
+        """The total size of the frames that were sent or dropped."""
         self._server: Listening | None = None
         self._log = logger()
         self._last_message: Message | None = None

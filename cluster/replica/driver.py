@@ -226,6 +226,8 @@ class Driver:
         send = self._send
         for item in effects.sends:
             send(item.to, item.message)
+        if effects.has_more and effects.sends:  # Messages that wait for a sync would pile up, and the sync wakes the driver anyway.
+            self.wake()
         if effects.writes:
             self._written = effects.serial
             self._held.append(_HeldSends(effects.serial, effects.serial, effects.sends_after_sync))

@@ -17,6 +17,8 @@ from quorate.cluster.scheduler import Scheduler
 
 # Larger clock jumps, such as a pause of several hours, are capped at this value. It is longer than any timeout.
 ELAPSED_TICKS_MAX = 1 << 20
+TURN_BYTES_MAX = 1 << 20
+"""The size of the messages to peers after which a turn leaves its remaining drivers to the next turn."""
 CHECK_INTERVAL = 10
 """The number of timer ticks between a driver's deadline checks."""
 
@@ -58,6 +60,8 @@ class TurnScheduler:
         self._work_s = work_s
         self.jobs = Scheduler(work_s)
         """The scheduler of all other work of the node."""
+        self.encoded_bytes: Callable[[], int] = lambda: 0
+        """Returns the total size of the messages that have been encoded for peers."""
         self._timer_ticks = timer_ticks
         self._loop = asyncio.get_running_loop()
         self._read_ms = clock.now_ms()
@@ -95,6 +99,9 @@ class TurnScheduler:
         """
         driver.is_woken = True
         self._woken.append(driver)
+        self._schedule_turn()
+
+    def _schedule_turn(self) -> None:
         if not self._turn_due:
             self._turn_due = True
             self._loop.call_soon(self._turn)
@@ -127,7 +134,12 @@ class TurnScheduler:
         self._turn_due = False
         woken, self._woken = self._woken, []
         self.read_clock()
-        for driver in woken:
+        bytes_max = self.encoded_bytes() + TURN_BYTES_MAX
+        for position, driver in enumerate(woken):
+            if position and self.encoded_bytes() > bytes_max:
+                woken, self._woken = woken[:position], woken[position:] + self._woken
+                self._schedule_turn()
+                break
             driver.work()
         self._flush()
         if len(woken) == 1 and not self._unapplied:
@@ -149,7 +161,5 @@ class TurnScheduler:
             driver.apply()
             if position < len(drivers) and self._work_s() > until:
                 self._unapplied = drivers[position:]
-                if not self._turn_due:
-                    self._turn_due = True
-                    self._loop.call_soon(self._turn)
+                self._schedule_turn()
                 return

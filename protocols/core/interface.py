@@ -137,6 +137,8 @@ class Effects:
     """The snapshots to stream to peers."""
     notes: list[Note] = field(default_factory=list)
     """The events to record in logs or metrics."""
+    has_more: bool = False
+    """True if the core stopped sending to keep this batch short. The next call of `Core.take` continues, and need not wait for an event."""
 
     @property
     def writes(self) -> bool:

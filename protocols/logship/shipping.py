@@ -191,7 +191,7 @@ class LogShipper(PushReplication, FollowerTracker[Primary]):
             message, end = found
             self._send(name, message)
             peer.sent(end, len(message.entries), me.round)
-            if peer.state != REPLICATE or peer.next > log.last:
+            if peer.state != REPLICATE or peer.next > log.last or self.state.ends_batch(len(message.entries)):
                 return
 
     def _ship(self, me: Primary, previous: int, end: int, packed: bytes) -> Ship:

@@ -11,6 +11,7 @@ from quorate.protocols.multipaxos.proposing import Proposals
 from quorate.protocols.multipaxos.roles import Leader
 from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.log import pack, packed_size
+from quorate.protocols.shared.log.memory import MESSAGE_ENTRIES_MAX
 from quorate.protocols.shared.membership import FollowerTracker
 from quorate.protocols.shared.progress import PROBE, REPLICATE, SNAPSHOT, CatchUp, Peer, PushReplication
 from quorate.protocols.shared.quorum import reached
@@ -187,7 +188,7 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
             peer.sent(end, len(message.values), me.round)
             if state.commit > peer.commit_sent and peer.state == REPLICATE:
                 peer.commit_sent = min(state.commit, end)
-            if peer.state != REPLICATE or peer.next > me.opened:
+            if peer.state != REPLICATE or peer.next > me.opened or state.ends_batch(len(message.values)):
                 return
 
     def _accept_from(self, me: Leader, first: int) -> tuple[Accept, int]:
@@ -199,7 +200,7 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
         state = self.state
         values: list[Entry] = []
         size, slot = 0, first
-        while slot <= me.opened:
+        while slot <= me.opened and len(values) < MESSAGE_ENTRIES_MAX:
             entry = state.log.get(slot)
             assert entry is not None, (state, slot)
             size += packed_size(entry)

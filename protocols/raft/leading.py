@@ -161,7 +161,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
             peer.sent(end, len(message.entries), me.round)
             if state.commit > peer.commit_sent and peer.state == REPLICATE:
                 peer.commit_sent = min(state.commit, end)
-            if peer.state != REPLICATE or peer.next > last:
+            if peer.state != REPLICATE or peer.next > last or state.ends_batch(len(message.entries)):
                 return
 
     def _append_at(self, me: RaftLeader, previous: int) -> Append:

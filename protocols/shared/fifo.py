@@ -26,6 +26,8 @@ from quorate.protocols.core import Message
 # The maximum number of frames that are retransmitted at once. The rest follow when these are acknowledged. The limit is enough for one
 # round trip of small frames.
 RETRANSMIT_MAX = 16
+# The size of the frames that are retransmitted together with the oldest one. More would stall the sender, and flood a slow link.
+RETRANSMIT_BYTES_MAX = 1 << 20
 
 M = TypeVar("M", bound=Message)
 Fields = TypeVarTuple("Fields")
@@ -124,6 +126,8 @@ class Channel:
         self._interval = min(2 * self._interval, self._retry_max)
         self._due = now + self._interval
         again = [frame for frame, _ in zip(self._unconfirmed, range(RETRANSMIT_MAX))]
+        while sum(frame.size for frame in again[1:]) > RETRANSMIT_BYTES_MAX:
+            again.pop()
         self.acknowledged = self.received
         for frame in again:
             # Refresh the acknowledgement. Otherwise, if both send windows were full, each end would wait forever for the other's

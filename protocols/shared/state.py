@@ -34,6 +34,8 @@ TERM_STEP_MAX = 1 << 48
 The limit is high enough for a node that has missed many years of elections, even in engines that use the low bits of a term for the
 leader's ID.
 """
+LARGE_MESSAGE_BYTES = 64 << 10
+"""The size from which a message with entries is the last one to its follower in a batch. Encoding a whole window would stall the node."""
 
 
 def check_term(heard: int, known: int) -> None:
@@ -162,6 +164,11 @@ class NodeState(ABC, Generic[Role]):
 
     def send_after_sync(self, to: NodeId, message: Message) -> None:
         self.out.sends_after_sync.append(Send(to, message))
+
+    def ends_batch(self, size: int) -> bool:
+        """Returns True if a follower's remaining entries must wait for the next batch, after a message of `size` bytes."""
+        self.out.has_more |= size >= LARGE_MESSAGE_BYTES
+        return size >= LARGE_MESSAGE_BYTES
 
     def refuse(self, token: Token, reason: Reason, leader: NodeId | None = None, detail: str = "") -> None:
         self.out.refused.append(RequestRefused(token, reason, leader, detail))

@@ -248,6 +248,8 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
             peer.next = end + 1
             if not votes:
                 peer.commit_sent = end
+            if end < limit and state.ends_batch(len(blob)):
+                break
         if me.phase == BROADCAST and peer.acked_new_leader and peer.sent_new_leader and not peer.sent_up_to_date and self._has_room(peer):
             peer.sent_up_to_date = True
             peer.commit_sent = min(state.commit, peer.next - 1)

@@ -22,6 +22,8 @@ from quorate.protocols.shared.log.packing import HEADER_SIZE
 BLOCK_BITS = 10
 BLOCK_ENTRIES = 1 << BLOCK_BITS
 """The number of entries in a block. Freeing one block takes about 0.1 ms."""
+MESSAGE_ENTRIES_MAX = 4 * BLOCK_ENTRIES
+"""The number of entries that are read for one message. Packing or unpacking them takes a few milliseconds."""
 _POSITION = BLOCK_ENTRIES - 1
 """The mask for the low bits of an index, which are its position within a block."""
 _ABSENT = Entry(0, 0, 0, 0, b"")
@@ -92,11 +94,11 @@ class Log:
         return found
 
     def slice_bytes(self, low: int, bytes_max: int) -> list[Entry]:
-        """Returns as many entries as fit in `bytes_max` when packed, starting at index `low`. At least one entry is always returned."""
+        """Returns the entries for one message, starting at index `low`. They fit in `bytes_max` when packed, unless there is only one."""
         assert self.base < low <= self.last, (self, low)
         found: list[Entry] = []
         size, at, start = 0, (low >> BLOCK_BITS) - self._first_block, low & _POSITION
-        for block in islice(self._blocks, at, None):
+        for block in islice(self._blocks, at, at + MESSAGE_ENTRIES_MAX // BLOCK_ENTRIES):
             for end in range(start, len(block)):
                 size += HEADER_SIZE + len(block[end].data)
                 if size > bytes_max and (found or end > start):
