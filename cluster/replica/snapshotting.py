@@ -10,7 +10,6 @@ from quorate.clock import perf_counter
 from quorate.cluster.replica.applying import ENTRY_BYTES
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshot_transfers import STALL_TIMEOUT_MS, SnapshotTransfers, TransferResources
-from quorate.cluster.scheduler import Scheduler
 from quorate.cluster.storage.background import DiskQueue
 from quorate.cluster.storage.errors import DamagedSnapshot, StorageError
 from quorate.cluster.storage.snapshots import SnapshotStore, SnapshotWriter
@@ -55,8 +54,6 @@ class SnapshotResources(TransferResources):
         super().__init__(in_background)
         self.work_s = work_s
         self.permits = asyncio.Semaphore(AUTOMATIC_COUNT_MAX)
-        self.scheduler = Scheduler(work_s)
-        """Snapshots have their own turns. As one owner among thousands of clients, a snapshot would fall behind the growth of the log."""
         self.replay_s_min = min(REPLAY_S_MIN, NODE_REPLAY_S_MIN / group_count)
 
 
@@ -161,7 +158,7 @@ class ReplicaSnapshots:
         if recovered is not None:
             self.newest = recovered
             replica.applier.expect(recovered)
-            await replica.applier.restore(recovered, self.store.read(recovered), self._shared.scheduler)
+            await replica.applier.restore(recovered, self.store.read(recovered), replica.scheduler)
 
     # Taking snapshots.
 
@@ -265,7 +262,7 @@ class ReplicaSnapshots:
     async def _write(self, create: Callable[[], SnapshotWriter], chunks: Iterator[bytes]) -> Snapshot:
         self._encoding_s = 0.0
         with await self._disk.run(create) as writing:
-            while collected := await self._shared.scheduler.run(self._collect(chunks), self):
+            while collected := await self._replica.scheduler.run(self._collect(chunks), self):
                 await self._disk.run(partial(writing.write, collected))
             return await asyncio.to_thread(writing.finish)
 
@@ -387,7 +384,7 @@ class ReplicaSnapshots:
     async def _install(self, snapshot: Snapshot) -> None:
         try:
             chunks = await asyncio.to_thread(self.store.read, snapshot) if snapshot.index else self._empty
-            await self._replica.applier.restore(snapshot, chunks, self._shared.scheduler)
+            await self._replica.applier.restore(snapshot, chunks, self._replica.scheduler)
         except Exception as error:
             self._replica.fail(error)
             return

@@ -15,7 +15,7 @@ from enum import Enum, auto
 from quorate.cluster.node.divergence.calls import ChunkRequest, PadRequest, PeerCalls, SnapshotRequest
 from quorate.cluster.peers.peers import GroupTransport
 from quorate.cluster.replica.replica import Replica
-from quorate.cluster.replica.snapshot_transfers import CHUNK_BYTES, Chunk, Offer
+from quorate.cluster.replica.snapshot_transfers import CHUNK_BYTES, QUEUE_DELAY_S_MAX, Chunk, Offer
 from quorate.cluster.storage.files import replace_file
 from quorate.cluster.storage.snapshots import ID_PATTERN, SNAPSHOT, SnapshotStore
 from quorate.cluster.wire.codec import unpack_value
@@ -32,6 +32,8 @@ PAD_POLLS = 10
 """The interval at which a rebuild requests padding while it waits for the log."""
 STALLED_POLLS_MAX = 300
 """How long a step of a rebuild can make no progress. It is long enough for several elections."""
+DOWNLOAD_CHUNKS_MAX = 8
+"""The number of chunks that a rebuild requests in one round trip, unless they delay the heartbeats on a slow link."""
 SNAPSHOT_POLLS_MAX = 600
 """How long a replica waits to apply an index and for a running snapshot to finish."""
 
@@ -137,9 +139,13 @@ class Quarantine:
         group, index = self.replica.group, self.replica.applier.index
         snapshot = unpack_value(Snapshot, await calls.call(group, source, SnapshotRequest(calls.new_id(), index)))
         with closing(await asyncio.to_thread(self.store.receive, snapshot)) as receiver:
-            while receiver.offset < snapshot.size:
-                data = await calls.call(group, source, ChunkRequest(calls.new_id(), snapshot, receiver.offset))
-                await asyncio.to_thread(receiver.write, data)
+            now_s, count, shortest_s = asyncio.get_running_loop().time, 1, float("inf")
+            while offsets := range(receiver.offset, snapshot.size, CHUNK_BYTES)[:count]:
+                began_s = now_s()
+                chunks = await asyncio.gather(*(calls.call(group, source, ChunkRequest(calls.new_id(), snapshot, at)) for at in offsets))
+                shortest_s = min(shortest_s, delay_s := now_s() - began_s)
+                count = min(count + 1, DOWNLOAD_CHUNKS_MAX) if delay_s <= shortest_s + QUEUE_DELAY_S_MAX else max(1, count // 2)
+                await asyncio.to_thread(receiver.write, b"".join(chunks))
             return await asyncio.to_thread(receiver.finish)
 
     def read_chunk(self, snapshot: Snapshot, offset: int) -> bytes:

@@ -1,5 +1,6 @@
 """A snapshot's way from one node to another, when everything on it goes wrong once."""
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ from quorate.cluster.replica.snapshot_transfers import (
     PULL_RETRY_MS,
     SENDER_TIMEOUT_MS,
     STALL_TIMEOUT_MS,
+    WINDOW_CHUNKS_MAX,
     Chunk,
     Offer,
     Pull,
@@ -245,3 +247,44 @@ async def test_repeated_messages_queue_no_work_for_a_stalled_disk(pair: Pair) ->
         assert [] == jobs
 
     assert [[kind] * 2 for kind in ("Offer", "Pull", "Chunk", "Pull")] == kinds
+
+
+async def opened_window(world: World) -> list[Pull]:
+    """Sends a large snapshot until the window has stopped growing, and returns the unanswered requests."""
+    world.replica.receive("n1", Offer(Snapshot("large", 10_000, 1, MEMBERS, 1_000 * CHUNK_BYTES, 1)))
+    for _ in range(WINDOW_CHUNKS_MAX + 4):
+        _, pull = world.sent.pop(0)
+        world.replica.receive("n1", Chunk(pull.id, pull.offset, bytes(CHUNK_BYTES)))
+        await asyncio.sleep(0.001)
+    pulls, world.sent = [pull for _, pull in world.sent], []
+    return pulls
+
+
+@pytest.mark.parametrize("event", ["chunk", "timeout", "failure"])
+async def test_groups_share_a_bounded_window_that_none_of_them_can_keep_to_itself(tmp_path: Path, event: str) -> None:
+    large = await World(tmp_path / "large").begin()
+    small = await World(tmp_path / "small", shared=large.shared).begin()
+    pulls = await opened_window(large)
+    small.replica.receive("n1", Offer(Snapshot("small", 10, 1, MEMBERS, 10, 1)))
+
+    assert (WINDOW_CHUNKS_MAX, []) == (len(pulls), small.sent)
+
+    if event == "chunk":
+        large.replica.receive("n1", Chunk("large", pulls[0].offset, bytes(CHUNK_BYTES)))
+    elif event == "failure":
+        large.replica.fail(RuntimeError("broken"))
+    else:
+        for _ in range(PULL_RETRY_MS // 100 + 2):
+            large.pass_time()
+
+    assert ([], [("n1", Pull("small", 0))]) == (large.sent, small.sent)
+
+
+async def test_only_the_first_missing_chunk_is_requested_again_and_less_and_less_often(tmp_path: Path) -> None:
+    world = await World(tmp_path).begin()
+    lost, later, *_ = await opened_window(world)
+    world.replica.receive("n1", Chunk(later.id, later.offset, bytes(CHUNK_BYTES)))
+    for _ in range(5 * PULL_RETRY_MS // 100):
+        world.pass_time()
+
+    assert [("n1", lost)] * 2 == world.sent

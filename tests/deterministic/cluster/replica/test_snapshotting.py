@@ -2,17 +2,19 @@
 
 import asyncio
 import errno
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import commands
-from quorate.cluster.replica.snapshotting import RETRY_MS
+from quorate.cluster.replica.snapshot_transfers import STALL_TIMEOUT_MS
+from quorate.cluster.replica.snapshotting import CATCH_UP_FACTOR, REPLAY_FACTOR, REPLAY_S_MIN, RETRY_MS, SnapshotResources
 from quorate.cluster.storage.errors import StorageError
 from quorate.cluster.storage.files import RealFiles
 from quorate.errors import ChangeRefused, Unavailable
-from quorate.protocols.core import Configuration, Entry, Kind, Snapshot
+from quorate.protocols.core import Configuration, Entry, Kind, Progress, Snapshot
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
 from tests.deterministic.cluster.replica.pair import BIG, files_of
 from tests.support.cluster.node.world import MEMBERS, SNAPSHOT_BYTES, World
@@ -262,3 +264,74 @@ async def test_a_missing_recovered_snapshot_is_an_error_with_its_file(tmp_path: 
     world = World(tmp_path)
     with pytest.raises(StorageError, match="missing"):
         await world.begin(Snapshot("5-1-00000000", 5, 1, MEMBERS, 10, 1))
+
+
+async def apply_slowly(world: World, duration_s: float) -> None:
+    """Applies a small entry that takes this long, and lets a snapshot that is due finish."""
+    readings = iter([0.0])
+    world.applier._work_s = lambda: next(readings, duration_s)
+    await world.commit_words(b"a")
+    world.pass_time()
+    await world.finish()
+
+
+async def test_a_snapshot_is_due_once_a_replay_would_take_several_times_as_long_as_the_snapshot(tmp_path: Path) -> None:
+    world = await World(tmp_path, shared=SnapshotResources(lambda work: work(), count().__next__)).begin()  # A word takes 1 s to encode.
+    indexes = []
+    for duration_s in (0.6 * REPLAY_S_MIN, 0.6 * REPLAY_S_MIN, 2 * REPLAY_FACTOR - 0.1, 0.2):
+        await apply_slowly(world, duration_s)
+        indexes.append(world.work.index)
+
+    assert [0, 2, 2, 4] == indexes
+
+
+async def test_an_expensive_replay_is_followed_by_a_snapshot_without_any_new_write(tmp_path: Path) -> None:
+    world = World(tmp_path)
+    await world.work.attach(world.replica, None, 0, 2)
+    await apply_slowly(world, 2 * REPLAY_S_MIN)
+    await apply_slowly(world, 0)
+
+    assert [2] == [snapshot.index for snapshot in world.store.list()]
+
+
+async def test_many_groups_share_the_replay_time_that_is_not_worth_a_snapshot(tmp_path: Path) -> None:
+    world = await World(tmp_path, shared=SnapshotResources(lambda work: work(), group_count=1_000)).begin()
+    await apply_slowly(world, REPLAY_S_MIN / 4)
+
+    assert 1 == world.work.index
+
+
+@pytest.mark.parametrize("end", ["caught up", "dead", "removed", "stuck", "too slow", "low disk", "damaged file"])
+async def test_the_log_is_kept_for_the_receiver_of_a_snapshot_within_bounds(world: World, end: str) -> None:
+    await world.commit_words(b"a")
+    world.work.send("n2", sent := await world.work.take())
+    world.core.progress["n2"] = Progress(0, "snapshot")
+    for match in range(1, 4):
+        await world.commit_words(b"b")
+        newest = await world.work.take()
+        world.core.progress["n2"] = Progress(match, "replicate")
+        for _ in range(STALL_TIMEOUT_MS // 200):
+            world.pass_time()
+
+    assert [(sent,)] == world.core.all("compact")
+    assert [sent, newest] == world.store.list()
+    assert 0 < world.work.uncovered_bytes, "the quota counts the entries"
+
+    match end:
+        case "caught up":
+            world.core.progress["n2"] = Progress(newest.index, "replicate")
+        case "dead":
+            world.core.progress["n2"] = Progress(3, "replicate", recently_active=False)
+        case "removed":
+            world.core.progress.clear()
+        case "too slow":
+            world.work.logged(CATCH_UP_FACTOR * SNAPSHOT_BYTES)
+        case "low disk":
+            await world.work.free_space(0)
+        case "damaged file":
+            await world.work.repair(sent)
+    for _ in range(STALL_TIMEOUT_MS // 100 if end == "stuck" else 1):
+        world.pass_time()
+    await world.finish()
+
+    assert [(sent,), (newest,)] == world.core.all("compact")

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 from quorate.cluster.config.settings import TICK_MS
 from quorate.cluster.replica.driver import Driver
-from quorate.cluster.replica.turns import CHECK_INTERVAL, TurnScheduler
+from quorate.cluster.replica.turns import CHECK_INTERVAL, TURN_BYTES_MAX, TurnScheduler
 from quorate.protocols.core import Effects, Message, NodeId, Recovered, Send
 from quorate.protocols.raft.messages import Heartbeat
 from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
@@ -259,3 +259,19 @@ async def test_a_slow_timer_misses_no_tick_and_no_deadline() -> None:
 
     assert [1, 1] == [group.check_count for group in groups]
     assert [("tick", CHECK_INTERVAL, CHECK_INTERVAL)] * 2 == [group.core.fed[-1] for group in groups]
+
+
+async def test_groups_with_more_to_send_take_turns_without_waiting_for_an_event() -> None:
+    world = World()
+    world.scheduler.encoded_bytes = lambda: 2 * TURN_BYTES_MAX * sum(line.endswith("sends") for line in world.diary)
+    for name in "ab":
+        group = world.group(name)
+        batches = [Effects(serial, [Send("n2", Message())], entries=[None], has_more=serial == 1) for serial in (2, 1)]
+        group.core.take = batches.pop
+        group.driver.wake()
+    sent = []
+    for _ in range(5):
+        await asyncio.sleep(0)
+        sent.append("".join(line[0] for line in world.diary if line.endswith("sends")))
+
+    assert ["a", "ab", "aba", "abab", "abab"] == sent

@@ -102,7 +102,8 @@ def test_one_that_is_being_sent_stays_readable_when_newer_ones_replace_it(snapsh
     old = take(snapshots, 7)
     begun = snapshots.read_chunk(old, 0, 10)
     for index in range(8, 12):
-        take(snapshots, index)
+        snapshots.read_chunk(take(snapshots, index), 0, 10)  # Another peer receives a newer one.
+        snapshots.close({old.id})
 
     assert old not in snapshots.list()
     assert WHOLE == begun + snapshots.read_chunk(old, 10, old.size)

@@ -7,7 +7,7 @@ import pytest
 
 from quorate.protocols.core import Entry
 from quorate.protocols.shared.log import HEADER_SIZE, Log, pack, unpack
-from quorate.protocols.shared.log.memory import BLOCK_ENTRIES
+from quorate.protocols.shared.log.memory import BLOCK_ENTRIES, MESSAGE_ENTRIES_MAX
 
 
 def entries(first: int, *terms: int, size: int = 1) -> list[Entry]:
@@ -214,3 +214,9 @@ def test_a_blob_gives_back_its_entries_and_a_cut_one_is_refused() -> None:
     for cut in (1, HEADER_SIZE - 1, HEADER_SIZE + 2, len(blob) - 1):
         with pytest.raises(ValueError):
             unpack(blob[:cut])
+
+
+def test_a_message_has_a_bounded_number_of_small_entries() -> None:
+    log = Log(entries=[Entry(index, 1, 0, 0, b"") for index in range(1, 2 * MESSAGE_ENTRIES_MAX)])
+
+    assert MESSAGE_ENTRIES_MAX // 2 < len(log.slice_bytes(1, 1 << 20)) <= MESSAGE_ENTRIES_MAX

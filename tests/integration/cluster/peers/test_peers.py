@@ -10,8 +10,10 @@ import pytest
 
 from quorate.cluster.peers.dialing import PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
+from quorate.cluster.peers.heartbeats import pack_message
 from quorate.cluster.peers.hello import PROTOCOL_VERSION
-from quorate.cluster.peers.peers import GroupTransport
+from quorate.cluster.peers.peers import READ_BYTES_MAX, GroupTransport
+from quorate.cluster.replica.snapshot_transfers import Chunk
 from quorate.cluster.wire.codec import encode
 from quorate.errors import BadRequest
 from quorate.protocols.core import Configuration, Member, Message, NodeId
@@ -327,3 +329,17 @@ async def test_a_connection_that_ends_before_anybody_awaits_its_welcome_logs_not
     gc.collect()
 
     assert [] == logged
+
+
+async def test_a_connection_that_has_delivered_much_data_waits_for_the_next_iteration() -> None:
+    node = await Node("here").listen()
+    _, writer = await dialled(node, hello("there", node))
+    await until(node.network.hellos)
+    [connection] = node.network.inbound
+    connection.data_received(pack_message(GROUP, Chunk("id", 0, bytes(READ_BYTES_MAX))))
+    was_reading = connection.transport.is_reading()
+    await until(connection.transport.is_reading)
+    writer.close()
+    await node.network.close()
+
+    assert (1, False) == (len(node.got), was_reading)

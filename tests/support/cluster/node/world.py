@@ -193,7 +193,9 @@ class Directory:
 class World:
     """One replica of "n1"; `sent` is what left it, `tasks` the work that it started."""
 
-    def __init__(self, path: Path, machine: StateMachine | None = None, files: Files | None = None, shared: SnapshotResources | None = None) -> None:
+    def __init__(
+        self, path: Path, machine: StateMachine | None = None, files: Files | None = None, shared: SnapshotResources | None = None
+    ) -> None:
         self.core = ScriptedCore()
         self.clock = VirtualClock(1_000)
         self.words = Words()
@@ -201,10 +203,10 @@ class World:
         self.sent: list[tuple[NodeId, Message]] = []
         self.tasks: list[asyncio.Task[None]] = []
         self.store = SnapshotStore(path, files=files, in_background=lambda work: work())
-        # With this clock, a snapshot makes one step in each iteration of the event loop.
-        self.shared = shared or SnapshotResources(self.store.in_background, count(step=0.01).__next__)
+        self.shared = shared or SnapshotResources(self.store.in_background)
         self.work = ReplicaSnapshots(self.store, self, self._start, SNAPSHOT_BYTES, self.shared)
-        self.scheduler = TurnScheduler(self.clock, lambda: None)
+        # With this work clock, long work makes one step in each iteration of the event loop.
+        self.scheduler = TurnScheduler(self.clock, lambda: None, count(step=0.01).__next__)
         self.replica = Replica(
             "default",
             "n1",
