@@ -252,7 +252,7 @@ async def test_repeated_messages_queue_no_work_for_a_stalled_disk(pair: Pair) ->
 async def opened_window(world: World) -> list[Pull]:
     """Sends a large snapshot until the window has stopped growing, and returns the unanswered requests."""
     world.replica.receive("n1", Offer(Snapshot("large", 10_000, 1, MEMBERS, 1_000 * CHUNK_BYTES, 1)))
-    for _ in range(WINDOW_CHUNKS_MAX + 4):
+    for _ in range(2 * WINDOW_CHUNKS_MAX):
         _, pull = world.sent.pop(0)
         world.replica.receive("n1", Chunk(pull.id, pull.offset, bytes(CHUNK_BYTES)))
         await asyncio.sleep(0.001)
