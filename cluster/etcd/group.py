@@ -10,23 +10,26 @@ The common cases, a read while there is a leader and a write on the leader, need
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from heapq import heappop, heappush
 from itertools import count
+from types import GeneratorType
 from typing import Any
 
 import xxhash
 from msgpack import unpackb
 
-from quorate.backoff import Backoff
 from quorate.cluster.client.client import Client
 from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Caller
 from quorate.cluster.etcd.messages import Message, pb
-from quorate.cluster.etcd.named_leases import leases_in, random_lease_id, with_leases
+from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
+from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.tasks import Tasks, fail
+from quorate.cluster.etcd.transport.resources import response_dropped
+from quorate.cluster.kv.decoder import with_leases
 from quorate.cluster.kv.permissions import redacted, required_permissions
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import commands
@@ -34,25 +37,31 @@ from quorate.cluster.kv_api.codes import LOCKED, OK
 from quorate.cluster.kv_api.commands import Operation
 from quorate.cluster.kv_api.decoding import error_of
 from quorate.cluster.node.services import HostingNode
+from quorate.cluster.replica.leader_wait import HOLD_MS_MAX
+from quorate.cluster.replica.pacing import Held
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
+from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.permissions import Permission
 from quorate.cluster.wire.tcp import Address, resolve, split_address
 from quorate.errors import NotLeader, QuorateError, Superseded, Unavailable, Uncertain
 from quorate.protocols.core import HearsPrimary
 from quorate.protocols.shared.sessions import plain
+from quorate.steps import Steps, run_at_once
 
 REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
 REQUEST_BYTES_MAX = 3 << 19
 """The maximum size of a write, 1.5 MiB as in etcd."""
-LEADER_BACKOFF_MS = Backoff(10, 100)
-"""The delays between attempts to pass a read barrier while there is no leader."""
 
 Result = tuple[Any, ...]
 """The decoded result of a successful command (see kv_api/codes.py)."""
-Respond = Callable[[Call, Message, Result], None]
-"""A function that ends a call, given the call's request and the result of its command."""
+Respond = Callable[[Message, Result], Message | Steps[Message]]
+"""A function that builds a response, given the request and the result of its command."""
+SMALL_RESULT_BYTES = 2_048
+"""The size up to which the result of a write is turned into a response at once. It has at most about 200 key-value pairs."""
+RESULT_COPIES = 3
+"""A larger result is held in encoded form, in decoded form and as a message."""
 
 _LINEARIZABLE = Consistency.LINEARIZABLE
 
@@ -178,18 +187,21 @@ class Group:
 
     async def barrier(self) -> None:
         """Waits until this node has applied all writes that were acknowledged before the call. It outlasts an election."""
-        clock, pause_ms = self.node.clock, LEADER_BACKOFF_MS.first
+        clock, leader_wait = self.node.clock, self.replica.leader_wait
         deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
         while True:
+            found_count = leader_wait.found_count
             try:
                 return await self.replica.barrier(timeout=max(1, deadline_ms - clock.now_ms()) / 1000)
             except NotLeader:
                 if isinstance(self.replica.core, HearsPrimary):  # With log shipping, only the primary serves barriers.
                     return await self._reach((await self.client.stats()).revision)
-                if clock.now_ms() + pause_ms >= deadline_ms:
+                if clock.now_ms() + HOLD_MS_MAX >= deadline_ms:
                     raise
-            await asyncio.sleep(pause_ms / 1000)
-            pause_ms = LEADER_BACKOFF_MS.after(pause_ms)
+            if found_count == leader_wait.found_count:
+                released = asyncio.Event()
+                leader_wait.hold(released.set)
+                await released.wait()
 
     async def ensure_revision(self) -> None:
         """Waits until the store has a revision that can be both read and watched."""
@@ -222,7 +234,7 @@ class Group:
     # Writes
 
     def write_for(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
-        """Authorizes and applies a command whose result has a revision, and then calls `respond`."""
+        """Authorizes and applies a command whose result has a revision, and ends the call with the response that `respond` builds."""
         command = commands.encode(operation)
         if len(command) > REQUEST_BYTES_MAX:
             raise RpcError(*status.REQUEST_TOO_LARGE)
@@ -232,18 +244,18 @@ class Group:
                 return
             self.authorize(call, operation)
         write = _Write(self, call, request, command, respond)
-        if self.replica.is_leader:
-            self.replica.propose_for(write, 0, plain(command))
+        if self.replica.pacer.admits(call.peer, command):
+            write.start()
         else:
-            write.forward()
+            self.replica.pacer.hold(call.peer, Held(command, write.start, partial(write.fail, 0), lambda: call.is_open))
 
     async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:
         command = commands.encode(await self.authorized(call, operation))
-        respond(call, request, await self.write_keys(command, call.caller))
+        await _Write(self, call, request, command, respond).forwarded()
 
     async def write(self, operation: Operation) -> Result:
         """Applies an authorized command, and waits until this node has applied it too."""
-        result = await self._forward(commands.encode(operation))
+        result = _decoded(await self._forward(commands.encode(operation)))
         await self.barrier_after_write()
         return result
 
@@ -258,11 +270,11 @@ class Group:
         """Does the same as `write` for a put, a delete or a transaction, whose revision makes a read barrier unnecessary. An error omits
         the keys that `caller` may not read.
         """
-        result = await self._forward(command, caller)
-        await self._reach(result[2] if type(result[1]) is bool else result[1])
+        result = _decoded(await self._forward(command, caller))
+        await self._reach(_revision_of(result))
         return result
 
-    async def _forward(self, command: bytes, caller: Caller | None = None) -> Result:
+    async def _forward(self, command: bytes, caller: Caller | None = None) -> bytes:
         # The client would retry this refusal until its timeout.
         if self.replica.is_restricted and self.machine.adds_data(command):
             raise RpcError(*status.NO_SPACE)
@@ -273,7 +285,7 @@ class Group:
             await asyncio.sleep(pause_ms / 1000)
             pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)
             encoded = await self._propose(command)
-        return _decoded(encoded if caller is None else redacted(self.replica.group, encoded, caller))
+        return encoded if caller is None else redacted(self.replica.group, encoded, caller)
 
     async def _propose(self, command: bytes) -> bytes:
         self._forwarded_count += 1
@@ -288,6 +300,11 @@ def _decoded(encoded: bytes) -> Result:
     if result[0] != OK and (error := error_of(encoded)) is not None:
         raise error
     return result
+
+
+def _revision_of(result: Result) -> int:
+    revision: int = result[2] if type(result[1]) is bool else result[1]
+    return revision
 
 
 def _nothing() -> None:
@@ -348,7 +365,7 @@ class _Write:
             if result[2] == LOCKED:  # The session status and the array header precede the status of the result.
                 self.forward()
             else:
-                self._respond(self._call, self._request, _decoded(result[1:]))
+                self._finish(result[1:])
         except Exception as error:
             fail(self._call, error)
 
@@ -358,8 +375,31 @@ class _Write:
         else:
             fail(self._call, error)
 
-    def forward(self) -> None:
-        self._group.tasks.serve(self._call, self._forwarded())
+    def start(self) -> None:
+        if self._group.replica.is_leader:
+            self._group.replica.propose_for(self, 0, plain(self._command))
+        else:
+            self.forward()
 
-    async def _forwarded(self) -> None:
-        self._respond(self._call, self._request, await self._group.write_keys(self._command, self._call.caller))
+    def forward(self) -> None:
+        self._group.tasks.serve(self._call, self.forwarded())
+
+    async def forwarded(self) -> None:
+        encoded = await self._group._forward(self._command, self._call.caller)
+        if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(RESULT_COPIES * len(encoded)):
+            await self._group._reach(_revision_of(_decoded(encoded)))
+            self._finish(encoded)
+        else:
+            raise response_dropped(is_stream=False)
+
+    def _finish(self, encoded: bytes) -> None:
+        if len(encoded) > SMALL_RESULT_BYTES:
+            respond_later(self._group.replica.scheduler, self._call, RESULT_COPIES * len(encoded), self._finish_in_steps(encoded))
+        else:
+            response = self._respond(self._request, _decoded(encoded))
+            self._call.finish(run_at_once(response) if type(response) is GeneratorType else response)
+
+    def _finish_in_steps(self, encoded: bytes) -> Steps[None]:
+        response = self._respond(self._request, _decoded(encoded))
+        yield
+        self._call.finish((yield from response) if type(response) is GeneratorType else response, is_large=len(encoded) > SMALL_BYTES)

@@ -1,18 +1,24 @@
 """Applies committed entries in order, in short time slices, and serves reads once the state is recent enough.
 
-A time slice lasts about 2 ms, so that a long catch-up never blocks the event loop long enough to cause an election. An unexpected exception
-from the state machine stops the replica immediately, because skipping an entry would make this replica's state diverge from that of the
-other replicas.
+A time slice lasts about 2 ms, so that a long catch-up never blocks the event loop long enough to cause an election. An expensive entry can
+take many slices. An unexpected exception from the state machine stops the replica immediately, because skipping an entry would make this
+replica's state diverge from that of the other replicas.
 """
 
 import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
+from functools import partial
+from itertools import groupby, takewhile
+from operator import itemgetter
+from types import GeneratorType
 from typing import NamedTuple, Protocol, TypeVar, cast
 
 from quorate.clock import perf_counter
 from quorate.cluster.scheduler import Scheduler
+from quorate.cluster.wire.budgets import SMALL_BYTES
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
 from quorate.steps import Steps
@@ -22,6 +28,9 @@ T = TypeVar("T")
 SLICE_S = 0.002
 ENTRY_BYTES = 230
 """The memory overhead of a log entry, in addition to its data."""
+RESPONSES_PER_STEP = 64
+"""The number of waiting requests that are released or failed in one step."""
+_RESPONDER = itemgetter(0)
 
 
 class WriteResponder(Protocol):
@@ -51,7 +60,7 @@ This is a plain tuple because a named tuple would be much slower to create.
 
 class Read(NamedTuple):
     """A read that is waiting for its read barrier. The `query` field holds either a function to call, or the argument for the state
-    machine's `query` method.
+    machine's `query` method. A function without side effects may return `Steps` instead of a result, and can then be called again.
     """
 
     responder: Responder
@@ -80,9 +89,11 @@ class Applier:
         wake: Callable[[], None],
         on_applied: Callable[[], None],
         on_failed: Callable[[Exception], None],
+        scheduler: Scheduler,
         work_s: Callable[[], float] = perf_counter,
     ) -> None:
         self.machine = machine
+        self._scheduler = scheduler
         self._work_s = work_s
         self.waiting: dict[Token, Waiter] = {}
         """This node's pending proposals, oldest first, keyed by the unique request token that is stored in `Entry.origin`."""
@@ -112,6 +123,9 @@ class Applier:
         applied.
         """
         self._released = asyncio.Event()
+        self._steps: Steps[bytes] | None = None
+        """The remaining steps of the first queued entry, if it has been begun. They go on during a pause or a suspension."""
+        self._between_entries = asyncio.Event()
         self._expected: Snapshot | None = None
         """The snapshot that is being restored. If several restores are pending, this is the newest snapshot."""
         self._stopped = False
@@ -142,7 +156,7 @@ class Applier:
 
         The driver calls this method after it has processed each batch of inputs.
         """
-        if self._stopped or self._holds or self._suspension:
+        if self._stopped or ((self._holds or self._suspension) and self._steps is None):
             return
         if self._queue:
             began_s = self._work_s()
@@ -159,32 +173,52 @@ class Applier:
             self._wake()
 
     def _apply_slice(self) -> None:
-        queue, waiting, apply, work_s = self._queue, self.waiting, self.machine.apply, self._work_s
+        queue, waiting, work_s = self._queue, self.waiting, self._work_s
+        start = getattr(self.machine, "start_command", self.machine.apply)
         until = work_s() + SLICE_S
         while queue:
-            entry = queue.popleft()
-            self.unreported_bytes += len(entry.data) + ENTRY_BYTES
+            entry = queue[0]
             if entry.kind == 0:  # Kind.COMMAND, inlined because this line runs for every write.
-                result = apply(entry)
+                result = self._steps or start(entry)
+                if type(result) is GeneratorType and (result := self._continue(result, until)) is None:
+                    return
                 if waiting and (waiter := waiting.pop(entry.origin, None)) is not None:
                     responder, request_id, _ = waiter
                     responder.reply(request_id, result)
             else:
                 self._apply_internal(entry)
+            self.unreported_bytes += len(queue.popleft().data) + ENTRY_BYTES
             self.index = entry.index
             self.term = entry.term
             if self._captures:
                 for capture in self._captures.get(entry.index, ()):
                     capture()
-            if work_s() > until:
+            if work_s() > until or self._holds or self._suspension:
                 return
+
+    def _continue(self, steps: Steps[bytes], until: float) -> bytes | None:
+        """Runs the steps of an entry, and returns its result, or None if the time slice ends first."""
+        try:
+            next(steps)
+            while self._work_s() <= until:
+                next(steps)
+        except StopIteration as end:
+            self._end_steps()
+            return cast(bytes, end.value)
+        self._steps = steps
+        self._between_entries.clear()
+        return None
+
+    def _end_steps(self) -> None:
+        self._steps = None
+        self._between_entries.set()
 
     def capture(self, index: int, read: Callable[[], T]) -> "asyncio.Future[T] | None":
         """Calls `read` when the state is exactly that of `index`, and returns its future result, or None if that moment has passed.
 
         The caller must cancel the future after a timeout, because a snapshot can skip the index.
         """
-        if self.index > index or (self.index == index and self._holds):
+        if self.index > index or (self.index == index and (self._holds or self._steps)):
             return None
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
@@ -215,32 +249,71 @@ class Applier:
             responder.reply(request_id, None)
 
     def _serve_reads(self) -> None:
+        ready: list[Read] = []
         later: deque[tuple[int, list[Read]]] = deque()
         for index, reads in self._reads:
             if index > self.index:
                 later.append((index, reads))
-                continue
-            self.waiting_reads -= len(reads)
-            for read in reads:
-                self.answer(read)
+            else:
+                ready += reads
         self._reads = later
+        self._scheduler.start(self._release_reads(ready))
 
-    def answer(self, read: Read) -> None:
-        """Serves a read from the current state. If the client is not reading its responses, the read is deferred until it does."""
-        if not read.responder.takes_more:
-            read.responder.defer(lambda: self.answer(read))
+    def _release_reads(self, ready: list[Read]) -> Steps[None]:
+        for start in range(0, len(ready), RESPONSES_PER_STEP):
+            if start:
+                yield
+            some = ready[start : start + RESPONSES_PER_STEP]
+            self.waiting_reads -= len(some)
+            for responder, reads in groupby(some, _RESPONDER):
+                if isinstance(responder, ServerConnection):
+                    responder.in_turn(self.answer, reads)
+                else:
+                    for read in reads:
+                        self.answer(read)
+
+    def answer(self, read: Read, *, is_large: bool = False) -> None:
+        """Serves a read from the current state. If the result turns out to be large and there is no room for it, the read is deferred."""
+        responder = read.responder
+        if not (isinstance(responder, ServerConnection) or responder.takes_more):
+            responder.defer(partial(self.answer, read))
             return
         try:
-            if self._suspension:
-                raise Unavailable(self._suspension)
-            query = read.query
-            result = self.machine.query(query) if type(query) is bytes else query()  # type: ignore[operator]
-            read.responder.reply(read.request_id, result)
-        except QuorateError as error:
-            read.responder.fail(read.request_id, error)
+            result = self._start_query(read)
+            if type(result) is GeneratorType:
+                owner = responder if isinstance(responder, ServerConnection) else None
+                self._scheduler.read(partial(self._answer_in_steps, read, [result], is_large), owner)
+            elif type(result) is bytes and len(result) > SMALL_BYTES and not responder.takes_more:
+                responder.defer(partial(self.answer, read))
+            else:
+                responder.reply(read.request_id, result)
         except Exception as error:
-            # A query changes nothing, so a failing query affects only its caller.
-            read.responder.fail(read.request_id, BadRequest(f"the query failed: {error!r}"))
+            _fail_query(read, error)
+
+    def _start_query(self, read: Read) -> object:
+        if self._suspension or self._stopped:
+            raise Unavailable(self._suspension or "the read failed, because this replica has stopped")
+        query = read.query
+        return query() if callable(query) else getattr(self.machine, "start_query", self.machine.query)(query)
+
+    def _answer_in_steps(self, read: Read, unstarted: list[object], is_large: bool) -> Steps[None]:
+        """Runs the query in `unstarted`, or a new one if the scheduler has closed that. A large read needs room at its start."""
+        responder = read.responder
+        try:
+            if not is_large or responder.takes_more:
+                result = unstarted.pop() if unstarted else self._start_query(read)
+                if type(result) is GeneratorType:
+                    result = yield from _while_connected(read, result)
+                if is_large or type(result) is not bytes or len(result) <= SMALL_BYTES or responder.takes_more:
+                    responder.reply(read.request_id, result)
+                    return
+            responder.defer(partial(self.answer, read, is_large=True))
+        except Exception as error:
+            _fail_query(read, error)
+
+    def fail_each(self, requests: Iterable[Read | Waiter], error: QuorateError) -> None:
+        """Fails requests that are no longer tracked. If they are many, this takes several steps."""
+        self._scheduler.start(_fail_in_steps(requests, error))
 
     def needs(self, snapshot: Snapshot) -> bool:
         """Returns True if the snapshot is ahead of all entries that this node knows to be committed."""
@@ -257,11 +330,10 @@ class Applier:
         self._fail_reads("this node has discarded its log history; retry the read")
 
     def _fail_reads(self, reason: str) -> None:
-        abandoned, self._reads = self._reads, deque()
-        for _, reads in abandoned:
-            self.waiting_reads -= len(reads)
-            for read in reads:
-                read.responder.fail(read.request_id, Unavailable(reason))
+        abandoned = [read for _, reads in self._reads for read in reads]
+        self._reads.clear()
+        self.waiting_reads -= len(abandoned)
+        self.fail_each(abandoned, Unavailable(reason))
 
     def suspend(self, reason: str) -> None:
         """Stops applying entries and serving reads. Committed entries are queued until `resume`."""
@@ -272,6 +344,8 @@ class Applier:
     async def replace(self, snapshot: Snapshot, chunks: Iterable[bytes], scheduler: Scheduler) -> None:
         """Replaces the state of a suspended replica with a snapshot that the core does not know of. Queued entries are kept."""
         assert self._suspension, "suspend() must be called first"
+        if self._steps is not None:
+            await self._between_entries.wait()
         if self._holds > 0 or snapshot.index < self.index:
             raise Unavailable("another snapshot was being installed; try again")
         self._hold()
@@ -299,6 +373,7 @@ class Applier:
         self._hold()
         self._expected = snapshot
         self._queue.clear()
+        self._end_steps()
         self.queued_index = snapshot.index
         # The snapshot might include the entries of pending proposals. Those entries would never be applied individually, so their callers
         # would wait forever.
@@ -342,8 +417,15 @@ class Applier:
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
         """Stops applying entries for the duration of the `async with` block. Committed entries and reads are queued in the meantime."""
-        while self._holds and not self._stopped:
-            await self._released.wait()
+        while (self._holds or self._steps) and not self._stopped:
+            if self._holds:
+                await self._released.wait()
+                continue
+            self._hold()  # The next entry must not be begun.
+            try:
+                await self._between_entries.wait()
+            finally:
+                self._release()
         if self._stopped or self._suspension:
             raise Unavailable(self._suspension or "the request failed, because this replica has stopped")
         self._hold()
@@ -363,15 +445,13 @@ class Applier:
 
         The proposals fail with `Uncertain`, because they have timed out but might still commit.
         """
-        while self.waiting:
-            oldest = next(iter(self.waiting))
-            if oldest > token:
-                return
-            self.fail_proposal(oldest, Uncertain(reason))
+        overdue = list(takewhile(token.__ge__, self.waiting))
+        self.fail_each([self.waiting.pop(each) for each in overdue], Uncertain(reason))
 
     def fail_all(self, error: QuorateError) -> None:
         """Fails all pending proposals and reads, because the replica is stopping."""
         self._stopped = True
+        self._end_steps()
         self._released.set()
         self._fail_waiting(error)
         for _, reads in self._reads:
@@ -380,5 +460,34 @@ class Applier:
         self._reads.clear()
 
     def _fail_waiting(self, error: QuorateError) -> None:
-        while self.waiting:
-            self.fail_proposal(next(iter(self.waiting)), error)
+        abandoned = list(self.waiting.values())
+        self.waiting.clear()
+        self.fail_each(abandoned, error)
+
+
+def _fail_in_steps(requests: Iterable[Read | Waiter], error: QuorateError) -> Steps[None]:
+    for number, (responder, request_id, _) in enumerate(requests, 1):
+        responder.fail(request_id, error)
+        if number % RESPONSES_PER_STEP == 0:
+            yield
+
+
+def _while_connected(read: Read, steps: Steps[object]) -> Steps[object]:
+    """Runs a query at the expense of its connection, and abandons it if the connection closes."""
+    connection = read.responder
+    if not isinstance(connection, ServerConnection):
+        return (yield from steps)
+    with contextlib.closing(steps):
+        while connection.is_open:
+            try:
+                next(steps)
+            except StopIteration as end:
+                return end.value
+            connection.hold(read.request_id)
+            yield
+    raise Unavailable("the connection is closed")
+
+
+def _fail_query(read: Read, error: Exception) -> None:
+    # A query changes nothing, so a failing query affects only its caller.
+    read.responder.fail(read.request_id, error if isinstance(error, QuorateError) else BadRequest(f"the query failed: {error!r}"))

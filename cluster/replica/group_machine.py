@@ -27,10 +27,14 @@ from quorate.cluster.wire.batches import BATCH, BATCH_COMMANDS_VERSION, decode_b
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.core import Configuration, Entry, RenumberedMachine, StateMachine, VersionedMachine
 from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, ChunkReader, Sessions, Status
+from quorate.steps import Steps
 
 VERSION = 6
 CREATE_GROUP = 7
 """The type codes of control commands, which continue the numbering in sessions.py. Only a leader proposes these commands."""
+
+EVICTION_COMMANDS_VERSION = 4
+"""The command version from which stored results are evicted (sessions.py)."""
 
 RETRY_MS = 5_000
 """The time after which the leader proposes a control command again if the command has not been applied."""
@@ -198,10 +202,13 @@ class GroupMachine(Sessions):
             if group not in self.created_groups and version_of_group(group) <= self.version:
                 yield create_group_envelope(group, self._members())
 
-    def _apply_control(self, kind: int, entry: Entry) -> bytes:
+    def _apply_batch(self, entry: Entry, machine: BatchingMachine) -> Steps[bytes]:
+        return encode_results((yield from self.apply_batch(entry, *decode_batch(entry.data), machine.apply_at_once)))
+
+    def _apply_control(self, kind: int, entry: Entry) -> bytes | Steps[bytes]:
         data = entry.data
         if kind == BATCH and self.version >= BATCH_COMMANDS_VERSION and self._batching is not None:
-            return encode_results(self.apply_batch(entry, *decode_batch(data), self._batching.apply_at_once))
+            return self._apply_batch(entry, self._batching)
         if kind == VERSION and len(data) == _VERSION.size:
             _, version, machine_version = _VERSION.unpack(data)
             self._check_version(version, machine_version)
@@ -235,6 +242,7 @@ class GroupMachine(Sessions):
 
     def _begin_version(self, version: int, machine_version: int) -> None:
         self.version, self._machine_version = version, machine_version
+        self.evicts_results = version >= EVICTION_COMMANDS_VERSION
         if self._versioned is not None:
             self._versioned.version = machine_version
         self.on_version(version)
@@ -253,9 +261,9 @@ class GroupMachine(Sessions):
         if isinstance(self.inner, RenumberedMachine):
             self.inner.begin_anew(index)
 
-    def _freeze(self, copy: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
+    def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
         header = _MARK.pack(MARKED) + _HEADER.pack(self.version, self._machine_version, len(self.created_groups))
-        created_groups, encode = self.created_groups, super()._freeze(copy)
+        created_groups, encode = self.created_groups, super()._freeze(convert)
 
         def encode_all() -> Iterator[bytes]:
             rows = [(group.encode(), members.encode()) for group, members in created_groups.items()]

@@ -14,7 +14,9 @@ from quorate.clock import Clock, perf_counter
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder, WriteResponder
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.leader_wait import LeaderWait
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
+from quorate.cluster.replica.pacing import Pacer
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
 from quorate.cluster.storage.snapshots import SnapshotStore
@@ -152,7 +154,8 @@ class RequestHandler:
         self.admission = AdmissionControl()
         self._clock = clock
         self._log = logger().bind(group=group)
-        self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, work_s)
+        self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, scheduler.jobs, work_s)
+        self.pacer = Pacer(self.machine, self.applier)
         self.driver = Driver(core, storage, transport, scheduler, self)
         self.scheduler = scheduler.jobs
         self.core = core
@@ -170,6 +173,7 @@ class RequestHandler:
         self.on_leadership: list[Callable[[], None]] = []
         """Callbacks that are called when this node gains or loses leadership, and when it is re-elected in a new term."""
         self.current_leadership = Leadership(0, False)
+        self.leader_wait = LeaderWait(self.scheduler)
         self.leadership_change_count = 0
         self.leadership_since_ms = clock.now_ms()
         """The time at which this node last saw the leader or the term change."""
@@ -234,6 +238,7 @@ class RequestHandler:
         self.failure = self.suspension = reason
         self.suspension_count += 1
         self._stop_leading()
+        self.pacer.fail_all(Unavailable(self.refusal))
         self.applier.suspend(f"{self.node} stopped: {reason}")
         for callback in self.on_suspended:
             callback()
@@ -245,6 +250,7 @@ class RequestHandler:
             self._check_leadership()
 
     def _fail_all(self, error: QuorateError) -> None:
+        self.pacer.fail_all(Unavailable(error.message))
         self.applier.fail_all(error)
         for read in [*self._reads, *self._lease_reads, *(read for batch in self._reading.values() for read in batch)]:
             read.responder.fail(read.request_id, error)
@@ -415,8 +421,7 @@ class RequestHandler:
         if refused.token in self._reading:
             reads = self._reading.pop(refused.token)
             self._read_count -= len(reads)
-            for read in reads:
-                read.responder.fail(read.request_id, error)
+            self.applier.fail_each(reads, error)
         elif refused.token in self._changing:
             responder, request_id = self._changing.pop(refused.token)
             responder.fail(request_id, error)
@@ -478,6 +483,7 @@ class RequestHandler:
             self.leadership_change_count += 1
             self.leadership_since_ms = self._clock.now_ms()
             self._set_leadership(now)
+        self.leader_wait.observe(now.term, self.core.leader)
 
     def _stop_leading(self) -> None:
         """Reports a loss of leadership when the replica stops, which cancels all leader-only work."""
@@ -485,7 +491,9 @@ class RequestHandler:
             self._set_leadership(Leadership(self.current_leadership.term, False))
 
     def _set_leadership(self, now: Leadership) -> None:
-        self.current_leadership = now
+        was_leader, self.current_leadership = self.is_leader, now
+        if was_leader:
+            self.pacer.fail_all(self.not_leader())
         for callback in self.on_leadership:
             callback()
 

@@ -147,6 +147,21 @@ async def test_a_read_waits_for_a_barrier_and_outlasts_an_election(node):
     assert [b"1"] == [kv.value for kv in call.responses[0].kvs]
 
 
+async def test_a_read_without_a_leader_is_not_retried_until_there_is_one(node):
+    call = await node.call("Range", key=b"a")
+    for _ in range(2):
+        await node.no_barrier()
+        await settle()
+    await asyncio.sleep(0.2)
+    assert [] == node.world.core.all("read")
+
+    node.world.replica.leader_wait.observe(2, "n2")
+    await settle()
+    await node.barrier()
+    await settle()
+    assert 1 == len(call.responses)
+
+
 async def test_a_transaction_that_only_compares_is_linearizable(node):
     call = await node.call("Txn", compare=[{"key": b"a", "target": "VERSION", "version": 0}])
     await node.do(commands.put("a", "1"))
@@ -191,11 +206,11 @@ async def test_a_read_is_not_built_while_its_client_has_no_room(node):
 async def test_a_large_range_is_whole_and_from_one_revision_although_the_store_changes(node):
     store = node.machine.store
     for number in range(6_000):
-        store.put(b"k%05d" % number, b"v" * 300)
+        store.put_each([(1, b"k%05d" % number, b"v" * 300)])
     call = await node.call("Range", key=b"k", range_end=b"l", serializable=True)
     turn_count = 0
     while not call.is_ended:
-        store.delete(b"k%05d" % (5_999 - turn_count))
+        store.write([(b"k%05d" % (5_999 - turn_count), None)], store.revision + 1)
         turn_count += 1
         await asyncio.sleep(0)
 
