@@ -4,9 +4,11 @@ The dialing node sends `Hello`, and the peer responds with `Welcome`. After this
 """
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate
 
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.hello import Welcome, from_row, to_row
@@ -22,6 +24,8 @@ PEER_TIMEOUT_S = 5
 
 On a healthy connection, heartbeats are acknowledged several times per second.
 """
+WRITE_BYTES_MAX = 1 << 20
+"""The size of the frames after which the others wait for the next iteration of the event loop."""
 
 
 class PeerOutbound(Stream):
@@ -41,6 +45,24 @@ class PeerOutbound(Stream):
         set_keepalive(transport, PEER_TIMEOUT_S)
         hello = replace(self._identity.hello_to(self._destination), history=self._history())
         self.send(pack((REQUEST, 0, "hello", to_row(hello))))
+
+    def flush(self) -> None:
+        """Writes a bounded part of the frames, and none while the transport is full, because TLS copies its whole backlog at once."""
+        if self._paused:
+            return
+        if self._outgoing_size <= WRITE_BYTES_MAX or not self.is_open:
+            super().flush()
+            return
+        count = 1 + bisect_left(list(accumulate(map(len, self._outgoing))), WRITE_BYTES_MAX)
+        data, self._outgoing = b"".join(self._outgoing[:count]), self._outgoing[count:]
+        self._outgoing_size -= len(data)
+        self._write(data)
+        if self._outgoing:
+            asyncio.get_running_loop().call_soon(self.flush)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        asyncio.get_running_loop().call_soon(self.flush)
 
     def _on_frame(self, frame: object) -> None:
         match frame:

@@ -49,7 +49,7 @@ class Absence:
 
     def come_back(self, delay_ms: int = 1, bytes_per_s: int = 0) -> None:
         links = [pair for pair in self.cluster.links() if self.host.name in pair]
-        self.cluster.set(links, Rule(delay_ns=delay_ms * MILLISECOND, bytes_per_s=bytes_per_s, stream=True))
+        self.cluster.set(links, Rule(delay_ns=delay_ms * MILLISECOND, jitter_ns=2 * MILLISECOND, bytes_per_s=bytes_per_s, stream=True))
         self.host.start()
 
     def catch_up(self) -> None:
@@ -86,7 +86,7 @@ def test_a_distant_follower_receives_several_chunks_in_each_round_trip(arrivals:
     with absence() as away:
         away.write(4)
         size = away.snapshot()
-        away.come_back(delay_ms=75, bytes_per_s=100 * MIB)
+        away.come_back(delay_ms=75)
         away.catch_up()
     times_s = [time_s for _, kind, time_s in arrivals if kind == "Chunk"]
 
@@ -95,10 +95,11 @@ def test_a_distant_follower_receives_several_chunks_in_each_round_trip(arrivals:
 
 
 @pytest.mark.full
-def test_a_distant_replica_is_rebuilt_with_several_chunks_in_each_round_trip() -> None:
+def test_a_distant_replica_is_rebuilt_with_several_chunks_in_each_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.testkit.node_simulator.connection.RECEIVE_BUFFER_BYTES", 8 * MIB)
     with absence() as away:
         away.write(6)
-        away.come_back(delay_ms=75, bytes_per_s=100 * MIB)
+        away.come_back(delay_ms=75)
         away.catch_up()
         node, began_ns = away.host.node, away.cluster.loop.now_ns
         task = away.host.process.spawn(node.opened.hosting.quarantines["default"]._download(node.replica_checks.calls, away.leader.name))
@@ -179,7 +180,7 @@ def test_a_turn_encodes_only_a_part_of_the_logs_that_a_follower_has_missed(engin
             away.write(1, group)
         monkeypatch.setattr(TurnScheduler, "_turn", measured)
         monkeypatch.setattr("quorate.cluster.replica.turns.TURN_BYTES_MAX", MIB // 2)
-        away.come_back(bytes_per_s=100 * MIB)
+        away.come_back()
         assert away.cluster.run_until(lambda: has_converged(away.cluster), LIMIT)
 
     assert 0 < max(sizes) <= (2 * MIB if engine == "zab" else 1.3 * MIB), "ZAB also retransmits"
