@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from quorate.clock import perf_counter
-from quorate.cluster.replica.applying import ENTRY_BYTES
+from quorate.cluster.replica.applying import ENTRY_BYTES, SLICE_S
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replica.snapshot_transfers import STALL_TIMEOUT_MS, SnapshotTransfers, TransferResources
 from quorate.cluster.storage.background import DiskQueue
@@ -25,9 +25,9 @@ RETRY_MS = 5_000
 """The delay before the next automatic snapshot, after a snapshot has failed or has been ignored by the core."""
 AUTOMATIC_COUNT_MAX = 4
 """The maximum number of automatic snapshots that a node takes at a time. Each needs a buffer, a file and a frozen view of its state."""
-REPLAY_FACTOR = 5
+REPLAY_FACTOR = 6
 """A snapshot is due once replaying the log would take this many times as long as taking the snapshot."""
-REPLAY_S_MIN, NODE_REPLAY_S_MIN = 0.5, 4.0
+REPLAY_S_MIN, NODE_REPLAY_S_MIN = 1.0, 4.0
 """The replay time that is not worth a snapshot, for one group and for all groups together."""
 FILE_COST_S, BYTE_COST_S = 0.005, 0.5e-9
 """The estimated CPU time that other threads spend on a snapshot's file, and on each of its bytes."""
@@ -37,7 +37,7 @@ CATCH_UP_FACTOR = 4
 A follower needs the snapshot and the log after it, which are up to one such multiple each. If four are written in that time, the follower
 is slower than the writes and would never catch up.
 """
-WRITE_BYTES = 1 << 20
+WRITE_BYTES = 2 << 20
 """The amount of encoded state that is collected for one write, which makes the cost of using another thread negligible."""
 FILLER_COUNT = 256
 """The number of entries that Fast Paxos must commit after a snapshot before it compacts its log (`fast_window`)."""
@@ -267,15 +267,21 @@ class ReplicaSnapshots:
             return await asyncio.to_thread(writing.finish)
 
     def _collect(self, chunks: Iterator[bytes]) -> Steps[bytearray]:
-        """Encodes the data for one write. The result is empty at the end of the state."""
-        collected, work_s = bytearray(), self._shared.work_s
+        """Encodes the data for one write. The result is empty at the end of the state.
+
+        A step lasts as long as applying did since the previous one. On a busy node, the snapshot would otherwise be outdated when it ends.
+        """
+        collected, work_s, applier, until_s = bytearray(), self._shared.work_s, self._replica.applier, 0.0
         while not self._replica.driver.stopped:
             began_s = work_s()
             if len(collected) >= WRITE_BYTES or (chunk := next(chunks, None)) is None:
                 return collected
             collected += chunk
             self._encoding_s += work_s() - began_s
-            yield
+            if self._encoding_s >= until_s:
+                applying_s = applier.applying_s
+                yield
+                until_s = self._encoding_s + min(applier.applying_s - applying_s, SLICE_S)
         raise Unavailable("cannot finish the snapshot, because this replica has stopped")
 
     # Compacting the log.

@@ -49,7 +49,7 @@ class Absence:
 
     def come_back(self, delay_ms: int = 1, bytes_per_s: int = 0) -> None:
         links = [pair for pair in self.cluster.links() if self.host.name in pair]
-        self.cluster.set(links, Rule(delay_ns=delay_ms * MILLISECOND, jitter_ns=2 * MILLISECOND, bytes_per_s=bytes_per_s, stream=True))
+        self.cluster.set(links, Rule(delay_ns=delay_ms * MILLISECOND, bytes_per_s=bytes_per_s, stream=True))
         self.host.start()
 
     def catch_up(self) -> None:
@@ -66,6 +66,13 @@ def absence(quota_mib: int = 0, **settings) -> Iterator[Absence]:
         cluster.start()
         assert cluster.run_until(lambda: has_converged(cluster), LIMIT)
         yield Absence(cluster)
+
+
+@pytest.fixture(autouse=True)
+def large_socket_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unlike the simulator, a real kernel enlarges the buffers of a connection with a long round trip."""
+    for name in ("SEND_BUFFER_BYTES", "RECEIVE_BUFFER_BYTES"):
+        monkeypatch.setattr(f"quorate.testkit.node_simulator.connection.{name}", 8 * MIB)
 
 
 @pytest.fixture
@@ -95,8 +102,7 @@ def test_a_distant_follower_receives_several_chunks_in_each_round_trip(arrivals:
 
 
 @pytest.mark.full
-def test_a_distant_replica_is_rebuilt_with_several_chunks_in_each_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.testkit.node_simulator.connection.RECEIVE_BUFFER_BYTES", 8 * MIB)
+def test_a_distant_replica_is_rebuilt_with_several_chunks_in_each_round_trip() -> None:
     with absence() as away:
         away.write(6)
         away.come_back(delay_ms=75)

@@ -335,3 +335,14 @@ async def test_the_log_is_kept_for_the_receiver_of_a_snapshot_within_bounds(worl
     await world.finish()
 
     assert [(sent,), (newest,)] == world.core.all("compact")
+
+
+@pytest.mark.parametrize(("applying_s", "chunk_count"), [(0, 1), (0.001, 4), (10, 7)])
+async def test_a_step_of_a_snapshot_keeps_up_with_applying_for_one_time_slice(world: World, applying_s: float, chunk_count: int) -> None:
+    world.shared.work_s, numbers = count(step=0.0003).__next__, count()
+    steps = world.work._collect(b"x" for _ in numbers)
+    next(steps)
+    world.applier.applying_s += applying_s
+    next(steps)
+
+    assert 1 + chunk_count == next(numbers)
