@@ -25,12 +25,12 @@ RETRY_MS = 5_000
 """The delay before the next automatic snapshot, after a snapshot has failed or has been ignored by the core."""
 AUTOMATIC_COUNT_MAX = 4
 """The maximum number of automatic snapshots that a node takes at a time. Each needs a buffer, a file and a frozen view of its state."""
-REPLAY_FACTOR = 6
+REPLAY_FACTOR = 4
 """A snapshot is due once replaying the log would take this many times as long as taking the snapshot."""
 REPLAY_S_MIN, NODE_REPLAY_S_MIN = 1.0, 4.0
 """The replay time that is not worth a snapshot, for one group and for all groups together."""
-FILE_COST_S, BYTE_COST_S = 0.005, 0.5e-9
-"""The estimated CPU time that other threads spend on a snapshot's file, and on each of its bytes."""
+FILE_COST_S, BYTE_COST_S = 0.005, 1e-9
+"""The estimated CPU time for creating a snapshot's file, and the least for each of its bytes."""
 CATCH_UP_FACTOR = 4
 """How far the log may grow while its compaction is postponed, in multiples of the growth that triggers a snapshot.
 
@@ -134,6 +134,11 @@ class ReplicaSnapshots:
     def size(self) -> int:
         """The size of the newest durable snapshot in bytes, or 0 if there is none."""
         return self.newest.size if self.newest is not None else 0
+
+    @property
+    def _cost_s(self) -> float:
+        """The estimated time to take a snapshot."""
+        return FILE_COST_S + max(self._encoding_s, self.size * BYTE_COST_S)
 
     @property
     def uncovered_bytes(self) -> int:
@@ -416,6 +421,6 @@ class ReplicaSnapshots:
         elif self._offered_bytes and now_ms - self._offered_ms > RETRY_MS:
             self._logged_bytes, self._offered_bytes, self._is_retry = self._logged_bytes + self._offered_bytes, 0, True
         replay_s = self._replica.applier.applying_s - self._covered_s
-        if replay_s > self._shared.replay_s_min and replay_s > REPLAY_FACTOR * (self._encoding_s + FILE_COST_S + self.size * BYTE_COST_S):
+        if replay_s > self._shared.replay_s_min and replay_s > REPLAY_FACTOR * self._cost_s:
             self.take_soon()
         self._transfers.check_deadlines(now_ms)
