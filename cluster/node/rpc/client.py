@@ -1,11 +1,8 @@
 """The core RPC methods of a node's client port. Parameter types are checked before a handler runs."""
 
-import asyncio
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
 from functools import partial
-
-import xxhash
 
 from quorate.cluster.config.address_checks import destination_problems
 from quorate.cluster.config.settings import checked_name
@@ -16,6 +13,7 @@ from quorate.cluster.node.rpc.status_polls import StatusPolls
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
 from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held
 from quorate.cluster.replica.replica import Replica
+from quorate.cluster.replica.state_hash import hash_in_steps
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.paced import WAITING_BYTES
 from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audited
@@ -174,8 +172,4 @@ async def digest(replica: Replica) -> dict[str, object]:
     applier = replica.applier
     async with applier.paused():
         index, term, encode = applier.index, applier.term, applier.machine.freeze()
-    hashed = xxhash.xxh3_128()
-    for part in encode():
-        hashed.update(part)
-        await asyncio.sleep(0)
-    return {"index": index, "term": term, "digest": hashed.hexdigest()}
+    return {"index": index, "term": term, "digest": await replica.scheduler.run(hash_in_steps(encode()), digest)}
