@@ -19,7 +19,7 @@ import uvloop
 
 from benchmarks.checkouts import ROOT, Checkout, checkout_path
 from benchmarks.expensive.loads import LOADS, prepare
-from benchmarks.expensive.ports import DONE, ERRORS, OVERLOADED, PORTS, TIMEOUT_S, GrpcPort, NativePort, Port
+from benchmarks.expensive.ports import DONE, ERRORS, OVERLOADED, PORTS, TIMEOUT_S, GrpcPort, NativePort, Port, connected
 from benchmarks.options import names
 from benchmarks.processes import BenchError, Children, LoadGenerator, peak_resident_bytes
 from quorate import Credentials
@@ -44,6 +44,7 @@ class Result:
     port: str
     step_ms: float = 0.0
     peak_mib: int = 0
+    overloaded_count: int = 0
     problems: list[str] = field(default_factory=list)
 
 
@@ -128,6 +129,8 @@ class CountedNode:
         async with AsyncExitStack() as light_stack, AsyncExitStack() as stack:
             light = self._connect(PORTS[result.port], "light", light_stack)
             heavy = self._connect(PORTS[result.port], LOADS[result.load].user, stack)
+            for port in (light, heavy):
+                await connected(port.revision)
             burst = await prepare(result.load, heavy, seed, scale)
             await self._command("start")
             sending = asyncio.ensure_future(burst())
@@ -141,7 +144,7 @@ class CountedNode:
             await stack.aclose()
             await _use_lightly(light)  # Their disconnection is work too.
             longest = await self._command("stop")
-        result.step_ms = longest["step_ms"]
+        result.step_ms, result.overloaded_count = longest["step_ms"], heavy.outcomes[OVERLOADED]
         if result.step_ms > STEP_MS_MAX:
             result.problems.append(f"a step did {result.step_ms:.0f} ms of work, most often in {longest['stack']}")
         if not heavy.outcomes[DONE] or heavy.outcomes.keys() - {DONE, OVERLOADED}:  # A node may shed part of a load.
@@ -190,8 +193,8 @@ async def main() -> int:
             options = {"root": given.checkout, "memory_mib": given.memory_mib, "is_secure": given.secure, "unit": given.unit}
             async with counted_node(Path(folder), **options) as node:
                 result = await node.check(load, port, given.seed, given.scale)
-        text = "\n    ".join([f"{load:18} {port:6} {result.step_ms:6.0f} ms {result.peak_mib:5} MiB", *result.problems])
-        print(json.dumps(asdict(result)) if given.json else text, flush=True)
+        text = f"{load:18} {port:6} {result.step_ms:6.0f} ms {result.peak_mib:5} MiB {result.overloaded_count:5} overloaded"
+        print(json.dumps(asdict(result)) if given.json else "\n    ".join([text, *result.problems]), flush=True)
         code |= bool(result.problems)
     return code
 

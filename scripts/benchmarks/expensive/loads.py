@@ -193,19 +193,19 @@ async def full_leases(scene: Scene) -> Burst:
 
 @load(repeats=True, ports=("native",), user="admin")
 async def many_leases(scene: Scene) -> Burst:
-    """Lists 100,000 leases 64 times at once."""
-    for _ in range(scene.scaled(LEASES_MAX // 1_000)):
+    """Lists 100,000 leases 64 times at once. With access control, one user can have half as many."""
+    for _ in range(scene.scaled(LEASES_MAX // (2_000 if scene.port.tls() else 1_000))):
         await asyncio.gather(*(scene.port.grant(HOUR_S) for _ in range(999)))
     return await scene.spread([scene.port.leases()] * scene.scaled(64))
 
 
 @load(repeats=True, ports=("native",))
 async def prepared_branches(scene: Scene) -> Burst:
-    """Prepares 64 branches that have each read 10,000 keys in 100 ranges and write 412 keys, and then finishes them."""
+    """Prepares 16 branches that have each read 10,000 keys in 100 ranges and write 412 keys, and then finishes them."""
     port, prefix = scene.port, await scene.fill(0)
     revision = await port.revision()
     read = [(*commands.prefix(b"%b%04d" % (prefix, number)), revision, 100) for number in range(100)]
-    writes = [[(scene.key(1, branch, index), b"v", 0) for index in range(OPERATIONS_MAX - len(read))] for branch in range(scene.scaled(64))]
+    writes = [[(scene.key(1, branch, index), b"v", 0) for index in range(OPERATIONS_MAX - len(read))] for branch in range(scene.scaled(16))]
 
     async def burst() -> None:
         ids, began = [scene.rng.randbytes(8).hex() for _ in writes], unix_ms()

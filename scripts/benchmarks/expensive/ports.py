@@ -7,7 +7,8 @@ import ssl
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
+from functools import partial
 from typing import Any, NamedTuple, Self
 
 import aiohttp
@@ -15,7 +16,7 @@ from google.protobuf.json_format import MessageToDict
 from h2.connection import H2Connection
 
 from quorate import Client, Credentials, Overloaded, QuorateError
-from quorate.cluster.etcd.client import EtcdClient, tls_context
+from quorate.cluster.etcd.client import EtcdClient, NotSent, tls_context
 from quorate.cluster.etcd.messages import METHODS
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.kv_api import commands, decoding
@@ -32,11 +33,22 @@ CONNECTING_MAX = 64
 ERRORS = (QuorateError, RpcError, OSError, aiohttp.ClientError)
 SORT_TARGETS = ("key", "version", "create_revision", "mod_revision", "value")
 DONE, OVERLOADED = "done", "overloaded"
+OVERLOAD_TEXTS = ("too many requests", "holds too many bytes", "was dropped")
+"""Parts of the errors with which a node keeps within its memory budgets."""
+CONNECT_ATTEMPTS = 5
+"""A node gives a TLS handshake 2 s, which a busy machine can exceed."""
 
 
 class Request(NamedTuple):
     method: str
     body: Any
+
+
+async def connected(connect: Callable[[], Awaitable[Any]]) -> Any:
+    for _ in range(CONNECT_ATTEMPTS - 1):
+        with suppress(NotSent, OSError):
+            return await connect()
+    return await connect()
 
 
 class Port(ABC):
@@ -53,14 +65,14 @@ class Port(ABC):
         for client in clients:
             client.outcomes = self.outcomes
         for start in range(0, count, CONNECTING_MAX):
-            await asyncio.gather(*(client.revision() for client in clients[start : start + CONNECTING_MAX]))
+            await asyncio.gather(*(connected(client.revision) for client in clients[start : start + CONNECTING_MAX]))
         return clients
 
     async def attempt(self, work: Awaitable[object]) -> None:
         try:
             await work
         except ERRORS as error:
-            is_overloaded = isinstance(error, Overloaded) or (isinstance(error, RpcError) and "too many requests" in error.message)
+            is_overloaded = isinstance(error, Overloaded) or any(text in str(error) for text in OVERLOAD_TEXTS)
             self.outcomes[OVERLOADED if is_overloaded else f"{type(error).__name__}: {error}"] += 1
         else:
             self.outcomes[DONE] += 1
@@ -71,9 +83,10 @@ class Port(ABC):
 
     async def abandon(self, requests: Sequence[Request], connection_count: int) -> None:
         """Sends the requests on each of `connection_count` new connections, and never reads from those."""
-        data, tls, transports = self.pipelined(requests), self.tls(), []
+        data, transports = self.pipelined(requests), []
+        connect = partial(asyncio.get_running_loop().create_connection, asyncio.Protocol, *split_address(self.address), ssl=self.tls())
         for _ in range(connection_count):
-            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *split_address(self.address), ssl=tls)
+            transport, _ = await connected(connect)
             self.stack.callback(transport.abort)
             transport.pause_reading()
             transports.append(transport)
