@@ -19,11 +19,12 @@ import uvloop
 
 from benchmarks.checkouts import ROOT, Checkout, checkout_path
 from benchmarks.expensive.loads import LOADS, prepare
-from benchmarks.expensive.ports import DONE, ERRORS, OVERLOADED, PORTS, TIMEOUT_S, GrpcPort, NativePort, Port, connected
+from benchmarks.expensive.ports import DONE, ERRORS, OVERLOADED, PORTS, SERVER_TIMEOUT, TIMEOUT_S, GrpcPort, NativePort, Port, connected
 from benchmarks.options import names
 from benchmarks.processes import BenchError, Children, LoadGenerator, peak_resident_bytes
 from quorate import Credentials
 from quorate.cluster.client.access import AccessAdministration
+from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.node.capacity.open_files import raise_limit
 from quorate.cluster.security.access.changes import Change
@@ -154,8 +155,14 @@ class CountedNode:
 async def _use_lightly(port: Port) -> None:
     try:
         async with asyncio.timeout(TIMEOUT_S / 2):
-            await port.send(port.put(b"light", b"v"))
-            await port.send(port.get(b"light"))
+            requests = [port.get(b"light"), port.put(b"light", b"v")]
+            while requests:
+                try:
+                    await port.send(requests[-1])
+                    requests.pop()
+                except RpcError as error:
+                    if error.message != SERVER_TIMEOUT:  # That timeout is in real time, and counting slows the node down.
+                        raise
     except ERRORS as error:
         raise BenchError(f"the light client was not served: {error!r}") from error
 

@@ -33,8 +33,9 @@ CONNECTING_MAX = 64
 ERRORS = (QuorateError, RpcError, OSError, aiohttp.ClientError)
 SORT_TARGETS = ("key", "version", "create_revision", "mod_revision", "value")
 DONE, OVERLOADED = "done", "overloaded"
-OVERLOAD_TEXTS = ("too many requests", "holds too many bytes", "was dropped")
-"""Parts of the errors with which a node keeps within its memory budgets."""
+SERVER_TIMEOUT = "etcdserver: request timed out"
+OVERLOAD_TEXTS = ("too many requests", "holds too many bytes", "was dropped", "has evicted", SERVER_TIMEOUT)
+"""Parts of the errors with which a node sheds load."""
 CONNECT_ATTEMPTS = 5
 """A node gives a TLS handshake 2 s, which a busy machine can exceed."""
 
