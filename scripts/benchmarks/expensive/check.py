@@ -19,11 +19,12 @@ import uvloop
 
 from benchmarks.checkouts import ROOT, Checkout, checkout_path
 from benchmarks.expensive.loads import LOADS, prepare
-from benchmarks.expensive.ports import DONE, ERRORS, OVERLOADED, PORTS, TIMEOUT_S, GrpcPort, NativePort, Port
+from benchmarks.expensive.ports import DONE, ERRORS, OVERLOADED, PORTS, SERVER_TIMEOUT, TIMEOUT_S, GrpcPort, NativePort, Port, connected
 from benchmarks.options import names
 from benchmarks.processes import BenchError, Children, LoadGenerator, peak_resident_bytes
 from quorate import Credentials
 from quorate.cluster.client.access import AccessAdministration
+from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.local.ports import free_ports
 from quorate.cluster.node.capacity.open_files import raise_limit
 from quorate.cluster.security.access.changes import Change
@@ -44,6 +45,7 @@ class Result:
     port: str
     step_ms: float = 0.0
     peak_mib: int = 0
+    overloaded_count: int = 0
     problems: list[str] = field(default_factory=list)
 
 
@@ -128,6 +130,8 @@ class CountedNode:
         async with AsyncExitStack() as light_stack, AsyncExitStack() as stack:
             light = self._connect(PORTS[result.port], "light", light_stack)
             heavy = self._connect(PORTS[result.port], LOADS[result.load].user, stack)
+            for port in (light, heavy):
+                await connected(port.revision)
             burst = await prepare(result.load, heavy, seed, scale)
             await self._command("start")
             sending = asyncio.ensure_future(burst())
@@ -141,7 +145,7 @@ class CountedNode:
             await stack.aclose()
             await _use_lightly(light)  # Their disconnection is work too.
             longest = await self._command("stop")
-        result.step_ms = longest["step_ms"]
+        result.step_ms, result.overloaded_count = longest["step_ms"], heavy.outcomes[OVERLOADED]
         if result.step_ms > STEP_MS_MAX:
             result.problems.append(f"a step did {result.step_ms:.0f} ms of work, most often in {longest['stack']}")
         if not heavy.outcomes[DONE] or heavy.outcomes.keys() - {DONE, OVERLOADED}:  # A node may shed part of a load.
@@ -151,8 +155,14 @@ class CountedNode:
 async def _use_lightly(port: Port) -> None:
     try:
         async with asyncio.timeout(TIMEOUT_S / 2):
-            await port.send(port.put(b"light", b"v"))
-            await port.send(port.get(b"light"))
+            requests = [port.get(b"light"), port.put(b"light", b"v")]
+            while requests:
+                try:
+                    await port.send(requests[-1])
+                    requests.pop()
+                except RpcError as error:
+                    if error.message != SERVER_TIMEOUT:  # That timeout is in real time, and counting slows the node down.
+                        raise
     except ERRORS as error:
         raise BenchError(f"the light client was not served: {error!r}") from error
 
@@ -190,8 +200,8 @@ async def main() -> int:
             options = {"root": given.checkout, "memory_mib": given.memory_mib, "is_secure": given.secure, "unit": given.unit}
             async with counted_node(Path(folder), **options) as node:
                 result = await node.check(load, port, given.seed, given.scale)
-        text = "\n    ".join([f"{load:18} {port:6} {result.step_ms:6.0f} ms {result.peak_mib:5} MiB", *result.problems])
-        print(json.dumps(asdict(result)) if given.json else text, flush=True)
+        text = f"{load:18} {port:6} {result.step_ms:6.0f} ms {result.peak_mib:5} MiB {result.overloaded_count:5} overloaded"
+        print(json.dumps(asdict(result)) if given.json else "\n    ".join([text, *result.problems]), flush=True)
         code |= bool(result.problems)
     return code
 
