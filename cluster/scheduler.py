@@ -28,6 +28,8 @@ TURN_S_MAX = 0.004
 """The time for requests as they arrive in one iteration, and again for those that had to wait. It lets about a hundred writes share a log
 record. While a much lighter client is active, a connection gets only STEP_S.
 """
+LIGHT_TURN_S_MAX = 0.012
+"""The time for the arriving requests of the two lightest classes. Queueing such a request costs about as much as serving it."""
 LIGHT_S, CLASS_COUNT = 0.0001, 6
 """The time that the connections of class 0 need at most, and the number of classes. The time doubles from class to class."""
 NEW_COUNT = 4
@@ -41,7 +43,7 @@ READS_MAX = 4
 SHORT_READ_S = 0.001
 """A read that ends within this time does not wait for the long ones."""
 
-_HEAVY_S = LIGHT_S * 2 ** (CLASS_COUNT - 2)
+_HEAVY_S = LIGHT_S * (1 << CLASS_COUNT - 2)
 _NEW, _NODE = CLASS_COUNT, CLASS_COUNT + 1
 
 
@@ -177,13 +179,12 @@ class Scheduler:
 
     def begin(self, share: Share) -> float:
         """Returns the value of `work_s` until which a connection may work without a job and must then call `end`, or 0 if it may not."""
-        rank = share.rank
-        if self._is_scheduled and (self._inline_s >= TURN_S_MAX or self._classes[rank].shares):
-            return 0.0
         now_s = self._began_s = self.work_s()
-        if rank < 2:
-            return now_s + STEP_S
-        return 0.0 if self._is_outweighed(rank, now_s) else now_s + TURN_S_MAX - self._inline_s
+        if share.rank < 2:  # Splitting a burst would split its log record. One that takes longer than this changes the class.
+            return now_s + _HEAVY_S if self._inline_s < LIGHT_TURN_S_MAX else 0.0
+        if self._inline_s >= TURN_S_MAX or self._classes[share.rank].shares or self._is_outweighed(share.rank, now_s):
+            return 0.0
+        return now_s + TURN_S_MAX - self._inline_s
 
     def end(self, share: Share) -> None:
         now_s = self.work_s()
