@@ -8,13 +8,16 @@ barrier.
 
 from collections.abc import Callable, Collection, Iterable
 from itertools import count
+from operator import attrgetter
 from typing import Protocol
 
 from quorate.clock import Clock, perf_counter
 from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder, WriteResponder
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replica.leader_wait import LeaderWait
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
+from quorate.cluster.replica.pacing import Pacer
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
 from quorate.cluster.storage.snapshots import SnapshotStore
@@ -52,6 +55,8 @@ CHANGE_RETRY_S = 0.05
 
 A change must wait until the previous change, or a new leader's first entry, has committed. That usually happens within this time.
 """
+
+_LEADER_TERM = attrgetter("leader_term")
 
 
 class Snapshots(Protocol):
@@ -151,6 +156,7 @@ class RequestHandler:
         self._clock = clock
         self._log = logger().bind(group=group)
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, scheduler.jobs, work_s)
+        self.pacer = Pacer(self.machine, self.applier)
         self.driver = Driver(core, storage, transport, scheduler, self)
         self.scheduler = scheduler.jobs
         self.core = core
@@ -168,6 +174,7 @@ class RequestHandler:
         self.on_leadership: list[Callable[[], None]] = []
         """Callbacks that are called when this node gains or loses leadership, and when it is re-elected in a new term."""
         self.current_leadership = Leadership(0, False)
+        self.leader_wait = LeaderWait(self.scheduler)
         self.leadership_change_count = 0
         self.leadership_since_ms = clock.now_ms()
         """The time at which this node last saw the leader or the term change."""
@@ -232,6 +239,7 @@ class RequestHandler:
         self.failure = self.suspension = reason
         self.suspension_count += 1
         self._stop_leading()
+        self.pacer.fail_all(Unavailable(self.refusal))
         self.applier.suspend(f"{self.node} stopped: {reason}")
         for callback in self.on_suspended:
             callback()
@@ -243,6 +251,7 @@ class RequestHandler:
             self._check_leadership()
 
     def _fail_all(self, error: QuorateError) -> None:
+        self.pacer.fail_all(Unavailable(error.message))
         self.applier.fail_all(error)
         for read in [*self._reads, *self._lease_reads, *(read for batch in self._reading.values() for read in batch)]:
             read.responder.fail(read.request_id, error)
@@ -318,10 +327,12 @@ class RequestHandler:
     def is_restricted(self) -> bool:
         return self._check_command is not self._check_known
 
-    def read_for(self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency) -> None:
+    def read_for(
+        self, responder: Responder, request_id: int, query: bytes | Callable[[], object], consistency: Consistency, leader_term: int = 0
+    ) -> None:
         """Serves `query` at the given consistency level."""
         self.check_running()
-        read = Read(responder, request_id, query)
+        read = Read(responder, request_id, query, leader_term)
         if consistency == 2:  # Consistency.LOCAL
             self.applier.answer(read)
             return
@@ -389,6 +400,9 @@ class RequestHandler:
         for ready in effects.reads:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)
+            if ready.index > self.applier.index and any(map(_LEADER_TERM, reads)) and self.serving:
+                self.applier.read(0, [read for read in reads if read.leader_term == self.applier.term])
+                reads = [read for read in reads if read.leader_term != self.applier.term]
             self.applier.read(ready.index, reads)
         for token in effects.done:
             if token in self._changing:
@@ -475,6 +489,7 @@ class RequestHandler:
             self.leadership_change_count += 1
             self.leadership_since_ms = self._clock.now_ms()
             self._set_leadership(now)
+        self.leader_wait.observe(now.term, self.core.leader)
 
     def _stop_leading(self) -> None:
         """Reports a loss of leadership when the replica stops, which cancels all leader-only work."""
@@ -482,7 +497,9 @@ class RequestHandler:
             self._set_leadership(Leadership(self.current_leadership.term, False))
 
     def _set_leadership(self, now: Leadership) -> None:
-        self.current_leadership = now
+        was_leader, self.current_leadership = self.is_leader, now
+        if was_leader:
+            self.pacer.fail_all(self.not_leader())
         for callback in self.on_leadership:
             callback()
 

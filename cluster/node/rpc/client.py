@@ -3,6 +3,7 @@
 import asyncio
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
+from functools import partial
 
 import xxhash
 
@@ -11,7 +12,9 @@ from quorate.cluster.config.settings import checked_name
 from quorate.cluster.node.engines import ENVELOPED_BYTES_MAX
 from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
+from quorate.cluster.node.rpc.status_polls import StatusPolls
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
+from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.paced import WAITING_BYTES
@@ -19,6 +22,7 @@ from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audite
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
 from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
+from quorate.protocols.shared.sessions import command_in
 
 CONSISTENCIES = tuple(Consistency)
 STORAGE_LENGTH_MAX = 128
@@ -55,7 +59,7 @@ class ClientService:
             "ping": Method(lambda connection, id: connection.reply(id, "pong"), (), ANYBODY),
             "identity": Method(lambda connection, id: connection.reply(id, self._node.identity()), (), ANY_USER),
             "status": Method(lambda connection, id: connection.reply(id, self._node.status()), (), OPERATOR),
-            "status_of": Method(lambda connection, id, group: connection.reply(id, self._node.status_of(group)), (str,), ANY_USER),
+            "status_of": Method(StatusPolls(self._node, self._node.status_of).serve, (str,), ANY_USER),
             "propose": Method(self._propose, (str, bytes), log.to_propose, log.claim, log.written_key),
             **BatchService(self._node, log).methods(),
             "query": Method(self._query, (str, int, bytes), log.to_query),
@@ -71,7 +75,12 @@ class ClientService:
         if len(command) > ENVELOPED_BYTES_MAX:
             raise TooLarge(f"a command must be at most {ENVELOPED_BYTES_MAX} bytes, got {len(command)}")
         responder = connection if connection.caller is None else self._log_permissions.redacting(group, connection, connection.caller)
-        self._node.replica(group).propose_for(responder, id, command)
+        replica, inner = self._node.replica(group), command_in(command)
+        if not (inner and replica.is_leader) or replica.pacer.admits(connection, inner):
+            replica.propose_for(responder, id, command)
+        else:
+            release, size = partial(replica.propose_for, responder, id, command), 2 * len(command) + HELD_OVERHEAD_BYTES
+            replica.pacer.hold(connection, Held(inner, release, partial(responder.fail, id), lambda: connection.is_open, size))
 
     def _query(self, connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
         if not 0 <= consistency < len(CONSISTENCIES):

@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 from msgpack import packb, unpackb
 
-from quorate.cluster.kv.snapshot import digest
 from quorate.cluster.kv_api import codes, commands, decoding, limits
 from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, DELETED_KEYS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -20,7 +19,7 @@ from quorate.cluster.kv_api.results import (
     TxnResult,
 )
 from quorate.errors import BadRequest, Compacted, TooLarge
-from tests.contracts.machine import entry, restore
+from tests.contracts.machine import digest, entry, restore
 from tests.deterministic.cluster.kv.keyvalues import World, copied
 
 
@@ -62,7 +61,8 @@ def test_the_largest_value_depends_on_the_version_of_the_log(
     assert digest(world.machine) == digest(copied(world.machine))
 
 
-def test_too_many_keys_to_delete_at_once_are_refused_and_go_in_pieces(world: World) -> None:
+def test_during_an_upgrade_too_many_keys_to_delete_at_once_are_refused_and_go_in_pieces(world: World) -> None:
+    world.machine.version = 3
     for number in range(DELETED_KEYS_MAX + 5):
         world.apply(commands.put(b"%06d" % number, b""))
 
