@@ -25,8 +25,8 @@ CLIENT_ELEMENTS_MAX = 256
 The decoder allocates as many elements as a header declares, and arrays can nest a thousand levels deep. Without this limit, 5 KB of headers
 could allocate 80 MB.
 """
-CLIENT_VALUES_MAX = DECODER_BYTES
-"""The maximum number of elements in all arrays and maps of a client frame together. A frame of DECODER_BYTES cannot have more."""
+CLIENT_VALUES_MAX = 16_384
+"""The maximum number of elements in all arrays and maps of a frame above DECODER_BYTES together. It bounds the time to decode it."""
 CHUNK_BYTES = 64 << 10
 """The most that is passed to the transport at once. A TLS transport does not report all that it holds, and its buffers never shrink."""
 UNCOUNTED_BYTES = 4 << 10
