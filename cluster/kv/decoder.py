@@ -43,8 +43,9 @@ SORT_FIELDS: dict[int, int] = {SortTarget.VALUE: 0, SortTarget.CREATE_REVISION: 
 """The position of each comparison target and each sort target in an unpacked record."""
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = dict(enumerate((operator.eq, operator.ne, operator.lt, operator.gt)))
 _TRANSACTIONS = codes.EXTENDED_TXN, codes.TXN
-_SHORT_KEY_PUT = encode((PUT, b"", b""))[:3]
-_PLAIN_PUT = _SHORT_KEY_PUT[:2]
+_SHORT_KEY_PUT, _SHORT_KEY_GET = encode((PUT, b"", b""))[:3], encode((codes.GET, b""))[:3]
+PLAIN_PUT = _SHORT_KEY_PUT[:2]
+"""The first two bytes of a command that is either a put without options or invalid."""
 
 NOT_MSGPACK = Invalid(BAD_REQUEST, StoredMessage.NOT_MSGPACK.format())
 UNKNOWN_COMMAND = Invalid(BAD_REQUEST, StoredMessage.INVALID_COMMAND.format())
@@ -57,14 +58,14 @@ def decode_command(data: bytes, value_bytes_max: int) -> Request:
     return (_cached_command if len(data) <= SMALL_BYTES_MAX else _command)(data, value_bytes_max)
 
 
-def is_plain_put(command: bytes) -> bool:
-    """Returns True if a command is either a put without options or invalid."""
-    return command.startswith(_PLAIN_PUT)
-
-
 def written_key(command: bytes) -> bytes | None:
     """Returns the key of a plain put without decoding its value. Returns None for any other command, and for keys of 256 bytes or more."""
     return command[4 : 4 + command[3]] if command[:3] == _SHORT_KEY_PUT and len(command) > 3 else None
+
+
+def read_key(query: bytes) -> bytes | None:
+    """Does the same as `written_key` for a get of the current revision, which is the most common query."""
+    return query[4:] if query[:3] == _SHORT_KEY_GET and len(query) > 4 and len(query) == 4 + query[3] else None
 
 
 def decode_plain_puts(commands: Iterable[bytes]) -> list[list[Any]] | None:

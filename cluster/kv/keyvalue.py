@@ -9,17 +9,8 @@ for plain puts and for a simple compare-and-swap.
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 
-from quorate.cluster.kv import costs
+from quorate.cluster.kv import costs, decoder
 from quorate.cluster.kv import operations as op
-from quorate.cluster.kv.decoder import (
-    NOT_MSGPACK,
-    SMALL_BYTES_MAX,
-    UNKNOWN_COMMAND,
-    decode_command,
-    decode_plain_puts,
-    decode_query,
-    is_plain_put,
-)
 from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.encoding import pack_pair, result_of
 from quorate.cluster.kv.evaluator import Evaluator, compare_and_put
@@ -118,17 +109,17 @@ class KeyValueMachine:
 
     def start_command(self, entry: Entry) -> bytes | Steps[bytes]:
         """Applies a command and returns the result to store, or begins to apply it and returns the remaining steps."""
-        if is_plain_put(entry.data) and not self._prepared and (puts := decode_plain_puts((entry.data,))):
+        if entry.data[:2] == decoder.PLAIN_PUT and not self._prepared and (puts := decoder.decode_plain_puts((entry.data,))):
             self.store.put_each(puts)
             return pack((OK, self.store.revision))
-        store, command = self.store, decode_command(entry.data, self._value_bytes_max)
+        store, command = self.store, decoder.decode_command(entry.data, self._value_bytes_max)
         introduced_in = codes.version_of(entry.data)
-        if (introduced_in is None or introduced_in > store.version) and command is not NOT_MSGPACK:
+        if (introduced_in is None or introduced_in > store.version) and command is not decoder.NOT_MSGPACK:
             if self._version:
                 raise UnknownCommands(
                     f"the log contains an operation that does not exist in command version {self._version}: {entry.data[:2]!r}"
                 )
-            command = UNKNOWN_COMMAND
+            command = decoder.UNKNOWN_COMMAND
         if not self._prepared and (result := compare_and_put(store, command)):
             return result
         work = self._execute(command, entry)
@@ -139,10 +130,10 @@ class KeyValueMachine:
 
     def start_query(self, query: bytes) -> bytes | Steps[bytes]:
         """Returns the result of a cheap query. For any other, it returns steps that read the state as of the first of them."""
-        store, request = self.store, decode_query(query)
-        if type(request) is op.Selection and request.code == codes.GET and not request.revision:
-            return result_of((3, pack_pair(request.start, store.records.get(request.start))), store.revision)
-        return one_step(answer(View(store), request)) or self._answer_in_steps(request)
+        if key := decoder.read_key(query):
+            return result_of((3, pack_pair(key, self.store.records.get(key))), self.store.revision)
+        request = decoder.decode_query(query)
+        return one_step(answer(View(self.store), request)) or self._answer_in_steps(request)
 
     def _answer_in_steps(self, request: op.Request) -> Steps[bytes]:
         return (yield from on_view(self.store, lambda view: answer(view, request)))  # A snapshot can replace the store until now.
@@ -153,14 +144,14 @@ class KeyValueMachine:
 
     def apply_at_once(self, commands: list[bytes]) -> list[bytes] | None:
         """Applies the commands if all of them are plain puts that cannot fail."""
-        if self._prepared or not is_plain_put(commands[0]) or not (puts := decode_plain_puts(commands)):
+        if self._prepared or commands[0][:2] != decoder.PLAIN_PUT or not (puts := decoder.decode_plain_puts(commands)):
             return None
         first = self.store.revision + 1
         self.store.put_each(puts)
         return [pack((OK, revision)) for revision in range(first, self.store.revision + 1)]
 
     def effort_of(self, command: bytes) -> int:
-        return 0 if is_plain_put(command) and len(command) <= SMALL_BYTES_MAX else costs.effort_of(self.store, command)
+        return 0 if command[:2] == decoder.PLAIN_PUT and len(command) <= decoder.SMALL_BYTES_MAX else costs.effort_of(self.store, command)
 
     def memory_use(self) -> MemoryUse:
         store = self.store

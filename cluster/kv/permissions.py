@@ -6,7 +6,7 @@ and write permission on the whole group.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgpack import unpackb
 
@@ -76,7 +76,7 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
     Checking the caller's permissions when the request arrives is not enough, because more keys can be attached to the lease before the
     request is served. In addition, an administrator can attach any key to the caller's own lease.
     """
-    if not isinstance(decoder.decode_query(query), op.ReadLease):
+    if decoder.read_key(query) or not isinstance(decoder.decode_query(query), op.ReadLease):
         return query
 
     def answer() -> bytes:
@@ -98,7 +98,7 @@ def redacted(group: str, result: bytes, caller: Reader) -> bytes:
     if len(result) < 2 or result[1] != codes.LOCKED:
         return result
     _, _, began, *coded = unpackb(result)
-    fields = coded[-1] if coded else {"key": b"", "branch": "(unknown)"}
+    fields: dict[str, Any] = coded[-1] if coded else {"key": b"", "branch": "(unknown)"}
     if "key" not in fields or caller.may_read(group, *(commands.single(fields["key"]) if coded else (b"", b""))):
         return result
     return codes.refusal(codes.LOCKED, StoredMessage.LOCKED.format(subject="a key", branch=fields["branch"]), began)
@@ -167,8 +167,9 @@ def _lease_key_permissions(lease: Lease | None, verb: Verb, group: str) -> Itera
     """
     if lease is None or not (lease.keys or lease.owner):
         return (Permission(verb, group, None),)
-    bounds = [commands.single(key) for key in lease.keys] or [(b"", b"")]
-    return [LeaseKeyPermission(verb, group, start, end, lease.owner) for start, end in bounds]
+    need = LeaseKeyPermission(verb, group, owner=lease.owner)
+    need.keys = lease.keys
+    return (need,)
 
 
 def _lease(replica: "Replica", id: int) -> Lease | None:

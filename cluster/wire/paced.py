@@ -6,7 +6,7 @@ is kept as plain bytes, because a decoder's objects can be a thousand times larg
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
 from typing import Any, TypeVar
 
@@ -37,6 +37,8 @@ FLUSHES_MAX = 256
 """The number of sockets that are written together. Further connections write in jobs."""
 WAITING_MAX, WAITING_BYTES = 256, 512
 """The number of postponed responses at which a connection stops decoding requests, and the memory that is charged for each."""
+PARTS_S = 0.002
+"""The time for the writes of a split batch in one turn. It is enough for a whole batch of ordinary writes."""
 LINGER_S = 0.25
 """The delay between refusing a frame and closing its connection."""
 
@@ -58,6 +60,7 @@ class PacedStream(Stream):
         "_is_incomplete",
         "_is_reading",
         "_is_scheduled",
+        "_parts",
         "_received",
         "_refusal",
         "_scanned_bytes",
@@ -84,6 +87,7 @@ class PacedStream(Stream):
         self._refusal = ""
         """The reason why all further input is discarded."""
         self._chunks: deque[bytes] = deque()
+        self._parts: deque[Callable[[], None]] = deque()
         self._due: deque[Callable[[], None]] = deque()
         self._deferred: deque[Callable[[], None]] = deque()
         self._held: dict[int, int] = {}
@@ -121,6 +125,7 @@ class PacedStream(Stream):
 
     def _discard_input(self, because: str) -> None:
         self._refusal, self._input, self._scanner = because, bytearray(), None
+        self._parts.clear()
         self._received.close()
         self._upload.close()
 
@@ -156,12 +161,25 @@ class PacedStream(Stream):
             self._due.append(partial(answer, request))
             self._schedule()
 
+    def serve_parts(self, parts: Iterable[Callable[[], None]] = ()) -> None:
+        """Serves the parts of a request in order, in as many turns as they need, and before any later request.
+
+        :meta private:
+        """
+        self._parts += parts
+        end_s = self._scheduler.work_s() + PARTS_S
+        while self._parts:
+            self._parts.popleft()()
+            if self._parts and self._scheduler.work_s() >= end_s:
+                self._schedule()
+                return
+
     def _takes_small(self) -> bool:
         return self._outgoing_size < (UNCOUNTED_BYTES if self._paused and not self._unsent.has_room() else WRITE_HIGH_WATER)
 
     def _takes_requests(self) -> bool:
         is_waiting = len(self._due) + len(self._deferred) + len(self._held) >= WAITING_MAX or self._held_bytes >= WRITE_HIGH_WATER
-        return not is_waiting and not self._refusal and self._takes_small()
+        return not is_waiting and not (self._refusal or self._parts) and self._takes_small()
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -172,6 +190,8 @@ class PacedStream(Stream):
         """Makes progress with each kind of work, until nothing is left or the time is over."""
         work_s, end_s = self._scheduler.work_s, self._scheduler.end_s()
         try:
+            if self._parts:
+                self.serve_parts()
             if self._input:
                 self._serve_input(end_s)
             while self._due and self._takes_small():
@@ -206,7 +226,8 @@ class PacedStream(Stream):
                 self._set_reading(not (has_requests or is_held_back))
             else:
                 self._received.evict()
-        if (has_requests and self._takes_requests()) or (self._due and self._takes_small()) or (self._chunks and not self._paused):
+        can_serve = self._parts or (has_requests and self._takes_requests())
+        if can_serve or (self._due and self._takes_small()) or (self._chunks and not self._paused):
             self._schedule()
         elif self._deferred and not self._paused:
             if self._unsent.has_room():
@@ -276,7 +297,7 @@ class PacedStream(Stream):
                 if served_bytes == len(data):
                     _spare_decoders.append(decoder)
                     break
-                if self._scheduler.work_s() >= end_s or self._refusal or self._outgoing_size >= WRITE_HIGH_WATER:
+                if self._scheduler.work_s() >= end_s or self._refusal or self._parts or self._outgoing_size >= WRITE_HIGH_WATER:
                     break
             else:
                 self._is_incomplete = len(data) < DECODER_BYTES

@@ -1,6 +1,6 @@
 """The permissions that a request requires. Every RPC method declares them, and cluster/security/access enforces them."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -79,7 +79,11 @@ class LeaseKeyPermission(Permission):
     these keys.
     """
 
-    __slots__ = ()
+    keys: Collection[bytes] = ()
+    """If there are any, they replace the range. They are examined only for a caller who does not own the lease."""
+
+    def of_each_key(self) -> Iterator["LeaseKeyPermission"]:
+        return (LeaseKeyPermission(self.verb, self.group, key, key + b"\0", self.owner) for key in self.keys)
 
 
 RequiredPermissions = tuple[Permission, ...] | Callable[..., Iterable[Permission]]

@@ -6,6 +6,7 @@ storage quota and command versions are enforced in one place.
 """
 
 from collections.abc import Callable
+from functools import partial
 
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.services import HostingNode
@@ -41,8 +42,8 @@ class BatchService:
                 replica.submit(_BatchResponder(connection, count, redact), id, data)
                 return
         connection.reply(id, None)
-        for write_id, envelope in enumerate(batch.envelopes(), id + 1):
-            connection.dispatch(write_id, "propose", [group, envelope])
+        writes = enumerate(batch.envelopes(), id + 1)
+        connection.serve_parts(partial(connection.dispatch, write_id, "propose", [group, envelope]) for write_id, envelope in writes)
 
 
 class _BatchResponder:

@@ -265,9 +265,10 @@ class AccessControl:
                 raise
             return None
         if missing := [need for need in needs if principal is None or not principal.permissions.allow(need)]:
-            self._refuse(request, _reason(request.user, principal, missing[0]), need=missing[0], is_enforced=is_enforced)
-        if done := [need.action or str(need) for need in needs if need.action or (self.audits_writes and need.verb is Verb.WRITE)]:
-            self.audit.allowed(request, "; ".join(done))
+            first = next(need for need in _itemized(missing) if principal is None or not principal.permissions.allow(need))
+            self._refuse(request, _reason(request.user, principal, first), need=first, is_enforced=is_enforced)
+        if done := [need for need in needs if need.action or (self.audits_writes and need.verb is Verb.WRITE)]:
+            self.audit.allowed(request, "; ".join(need.action or str(need) for need in _itemized(done)))
         return principal
 
     def _refuse(self, request: Request, reason: str, *, need: Permission | None = None, is_enforced: bool = False) -> None:
@@ -411,6 +412,11 @@ class ConnectedCaller(BoundCaller):
     def _end_without_user(self) -> None:
         if self.principal is None and self._control.is_required:
             self._connection.close(f"the client did not log in within {LOGIN_S_MAX:g} s")
+
+
+def _itemized(needs: Iterable[Permission]) -> Iterable[Permission]:
+    for need in needs:
+        yield from need.of_each_key() if isinstance(need, LeaseKeyPermission) and need.keys else (need,)
 
 
 def _reason(user: str, principal: Principal | None, need: Permission) -> str:

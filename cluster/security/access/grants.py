@@ -4,7 +4,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from quorate.cluster.wire.permissions import Permission, Verb
+from quorate.cluster.wire.permissions import LeaseKeyPermission, Permission, Verb
 
 _WRITE = Verb.WRITE
 
@@ -46,6 +46,8 @@ class PermissionSet:
         verb, group, start, end, owner, _ = need
         if owner == self._owner or self._allows_all or verb is None:
             return True
+        if type(need) is LeaseKeyPermission and need.keys:
+            return self.allow(Permission(verb, group, min(need.keys), max(need.keys) + b"\0")) or all(map(self.allow, need.of_each_key()))
         ranges = self._ranges.get((verb, group))
         if ranges is None or start is None:
             return ranges is not None
