@@ -217,3 +217,15 @@ async def test_the_beginning_of_a_deeply_nested_request_holds_only_its_bytes() -
         assert tracemalloc.get_traced_memory()[0] < 100_000
     finally:
         tracemalloc.stop()
+
+
+async def test_the_parts_of_a_request_take_several_turns_but_precede_later_requests():
+    node = Node()
+    node.methods["split"] = Method(lambda connection, id, count: connection.serve_parts([node.work] * count), (int,))
+    node.methods["count"] = Method(lambda connection, id: connection.reply(id, node.work_count), ())
+    client = Client(node)
+
+    client.connection.data_received(pack((0, 1, "split", [500])) + pack((0, 2, "count", [])))
+
+    assert await node.most_work_until(lambda: client.frames) < 100
+    assert [[1, 2, None, 500]] == client.frames

@@ -18,7 +18,7 @@ from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.control import AccessControl, Principal
 from quorate.cluster.security.access.grants import Grant, PermissionSet
 from quorate.cluster.security.access.secrets import CHECKS_MAX, PasswordChecker, password_digest
-from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
+from quorate.cluster.wire.permissions import OPERATOR, LeaseKeyPermission, Permission, Verb
 from quorate.errors import NotLeader
 from quorate.protocols.core import Entry, Kind
 
@@ -138,3 +138,14 @@ async def test_only_so_many_passwords_wait_and_one_that_was_proven_does_not():
     *wrong, beyond, right = await asyncio.gather(*(checker.matches(guess, digest) for guess in guesses), return_exceptions=True)
 
     assert ([False] * CHECKS_MAX, Overloaded, True) == (wrong, type(beyond), right)
+
+
+@pytest.mark.parametrize(
+    ("attached", "is_allowed"), [({b"a", b"ab"}, True), ({b"a", b"c"}, True), ({b"a", b"b", b"c"}, False), ((), False)]
+)
+def test_a_lease_of_another_user_needs_a_permission_on_each_of_its_keys(attached, is_allowed):
+    need = LeaseKeyPermission(Verb.WRITE, "g", owner=b"owner")
+    need.keys = attached
+
+    assert is_allowed == PermissionSet([Grant(Verb.WRITE, "g", b"a", b"b"), Grant(Verb.WRITE, "g", b"c", b"d")], b"me").allow(need)
+    assert PermissionSet([], b"owner").allow(need)
