@@ -55,7 +55,7 @@ UNKNOWN_QUERY = Invalid(BAD_REQUEST, "invalid query: unknown operation, or the w
 
 def decode_command(data: bytes, value_bytes_max: int) -> Request:
     """Decodes a command of the log."""
-    return (_cached_command if len(data) <= SMALL_BYTES_MAX else _command)(data, value_bytes_max)
+    return (_small_command if len(data) <= SMALL_BYTES_MAX else _large_command)(data, value_bytes_max)
 
 
 def written_key(command: bytes) -> bytes | None:
@@ -82,6 +82,7 @@ def decode_plain_puts(commands: Iterable[bytes]) -> list[list[Any]] | None:
     return puts
 
 
+@lru_cache(1)
 def decode_request(data: bytes) -> Request:
     """Decodes a command or query that a client has sent. Raises TooLarge if that would block the node."""
     if codes.version_of(data) is None:
@@ -159,7 +160,7 @@ def _command(data: bytes, value_bytes_max: int) -> Request:
         return Invalid(*refusal.args)
 
 
-_cached_command = lru_cache(CACHED_COUNT)(_command)
+_small_command, _large_command = lru_cache(CACHED_COUNT)(_command), lru_cache(2)(_command)
 
 
 class _Decoder:

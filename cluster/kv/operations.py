@@ -1,6 +1,6 @@
 """The typed records of the key-value service's commands and queries. Only decoder.py creates them, and nothing modifies them."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
@@ -172,16 +172,11 @@ Step = Put | Delete | Selection | Transaction | Invalid
 Request = Step | Swap | Prepare | Finish | GrantLease | EndLease | CheckpointLeases | Compact | HistoryLimits | ReadLease | ListIds | Simple
 
 
-def parts_of(request: Request) -> Iterator[Request | Condition]:
-    """Yields the conditions and operations in all branches of a transaction or a swap. Any other request is its own only part."""
-    if type(request) is Transaction:
-        yield from request.conditions
-        for step in request.then + request.otherwise:
-            if type(step) is Transaction:
-                yield from parts_of(step)
-            else:
-                yield step
-    elif type(request) is Swap:
-        yield from (request.write, request.condition)
-    else:
-        yield request
+def parts_of(request: Request) -> list[Request | Condition]:
+    """Returns the conditions and operations in all branches of a transaction or a swap. Any other request is its own only part."""
+    if type(request) is not Transaction:
+        return [request.write, request.condition] if type(request) is Swap else [request]
+    parts: list[Request | Condition] = [*request.conditions]
+    for step in request.then + request.otherwise:
+        parts += parts_of(step) if type(step) is Transaction else (step,)
+    return parts

@@ -101,8 +101,13 @@ class _NewConnection(asyncio.Protocol, Peer):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        is_undecided = len(self._received) < len(HTTP2_START) and HTTP2_START.startswith(self._received)
-        if not is_undecided and not self.transport.is_closing():
+        if len(self._received) >= len(HTTP2_START) or not HTTP2_START.startswith(self._received):
+            self.transport.pause_reading()
+            self._port._resources.scheduler.add(self._hand_over, self._port)  # Thousands of clients can connect at once.
+
+    def _hand_over(self) -> None:
+        if self.at_end and not self.transport.is_closing():
+            self.transport.resume_reading()
             self._port._hand_over(self.transport, self._received)
             self.connection_lost(None)
 

@@ -4,7 +4,7 @@ import pytest
 from msgpack import packb
 
 from quorate import txn
-from quorate.cluster.kv import drafts
+from quorate.cluster.kv import decoder, drafts
 from quorate.cluster.kv.history import HistoryLimits
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv_api import codes, commands
@@ -36,7 +36,7 @@ def visible(machine, revision):
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 60))])
 def test_random_commands_are_atomic_at_every_step_and_bulk_deletions_change_no_result(monkeypatch, seed):
     lower_limits(monkeypatch.setattr, SCANNED_KEYS_MAX=10_000, SCANNED_CHANGES_MAX=10_000)
-    monkeypatch.setattr("quorate.cluster.kv.decoder.SMALL_BYTES_MAX", 0)  # The cache must not keep records from the lowered limits.
+    monkeypatch.setattr(decoder, "_small_command", decoder._command)  # The cache must not keep records from the lowered limits.
     plain, bulk, sweep_count = KeyValueMachine(), KeyValueMachine(), 0
     requests = Requests(seed, plain)
     for index in range(1, 500):
