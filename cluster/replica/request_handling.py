@@ -7,6 +7,7 @@ barrier.
 """
 
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from itertools import count
 from operator import attrgetter
 from typing import Protocol
@@ -17,10 +18,11 @@ from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.leader_wait import LeaderWait
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
-from quorate.cluster.replica.pacing import Pacer
+from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held, Pacer
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
 from quorate.cluster.storage.snapshots import SnapshotStore
+from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import ChangeRefused, NotLeader, Overloaded, QuorateError, Superseded, TooLarge, Unavailable, Uncertain
 from quorate.logs import logger
 from quorate.protocols.core import (
@@ -280,6 +282,15 @@ class RequestHandler:
         if not has_room and (adding := self.command_that_adds_data(command)) is not None:
             admission.admit(self.group, adding, size)
         self.submit(responder, request_id, command)
+
+    def propose_paced(self, connection: ServerConnection, responder: WriteResponder, request_id: int, command: bytes) -> None:
+        """Does the same as `propose_for`, but an expensive command waits for the turn of its connection."""
+        inner = sessions.command_in(command)
+        if not (inner and self.is_leader) or self.pacer.admits(connection, inner):
+            self.propose_for(responder, request_id, command)
+        else:
+            release, size = partial(self.propose_for, responder, request_id, command), 2 * len(command) + HELD_OVERHEAD_BYTES
+            self.pacer.hold(connection, Held(inner, release, partial(responder.fail, request_id), lambda: connection.is_open, size))
 
     def accepts_batch(self, commands: list[bytes], batch_bytes: int) -> bool:
         """Returns True if the commands can share one log entry, and `propose_for` would accept each of them without a closer look."""

@@ -3,7 +3,6 @@
 import asyncio
 from abc import abstractmethod
 from collections.abc import Coroutine, Mapping
-from functools import partial
 
 import xxhash
 
@@ -14,7 +13,6 @@ from quorate.cluster.node.rpc.batches import BatchService
 from quorate.cluster.node.rpc.log_permissions import LogPermissions
 from quorate.cluster.node.rpc.status_polls import StatusPolls
 from quorate.cluster.node.services import HostingNode, NoSettings, Service
-from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.paced import WAITING_BYTES
@@ -22,7 +20,6 @@ from quorate.cluster.wire.permissions import ANY_USER, ANYBODY, OPERATOR, audite
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, TooLarge, Unavailable
 from quorate.protocols.core import NUMBER_MAX, AddLearner, ForcePrimary, Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
-from quorate.protocols.shared.sessions import command_in
 
 CONSISTENCIES = tuple(Consistency)
 STORAGE_LENGTH_MAX = 128
@@ -75,12 +72,7 @@ class ClientService:
         if len(command) > ENVELOPED_BYTES_MAX:
             raise TooLarge(f"a command must be at most {ENVELOPED_BYTES_MAX} bytes, got {len(command)}")
         responder = connection if connection.caller is None else self._log_permissions.redacting(group, connection, connection.caller)
-        replica, inner = self._node.replica(group), command_in(command)
-        if not (inner and replica.is_leader) or replica.pacer.admits(connection, inner):
-            replica.propose_for(responder, id, command)
-        else:
-            release, size = partial(replica.propose_for, responder, id, command), 2 * len(command) + HELD_OVERHEAD_BYTES
-            replica.pacer.hold(connection, Held(inner, release, partial(responder.fail, id), lambda: connection.is_open, size))
+        self._node.replica(group).propose_paced(connection, responder, id, command)
 
     def _query(self, connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:
         if not 0 <= consistency < len(CONSISTENCIES):
