@@ -18,6 +18,8 @@ from quorate.primitives.backends.interface import Contender, LockHandle, LockReq
 from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.errors import Busy, LockLost
 
+PARSED_LENGTH_MAX = 16_384
+"""The length of a description above which the rest must be its note. Parsing a megabyte of other JSON would stall a node."""
 LONG_WAIT_MS = 30_000
 """A wait that lasts this long is logged once."""
 SETTLED_MS = 1_000
@@ -146,7 +148,11 @@ def contender_of(description: str | bytes, token: int) -> Contender:
     Returns a placeholder if the description is malformed, for example because another Quorate version or another program wrote it.
     """
     try:
-        value = json.loads(description)
+        if len(description) <= PARSED_LENGTH_MAX:
+            value = json.loads(description)
+        else:
+            head, _, note = (description if isinstance(description, str) else description.decode()).partition(', "note": "')
+            value = json.loads(head[:PARSED_LENGTH_MAX] + "}") | {"note": json.loads('"' + note[:-1])}
         return Contender(
             str(value["who"]),
             token,

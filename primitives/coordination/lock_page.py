@@ -4,7 +4,7 @@ Names and holders are stored in keys, so users see only the locks whose keys the
 """
 
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 from aiohttp import web
@@ -19,6 +19,7 @@ from quorate.cluster.node.services import HostingNode, StatusLine
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.primitives.backends.interface import PREFIX
+from quorate.primitives.backends.waiter import contender_of
 from quorate.primitives.coordination.lock_status import KINDS, WaitQueue, wait_queues_of
 from quorate.text import visible
 
@@ -84,24 +85,26 @@ def _intersections(wanted: list[tuple[bytes, bytes]], readable: list[tuple[bytes
 async def _read(reader: KeyReader, ranges: list[tuple[bytes, bytes]], start: bytes) -> Listing:
     items: list[KeyValue] = []
     names: set[bytes] = set()
-    byte_count, is_full = 0, False
+    byte_count, is_full, decode = 0, False, cache(contender_of)
     for first, end in ranges:
         position, has_more = max(first, start), True
         while has_more and position < end and not is_full:
             found = await reader.range(position, end, limit=READ_MAX)
             items += found.items
+            for item in found.items:  # Filling the cache here spreads the decoding over the reads.
+                decode(item.value, item.create_revision)
             names.update(map(_queue_prefix, found.items))
             byte_count += sum(len(item.key) + len(item.value) for item in found.items)
             is_full = len(names) > NAMES_MAX or len(items) > CONTENDERS_MAX or byte_count > BYTES_MAX
             if has_more := found.more:
                 position = found.items[-1].key + b"\0"
     if not is_full:
-        return Listing(wait_queues_of(items))
+        return Listing(wait_queues_of(items, decode))
     if len(names) == 1:
-        return Listing(wait_queues_of(items), commands.prefix(names.pop())[1], is_truncated=True)
+        return Listing(wait_queues_of(items, decode), commands.prefix(names.pop())[1], is_truncated=True)
     # The last queue that was read may be incomplete.
     following = sorted(names)[: NAMES_MAX + 1][-1]
-    return Listing(wait_queues_of([item for item in items if item.key < following]), following)
+    return Listing(wait_queues_of([item for item in items if item.key < following], decode), following)
 
 
 def _queue_prefix(item: KeyValue) -> bytes:

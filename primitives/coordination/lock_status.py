@@ -1,6 +1,6 @@
 """Lists the holders and waiters of all locks in a cluster, detects deadlocks, and force-releases locks."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -9,7 +9,8 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import KeyValue, RangeResult
 from quorate.primitives.backends.interface import PREFIX, Contender
 from quorate.primitives.backends.keys.store import KeyStore
-from quorate.primitives.backends.keys.wait_queue import queue_of
+from quorate.primitives.backends.keys.wait_queue import in_order
+from quorate.primitives.backends.waiter import contender_of
 
 KINDS = ("lock", "semaphore", "election")
 LISTED_MAX = 20_000
@@ -60,10 +61,10 @@ async def list_wait_queues(store: KeyStore) -> tuple[list[WaitQueue], bool]:
     return wait_queues_of(items), False
 
 
-def wait_queues_of(items: Sequence[KeyValue]) -> list[WaitQueue]:
+def wait_queues_of(items: Sequence[KeyValue], decode: Callable[[bytes, int], Contender] = contender_of) -> list[WaitQueue]:
     found = []
     for name, of_name in groupby(items, key=lambda item: item.key.rpartition(b"\0")[0]):
-        if queue := queue_of(RangeResult(0, 0, False, tuple(of_name))):
+        if queue := [(item.key, decode(item.value, item.create_revision)) for item in in_order(RangeResult(0, 0, False, tuple(of_name)))]:
             kind, _, rest = name.decode("utf-8", "backslashreplace").removeprefix(PREFIX).partition("/")
             found.append(split_queue(kind, rest, queue))
     return found
