@@ -29,7 +29,7 @@ class Command(IntEnum):
 BATCH_PREFIX = bytes((0x92, Command.BATCH))
 """The first bytes of an encoded batch: the header of a msgpack array with two items, and the tag."""
 BATCH_COUNT_MAX = 128
-"""The maximum number of commands in a batch. A batch is applied without interruption, and one of this size takes about 2 ms."""
+"""The maximum number of commands in a batch. A batch of this size takes about 2 ms."""
 
 
 class Query(IntEnum):
@@ -327,7 +327,7 @@ class Show(Request[ShowResult | Ended | Unknown], tag=Query.SHOW):
 
 
 class ListUnfinished(Request[ListResult], tag=Query.LIST):
-    """Lists unfinished transactions, starting with the first gid greater than the `after` field."""
+    """Lists unfinished transactions, starting with the first gid greater than the `after` field. Only an empty page marks the end."""
 
     after: str
     limit: int

@@ -4,21 +4,26 @@ A record is sent and stored as the msgpack array [tag, *fields], so its tag and 
 declares its possible results as a type argument, so mypy can check the result type in both the handler and the caller.
 """
 
-from collections.abc import Callable, Mapping
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, fields
 from enum import IntEnum
 from operator import attrgetter
-from struct import Struct
 from typing import Any, ClassVar, Generic, NamedTuple, Self, TypeAlias, TypeVar, cast, dataclass_transform, get_args
 
+from msgpack import unpackb
 from msgpack.exceptions import UnpackException
 
 from quorate.errors import BadRequest
 
-STAMP = Struct("<Q")
+STAMP = struct.Struct("<Q")
 """The prefix of each command in the log: the leader's Unix time in milliseconds."""
-MALFORMED = (ValueError, TypeError, UnpackException)
+MALFORMED = (ValueError, TypeError, UnpackException, struct.error)
 """The errors that decoding arbitrary bytes can raise."""
+SMALL_BYTES_MAX = 16_384
+"""The size of a request that cannot take long to decode, whatever it contains."""
+STEP_ITEMS = 200
+"""The number of keys, acknowledgements or similar items in one step of a long command or query."""
 
 T = TypeVar("T")
 R = TypeVar("R", bound="Record")
@@ -135,9 +140,38 @@ def by_tag(union: object) -> dict[int, type[Any]]:
     return {kind.tag: kind for kind in get_args(union) or (cast(Any, union),)}
 
 
-def read_query(kinds: Mapping[int, type[R]], row: object) -> R | None:
-    """Converts a decoded array into a query, or returns None if it matches none of `kinds`."""
-    match row:
+def check_shape(data: bytes, problem: str, *, arrays_max: int, elements_max: int) -> None:
+    """Raises BadRequest for a large request that has too many arrays or elements. Two megabytes can hold two million arrays."""
+    if len(data) <= SMALL_BYTES_MAX:
+        return
+
+    def add(container: Sized) -> None:
+        nonlocal arrays_max, elements_max
+        if (arrays_max := arrays_max - 1) < 0 or (elements_max := elements_max - len(container)) < 0:
+            raise ValueError
+
+    try:
+        unpackb(data, max_array_len=elements_max, max_map_len=0, max_ext_len=1, list_hook=add, object_hook=add, ext_hook=lambda *_: add(""))
+    except MALFORMED:
+        raise BadRequest(f"the request is malformed or too large: {problem}") from None
+
+
+def slices(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    return (items[start : start + STEP_ITEMS] for start in range(0, len(items), STEP_ITEMS))
+
+
+def page_of(items: Iterable[T], size_of: Callable[[T], int], bytes_max: int) -> Iterator[T]:
+    """Yields the leading items that fit into `bytes_max`, but at least one."""
+    for index, item in enumerate(items):
+        if (bytes_max := bytes_max - size_of(item)) < 0 and index:
+            return
+        yield item
+
+
+def read_query(kinds: Mapping[int, type[R]], data: bytes) -> R | None:
+    """Decodes a query, or returns None if it matches none of `kinds`."""
+    check_shape(data, "a query has at most one list", arrays_max=2, elements_max=len(data))
+    match unpackb(data):
         case [int() | float() as tag, *arguments] if kind := kinds.get(cast(int, tag)):
             if len(arguments) == len(kind.types) and all(map(isinstance, arguments, kind.types)):
                 return kind(*arguments)

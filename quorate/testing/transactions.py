@@ -10,6 +10,7 @@ from typing import Literal
 from quorate import clock
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.node import Node
+from quorate.steps import run_at_once
 from quorate.testing.application import POLL_S
 from quorate.transactions.client.context import Status, TransactionContext
 from quorate.transactions.client.transaction import Transaction
@@ -71,7 +72,7 @@ class Transactions:
         self.release_branches()
         abandoned = [Expiry(each.gid, each.log.worker) for each in ended if each.gid in machine.unfinished]
         await expire(self._node, self._node.replica(GROUP), abandoned)
-        self.driver.retry(self._node.clock.now_ms())
+        run_at_once(self.driver.retry(self._node.clock.now_ms()))
         while problems := [f"transaction {each.gid}: {problem}" for each in ended for problem in self._unfinished_work(each.gid)]:
             if clock.monotonic() > deadline:
                 raise AssertionError(f"recovery did not finish within {timeout_s:g} s: {'; '.join(problems)}")

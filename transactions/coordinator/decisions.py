@@ -20,6 +20,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import cast, get_args
 
+from quorate.steps import Steps
 from quorate.transactions.commands import (
     OVERDUE,
     RESOLVED,
@@ -107,6 +108,8 @@ class Decisions:
         self._unfinished_bytes = 0
         self.outcomes = Outcomes()
         self.locks = RowLocks()
+        self._releases: list[Steps[None]] = []
+        """The releases of row locks that the current command has left to its last steps. A transaction can hold all HELD_MAX locks."""
         self.idempotency_keys = IdempotencyKeys()
         self.on_decided: Callable[[str], None] | None = None
         """The callback that receives the gid when a transaction is decided and has open branches in other processes. Only the leader sets
@@ -145,8 +148,8 @@ class Decisions:
             return Unknown()
         if self._is_decided(transaction):
             return Decision(transaction.state, transaction.reason)
-        for id in command.refused:
-            transaction = transaction.with_branch(str(id), BranchState.REFUSED)
+        for id in command.refused and {branch.id for branch in transaction.branches}.intersection(map(str, command.refused)):
+            transaction = transaction.with_branch(id, BranchState.REFUSED)
         commit, reason = command.commit, command.reason
         if commit and (missing := self._missing_votes(transaction, command.ready)):
             commit, reason = False, f"no vote of {', '.join(missing)}"
@@ -189,8 +192,9 @@ class Decisions:
         transaction = TransactionRecord(command.gid, command.worker, now_ms, now_ms, 2, _merged((), map(_read_branch, command.branches)))
         return self._record_decision(now_ms, transaction, commit=True, reason="")
 
-    def expire(self, now_ms: int, command: Expire) -> Done:
+    def expire(self, now_ms: int, command: Expire) -> Steps[Done]:
         for expiry in list(map(_read_expiry, command.transactions)):
+            yield
             transaction = self.unfinished.get(expiry.gid)
             if transaction is None:
                 self._presume_abort(now_ms, expiry.gid)
@@ -309,8 +313,9 @@ class Decisions:
 
     # After the decision
 
-    def finish(self, now_ms: int, command: Finish) -> Done:
+    def finish(self, now_ms: int, command: Finish) -> Steps[Done]:
         for gid, of_transaction in groupby(list(map(_read_report, command.reports)), attrgetter("gid")):
+            yield
             transaction = self.unfinished.get(gid)
             if transaction is None or transaction.state == ACTIVE:
                 continue
@@ -370,8 +375,7 @@ class Decisions:
         self._remember(now_ms, transaction)
 
     def _free_rows(self, gid: str, branches: Iterable[Branch]) -> None:
-        for branch in branches:
-            self.locks.release(gid, branch.id)
+        self._releases += [self.locks.release(gid, branch.id) for branch in branches if (gid, branch.id) in self.locks.branches]
 
     def _remember(self, now_ms: int, transaction: TransactionRecord) -> None:
         gid, state, is_resolved = transaction.gid, transaction.state, transaction.is_resolved
@@ -405,11 +409,15 @@ class Decisions:
 
     def taken(self, gid: str, keys: Sequence[bytes]) -> LockConflict | None:
         """Returns a `LockConflict` for the first row in `keys` that another transaction has locked, or None."""
-        if (taken := self.locks.taken(gid, keys)) is None:
+        if (taken := self.locks.taken(gid, keys, self._is_holding)) is None:
             return None
         key, holder = taken
         other = self.unfinished[holder]
         return LockConflict(holder, other.state, other.decided_ms or other.began_ms, key)
+
+    def _is_holding(self, gid: str) -> bool:
+        """Returns False if a reader has found a row lock that the current command is about to release."""
+        return not self._releases or (gid in self.unfinished and self.unfinished[gid].state != COMMITTED)
 
 
 def memory_bytes(transaction: TransactionRecord | None) -> int:

@@ -12,10 +12,11 @@ from itertools import islice
 from typing import NamedTuple
 
 from quorate.backoff import Backoff
+from quorate.steps import Steps
 from quorate.transactions.commands import OVERDUE, Expiry
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.owners import plain_name
-from quorate.transactions.records import ACTIVE, Branch, BranchState, Mode, State, TransactionRecord, capability
+from quorate.transactions.records import ACTIVE, Branch, Mode, State, TransactionRecord, capability
 
 HEARTBEAT_TIMEOUT_MS = 5_000
 """The time without a heartbeat after which a process is presumed dead and its undecided transactions are rolled back.
@@ -41,6 +42,8 @@ SCAN_INTERVAL_MS_MIN = 50
 """The shortest interval between scans. With more than `SCANNED_MAX` transactions, the interval shrinks in proportion, down to this."""
 EXPIRED_MAX = 250
 """The maximum number of transactions that one command rolls back."""
+COUNTED_PER_STEP = 20
+"""The number of transactions whose branches a retry counts in one step."""
 ALL = ""
 """The key under which a retry of all branches is counted. No capability has this name."""
 
@@ -162,7 +165,7 @@ class Driver:
         if (attempts := self.attempts(gid, branch)) is not None:
             attempts.error = error
 
-    def retry(self, now_ms: int, *, gid: str = "", database: str = "") -> int:
+    def retry(self, now_ms: int, *, gid: str = "", database: str = "") -> Steps[int]:
         """Schedules an immediate retry of the open branches of a transaction or a database. Returns the number of branches."""
         needed = f"database:{database}"
         if gid:
@@ -174,14 +177,13 @@ class Driver:
                     attempts.next_ms = now_ms
             return len(chosen)
         self._backoff_resets[needed if database else ALL] += 1
-        is_open, modes = BranchState.OPEN, (Mode.XA, Mode.AT)
-        return sum(
-            1
-            for transaction in self.machine.unfinished.values()
-            if transaction.state != ACTIVE
-            for branch in transaction.branches
-            if branch.state == is_open and (not database or (branch.resource_name == database and branch.mode in modes))
-        )
+        count, modes = 0, (Mode.XA, Mode.AT)
+        for number, transaction in enumerate(list(self.machine.unfinished.values()), 1):
+            if transaction.state != ACTIVE:
+                count += sum(not database or (each.resource_name == database and each.mode in modes) for each in transaction.open_branches)
+            if number % COUNTED_PER_STEP == 0:
+                yield
+        return count
 
     def attempts(self, gid: str, branch: str) -> RetryState | None:
         return self._attempts.get(gid, {}).get(branch)

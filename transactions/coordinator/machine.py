@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from msgpack import Packer, Unpacker, packb, unpackb
 
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
+from quorate.steps import Steps, finished
 from quorate.transactions import commands
 from quorate.transactions.commands import (
     BATCH_COUNT_MAX,
@@ -27,15 +28,31 @@ from quorate.transactions.commands import (
     ShowResult,
     Start,
 )
-from quorate.transactions.coordinator.decisions import CLOCK_VERSION, Decisions, memory_bytes
+from quorate.transactions.coordinator.decisions import BRANCHES_MAX, CLOCK_VERSION, Decisions, memory_bytes
 from quorate.transactions.coordinator.idempotency import KEY_BYTES, IdempotencyKeys
 from quorate.transactions.coordinator.outcomes import Outcomes, packed_slices
 from quorate.transactions.coordinator.row_locks import RowLocks
-from quorate.transactions.encoding import MALFORMED, STAMP, Done, Refusal, Rejected, ResultTag, Unknown, by_tag, read_query
-from quorate.transactions.records import TransactionRecord, pack, unscoped
+from quorate.transactions.encoding import (
+    MALFORMED,
+    SMALL_BYTES_MAX,
+    STAMP,
+    Done,
+    Refusal,
+    Rejected,
+    ResultTag,
+    Unknown,
+    by_tag,
+    check_shape,
+    page_of,
+    read_query,
+    slices,
+)
+from quorate.transactions.records import KEYS_MAX, TransactionRecord, pack, unscoped
 
-LIST_ITEMS_MAX = 1_000
-"""The maximum number of items in one response."""
+LIST_ITEMS_MAX, LIST_BYTES_MAX = 1_000, 2 << 20
+"""The maximum number of items in one response, and the maximum memory size of the transactions in it."""
+ARRAYS_MAX = 2_048
+"""The maximum number of arrays in a large command. Only a batch can have more, and the client then sends its commands separately."""
 SLICE_ITEMS = 500
 """The number of transactions or outcomes in one slice of a snapshot. A snapshot is written and read one slice at a time."""
 CHUNK_BYTES = 1 << 20
@@ -60,6 +77,7 @@ SMALL_COMMAND_BYTES = 1_024
 Larger commands are refused like any other new data. Otherwise a few hundred sagas with large arguments could exhaust a node's memory.
 """
 
+_LIMITS = f"a branch can change at most {KEYS_MAX} rows, and a transaction can have at most {BRANCHES_MAX} branches"
 _COMMANDS: Mapping[int, type[AnyCommand]] = by_tag(AnyCommand)
 _OLDER_COMMANDS = {tag: kind for tag, kind in _COMMANDS.items() if tag < Command.START}
 _FIRST_COMMANDS: Mapping[int, type[FirstCommand]] = by_tag(FirstCommand)
@@ -118,7 +136,16 @@ class CoordinatorMachine(Decisions, StateMachine):
         tag = command[STAMP.size + 1 : STAMP.size + 2]  # It follows the one-byte header of the array.
         return BATCH_VERSION if is_batch(command) else CLOCK_VERSION if tag and tag[0] in (Command.START, Command.STORE_RESULT) else 0
 
+    @staticmethod
+    def effort_of(command: bytes) -> int:
+        """Refuses a command that is far larger than any valid one. The others are not paced, because they hold locks in databases."""
+        check_shape(command[STAMP.size :], _LIMITS, arrays_max=ARRAYS_MAX, elements_max=2 * KEYS_MAX)
+        return 0
+
     def apply(self, entry: Entry) -> bytes:
+        return finished(self.start_command(entry))
+
+    def start_command(self, entry: Entry) -> Steps[bytes]:
         try:
             (now_ms,) = STAMP.unpack_from(entry.data)
             row = unpackb(entry.data[STAMP.size :])
@@ -130,24 +157,33 @@ class CoordinatorMachine(Decisions, StateMachine):
         if self.version != 0 and is_batch(entry.data):
             if type(row[1]) is not list or len(row[1]) > BATCH_COUNT_MAX:
                 return pack(Rejected(f"a batch must be a list of at most {BATCH_COUNT_MAX} commands").row)
-            return pack((ResultTag.OK, [self._execute(now_ms, each) for each in row[1]]))
-        return pack(self._execute(now_ms, row))
+            results = []
+            for each in row[1]:
+                results.append((yield from self._execute(now_ms, each)))
+                if len(entry.data) > SMALL_BYTES_MAX:  # Decisions that are made in one step share the work of phase two.
+                    yield
+            return pack((ResultTag.OK, results))
+        return pack((yield from self._execute(now_ms, row)))
 
-    def _execute(self, now_ms: int, row: Any) -> tuple[object, ...]:
+    def _execute(self, now_ms: int, row: Any) -> Steps[tuple[object, ...]]:
         try:
             tag, *arguments = row
-            return self._carry_out(now_ms, (_COMMANDS if self.has_clock else _OLDER_COMMANDS)[tag].checked(arguments))
+            result = yield from self._carry_out(now_ms, (_COMMANDS if self.has_clock else _OLDER_COMMANDS)[tag].checked(arguments))
         except Refusal as refusal:
-            return Rejected(str(refusal)).row
+            result = Rejected(str(refusal)).row
         except (*MALFORMED, LookupError) as problem:
-            return _invalid(problem)
+            result = _invalid(problem)
+        for release in self._releases:
+            yield from release
+        self._releases.clear()
+        return result
 
-    def _carry_out(self, now_ms: int, command: AnyCommand, *, is_new: bool = False) -> tuple[object, ...]:
+    def _carry_out(self, now_ms: int, command: AnyCommand, *, is_new: bool = False) -> Steps[tuple[object, ...]]:
         match command:
             case commands.Decide():
                 return command.reply(self.decide(now_ms, command, is_new=is_new))
             case commands.Start():
-                return self._carry_out_first(now_ms, command)
+                return (yield from self._carry_out_first(now_ms, command))
             case commands.Begin():
                 return command.reply(self.begin(now_ms, command, is_new=is_new))
             case commands.Commit():
@@ -157,9 +193,9 @@ class CoordinatorMachine(Decisions, StateMachine):
             case commands.Register():
                 return command.reply(self.register(command))
             case commands.Finish():
-                return command.reply(self.finish(now_ms, command))
+                return command.reply((yield from self.finish(now_ms, command)))
             case commands.Expire():
-                return command.reply(self.expire(now_ms, command))
+                return command.reply((yield from self.expire(now_ms, command)))
             case commands.Resolve():
                 return command.reply(self.resolve(now_ms, command))
             case commands.StoreResult():
@@ -167,14 +203,14 @@ class CoordinatorMachine(Decisions, StateMachine):
             case commands.Identify():
                 return command.reply(self.identify(now_ms, command))
 
-    def _carry_out_first(self, now_ms: int, start: Start) -> tuple[object, ...]:
+    def _carry_out_first(self, now_ms: int, start: Start) -> Steps[tuple[object, ...]]:
         row: Any = start.command
         first = _FIRST_COMMANDS[row[0]].checked(row[1:])
         if self.has_record(first.gid):  # The command is a retry, or it came too late.
-            return self._carry_out(now_ms, first)
+            return (yield from self._carry_out(now_ms, first))
         if (refusal := self.admit(start)) is not None:
             return start.reply(refusal)
-        result = self._carry_out(now_ms, first, is_new=True)
+        result = yield from self._carry_out(now_ms, first, is_new=True)
         self.annotate(start, first.gid)
         return result
 
@@ -202,7 +238,20 @@ class CoordinatorMachine(Decisions, StateMachine):
     # Queries
 
     def query(self, query: bytes) -> bytes:
-        return pack(self._answer(read_query(_QUERIES, unpackb(query))))
+        return finished(self.start_query(query))
+
+    def start_query(self, query: bytes) -> bytes | Steps[bytes]:
+        asked = read_query(_QUERIES, query)
+        return self._find_conflict(asked) if isinstance(asked, commands.FindLockConflict) else pack(self._answer(asked))
+
+    def _find_conflict(self, query: commands.FindLockConflict) -> Steps[bytes]:
+        """Needs no frozen view, because the caller has locked the rows in the database, so that no transaction can newly lock them here."""
+        for index, keys in enumerate(slices(query.keys)):
+            if index:
+                yield
+            if conflict := self.taken(query.gid, [key for key in keys if type(key) is bytes]):
+                return pack(query.reply(conflict))
+        return pack(query.reply(Done()))
 
     def _answer(self, query: AnyQuery | None) -> tuple[object, ...]:
         match query:
@@ -211,11 +260,9 @@ class CoordinatorMachine(Decisions, StateMachine):
             case commands.Show():
                 found = self.unfinished.get(query.gid)
                 return query.reply(ShowResult(found) if found else self._ended(query.gid) or Unknown())
-            case commands.FindLockConflict():
-                return query.reply(self.taken(query.gid, [key for key in query.keys if type(key) is bytes]) or Done())
             case commands.ListUnfinished():
                 later = nsmallest(min(query.limit, LIST_ITEMS_MAX), (gid for gid in self.unfinished if gid > query.after))
-                return query.reply(ListResult([self.unfinished[gid] for gid in later]))
+                return query.reply(ListResult(list(page_of((self.unfinished[gid] for gid in later), memory_bytes, LIST_BYTES_MAX))))
             case commands.ListLocks():
                 after = ((gid, branch, keys) for (gid, branch), keys in self.locks.branches.items() if gid > query.after)
                 held = nsmallest(min(query.limit, LIST_ITEMS_MAX), after)
@@ -227,7 +274,7 @@ class CoordinatorMachine(Decisions, StateMachine):
             case commands.FindLabel():
                 newest = (item for item in reversed(self.outcomes.labels.items()) if item[1] == query.label)
                 return query.reply(Labels(dict(islice(newest, max(0, min(query.limit, LIST_ITEMS_MAX))))))
-            case None:
+            case _:
                 return Rejected("not a query of the coordinator").row
 
     # Snapshots
@@ -282,7 +329,7 @@ class CoordinatorMachine(Decisions, StateMachine):
             idempotency_keys.extend(next(stream))
             yield
         self.id, self.unfinished, self.outcomes, self.locks = header.id, unfinished, outcomes, locks
-        self._unfinished_bytes, self.idempotency_keys = unfinished_bytes, idempotency_keys
+        self._unfinished_bytes, self.idempotency_keys, self._releases = unfinished_bytes, idempotency_keys, []
 
 
 def _packed_in_chunks(transactions: list[TransactionRecord]) -> Iterator[bytes]:

@@ -8,8 +8,10 @@ Different databases can have the same name, and therefore the same row keys. Two
 key without a scope, such as that of an older release, could be in any of those databases, so it conflicts with all of them.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from quorate.steps import Steps
+from quorate.transactions.encoding import STEP_ITEMS
 from quorate.transactions.records import unscoped
 
 HELD_MAX = 500_000
@@ -30,13 +32,13 @@ class RowLocks:
     def __len__(self) -> int:
         return len(self._holders)
 
-    def taken(self, gid: str, keys: Iterable[bytes]) -> tuple[bytes, str] | None:
+    def taken(self, gid: str, keys: Iterable[bytes], is_holding: Callable[[str], bool] = lambda gid: True) -> tuple[bytes, str] | None:
         """Finds the first row in `keys` that another transaction has locked. Returns the row's key and that transaction's gid, or None."""
         for key in keys:
             row = unscoped(key)
             # Sorting gives the same result on a replica that has read its locks from a snapshot.
             for rival in (row, *sorted(self._scoped.get(row, ()))) if row == key else (row, key):
-                if (holder := self._holders.get(rival, gid)) != gid:
+                if (holder := self._holders.get(rival, gid)) != gid and is_holding(holder):
                     return row, holder
         return None
 
@@ -54,8 +56,10 @@ class RowLocks:
         if new:
             self.branches[gid, branch] = (*known, *new)
 
-    def release(self, gid: str, branch: str) -> None:
-        for key in self.branches.pop((gid, branch), ()):
+    def release(self, gid: str, branch: str) -> Steps[None]:
+        for number, key in enumerate(self.branches.pop((gid, branch), ())):
+            if number % STEP_ITEMS == 0:
+                yield
             others = self._shared.pop(key, 0)
             if others > 1:
                 self._shared[key] = others - 1

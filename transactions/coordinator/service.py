@@ -7,6 +7,7 @@ subscription to send commit and rollback orders, and to detect whether the proce
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, ClassVar
 
@@ -16,6 +17,7 @@ from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.services import HostingNode, Service, StatusLine
 from quorate.cluster.replica.group_machine import GroupMachine
+from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
@@ -135,6 +137,7 @@ class TransactionsService(Service):
         gets a response in this format.
         """
         entry = stamped(self.node.unix_ms(), command)
+        CoordinatorMachine.effort_of(entry)
         try:
             self.node.replica(GROUP).propose_for(connection, id, sessions.plain(entry))
         except Overloaded as error:
@@ -196,7 +199,8 @@ class TransactionsService(Service):
         connection.reply(id, build_report(driver.machine, driver, gid=gid, limit=limit, now_ms=now_ms, unix_ms=unix_ms).row)
 
     def _retry(self, connection: ServerConnection, id: int, gid: str, database: str) -> None:
-        connection.reply(id, self._leading().retry(self.node.clock.now_ms(), gid=gid, database=database))
+        retry = partial(self._leading().retry, self.node.clock.now_ms(), gid=gid, database=database)
+        self.node.replica(GROUP).read_for(connection, id, retry, Consistency.LOCAL)  # A read may run twice, which does no harm here.
 
     def _settled(self, connection: ServerConnection, id: int, gid: str, timeout_ms: int) -> None:
         """Responds once the transaction has been decided or the timeout has expired."""

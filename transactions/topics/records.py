@@ -11,6 +11,10 @@ BODY_BYTES_MAX = 262_144
 """The maximum size of a message body. Larger data should be stored elsewhere, with its key in the message."""
 NAME_LENGTH_MAX = 100
 """The maximum length of the name of a topic or a group, and of a message id."""
+COMMAND_OPERATIONS = 500
+"""The maximum number of operations that share a log entry."""
+DEAD_BYTES_MAX = 3 << 20
+"""The maximum size of the dead letters in one result, which must fit into a frame."""
 FAILURES_MAX = 16
 """The number of failures after which a message becomes a dead letter.
 

@@ -19,9 +19,11 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from itertools import islice
 from typing import Protocol
 
-from msgpack import packb, unpackb
+from msgpack import Packer, packb, unpackb
 
+from quorate.errors import BadRequest
 from quorate.protocols.core import Entry, MemoryUse, StateMachine
+from quorate.steps import Steps, finished
 from quorate.transactions.coordinator.log_clock import STEP_MS_MAX, TICK_INTERVAL_MS
 from quorate.transactions.coordinator.outcomes import Outcomes
 from quorate.transactions.encoding import (
@@ -34,8 +36,11 @@ from quorate.transactions.encoding import (
     Rejected,
     Unknown,
     by_tag,
+    check_shape,
+    page_of,
     read_query,
     row_reader,
+    slices,
 )
 from quorate.transactions.records import ACTIVE, COMMITTED, ROLLED_BACK, State, is_gid, pack
 from quorate.transactions.topics import operations
@@ -44,6 +49,8 @@ from quorate.transactions.topics.broker.topic import Group, Topic, cost
 from quorate.transactions.topics.operations import ADDING, AlreadyDecided, AnyOperation, AnyQuery, Changed, Decision, Keep, Position
 from quorate.transactions.topics.records import (
     BODY_BYTES_MAX,
+    COMMAND_OPERATIONS,
+    DEAD_BYTES_MAX,
     NAME_LENGTH_MAX,
     Failure,
     GroupState,
@@ -79,9 +86,12 @@ TRIMMED_AT_ONCE_MAX = 20_000
 LISTED_MAX = 1_000
 DEAD_LISTED_MAX = 500
 """The maximum number of dead letters in one result. The limit is low because the result includes the message bodies."""
+ARRAYS_MAX, ELEMENTS_MAX = 120_000, 600_000
+"""The limits of a command, which fit a client's batch of the smallest messages."""
 
 _OPERATIONS: Mapping[int, type[AnyOperation]] = by_tag(AnyOperation)
 _QUERIES: Mapping[int, type[AnyQuery]] = by_tag(AnyQuery)
+_array_header = Packer().pack_array_header
 _read_message = row_reader(NewMessage)
 _read_failure = row_reader(Failure)
 
@@ -127,12 +137,28 @@ class TopicsMachine(StateMachine):
     def version_of(self, command: bytes) -> int:
         return 0
 
+    def effort_of(self, command: bytes) -> int:
+        """Refuses a command that no client produces. For a large one, returns a low estimate, which makes the pacer wait for its end."""
+        limits = f"a command is a list of at most {COMMAND_OPERATIONS} operations, with at most {HELD_ROWS_MAX} messages each"
+        head = command[STAMP.size : STAMP.size + 3]
+        if not (b"\x90" <= head < b"\xa0" or b"\xdc" <= head <= _array_header(COMMAND_OPERATIONS)):  # These are msgpack's array headers.
+            raise BadRequest(limits)
+        check_shape(command[STAMP.size :], limits, arrays_max=ARRAYS_MAX, elements_max=ELEMENTS_MAX)
+        return len(command) // 256
+
     def apply(self, entry: Entry) -> bytes:
+        return finished(self.start_command(entry))
+
+    def start_command(self, entry: Entry) -> Steps[bytes]:
+        """Applies a command in steps. Its operations are independent, so a reader may see only the first of them."""
+        results: list[tuple[object, ...]] = []
         try:
             (now_ms,) = STAMP.unpack_from(entry.data)
             if self.version != 0:
                 self._observe(now_ms)
-            results = [self._apply_one(now_ms, operation) for operation in unpackb(entry.data[STAMP.size :])]
+            for operation in unpackb(entry.data[STAMP.size :]):
+                yield
+                results.append((yield from self._apply_one(now_ms, operation)))
         except MALFORMED as problem:
             results = [Rejected(f"not a command of topics: {problem!r:.200}").row]
         return pack(results)
@@ -182,22 +208,22 @@ class TopicsMachine(StateMachine):
                 changes.append(Keep(topic.name, topic.kept_ms, topic.kept_count, topic.kept_bytes))
         return changes
 
-    def _apply_one(self, now_ms: int, row: object) -> tuple[object, ...]:
+    def _apply_one(self, now_ms: int, row: object) -> Steps[tuple[object, ...]]:
         try:
             if type(row) is not list or not row or row[0] not in _OPERATIONS:
                 raise Refusal(f"not an operation of topics: {row!r:.100}")
-            return self._carry_out(now_ms, _OPERATIONS[row[0]].checked(row[1:]))
+            return (yield from self._carry_out(now_ms, _OPERATIONS[row[0]].checked(row[1:])))
         except Refusal as refusal:
             return Rejected(str(refusal)).row
         except MALFORMED as problem:
             return Rejected(f"not an operation of topics: {problem!r:.200}").row
 
-    def _carry_out(self, now_ms: int, operation: AnyOperation) -> tuple[object, ...]:
+    def _carry_out(self, now_ms: int, operation: AnyOperation) -> Steps[tuple[object, ...]]:
         match operation:
             case operations.Send():
                 return operation.reply(self._send(now_ms, operation))
             case operations.Acknowledge():
-                return operation.reply(self._acknowledge(operation))
+                return operation.reply((yield from self._acknowledge(operation)))
             case operations.Hold():
                 return operation.reply(self._hold(now_ms, operation))
             case operations.Decide():
@@ -205,7 +231,7 @@ class TopicsMachine(StateMachine):
             case operations.Publish():
                 return operation.reply(self._publish_now(now_ms, operation))
             case operations.Fail():
-                return operation.reply(self._fail(now_ms, operation))
+                return operation.reply((yield from self._fail(now_ms, operation)))
             case operations.Join():
                 return operation.reply(self._join(operation))
             case operations.Replay():
@@ -330,24 +356,29 @@ class TopicsMachine(StateMachine):
     def _is_new_group(self, topic: Topic, name: str) -> bool:
         return name not in topic.groups
 
-    def _acknowledge(self, operation: operations.Acknowledge) -> Done:
+    def _acknowledge(self, operation: operations.Acknowledge) -> Steps[Done]:
         topic, group = self._group(operation.topic, operation.group)
-        if operation.generation == group.generation:
-            for sequence in operation.sequences:
+        for sequences in slices(operation.sequences) if operation.generation == group.generation else ():
+            for sequence in sequences:
                 if type(sequence) is int and sequence < topic.next:
                     self.bytes -= group.done(sequence)
             if self.listener is not None:
-                self.listener.on_settled(topic, group, operation.sequences)
+                self.listener.on_settled(topic, group, [each for each in sequences if type(each) is int])
+            yield
         return Done()
 
-    def _fail(self, now_ms: int, operation: operations.Fail) -> Done:
+    def _fail(self, now_ms: int, operation: operations.Fail) -> Steps[Done]:
         topic, group = self._group(operation.topic, operation.group)
-        failures = list(map(_read_failure, operation.failures))
-        if operation.generation == group.generation:
+        checked = []
+        for rows in slices(operation.failures):
+            checked.append(list(map(_read_failure, rows)))
+            yield
+        for failures in checked if operation.generation == group.generation else ():
             for failure in failures:
                 self.bytes += topic.fail(now_ms, group, failure)
             if self.listener is not None:
                 self.listener.on_settled(topic, group, [failure.sequence for failure in failures])
+            yield
         return Done()
 
     # Administration
@@ -454,7 +485,21 @@ class TopicsMachine(StateMachine):
     # Queries
 
     def query(self, query: bytes) -> bytes:
-        return packb(self._answer(read_query(_QUERIES, unpackb(query))))
+        return finished(self.start_query(query))
+
+    def start_query(self, query: bytes) -> bytes | Steps[bytes]:
+        asked = read_query(_QUERIES, query)
+        return self._overview(asked) if isinstance(asked, operations.GetOverview) else packb(self._answer(asked))
+
+    def _overview(self, query: operations.GetOverview) -> Steps[bytes]:
+        """Encodes an `Overview`. Each topic is read in its own step, and so possibly at a later time than the one before it."""
+        topics = []
+        for topic in list(islice(self.topics.values(), TOPICS_MAX)):
+            topics.append(pack(_summary(topic)))
+            yield
+        held = [_waiting(each) for each in islice(self.held.values(), min(query.limit, LISTED_MAX))]
+        fields = list(map(pack, query.reply(operations.Overview([], len(self.held), held, self.bytes))))
+        return b"".join((_array_header(len(fields)), fields[0], _array_header(len(topics)), *topics, *fields[2:]))
 
     def _answer(self, query: AnyQuery | None) -> tuple[object, ...]:
         match query:
@@ -462,27 +507,22 @@ class TopicsMachine(StateMachine):
                 if (state := ACTIVE if query.id in self.held else self.outcomes.get(query.id)) is not None:
                     return query.reply(Decision(state))
                 return query.reply(Forgotten() if is_gid(gid_of(query.id)) and not self.outcomes.is_certainly_new(query.id) else Unknown())
-            case operations.GetOverview():
-                topics = [_summary(topic) for topic in islice(self.topics.values(), TOPICS_MAX)]
-                held = [_waiting(each) for each in islice(self.held.values(), min(query.limit, LISTED_MAX))]
-                return query.reply(operations.Overview(topics, len(self.held), held, self.bytes))
             case operations.ListDead():
                 topic = self.topics.get(query.topic)
                 group = topic.groups.get(query.group) if topic is not None else None
                 dead = group.dead if group is not None else {}
-                letters = [dead[sequence] for sequence in sorted(dead) if sequence > query.after]
-                return query.reply(operations.DeadLetters(letters[: min(query.limit, DEAD_LISTED_MAX)]))
+                letters = [dead[sequence] for sequence in sorted(dead) if sequence > query.after][: min(query.limit, DEAD_LISTED_MAX)]
+                return query.reply(operations.DeadLetters(list(page_of(letters, lambda each: len(pack(each)), DEAD_BYTES_MAX))))
             case operations.Find():
                 topic = self.topics.get(query.topic)
                 return query.reply(Position(topic.find(query.time_ms)) if topic is not None else Unknown())
-            case None:
+            case _:
                 return Rejected("not a query of topics").row
 
     # Snapshots
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
-        topics = {name: topic.copy() for name, topic in self.topics.items()}
-        return snapshot.Snapshot(topics, self.held.copy(), self.outcomes.copy(), self.ids.copy()).encode
+        return snapshot.Snapshot(self.topics, self.held, self.outcomes, self.ids).freeze()
 
     def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, None]:
         read, self.bytes = yield from snapshot.decode(chunks)

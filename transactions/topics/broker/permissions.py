@@ -5,16 +5,20 @@ permission. An unrecognized operation requires read and write permission on the 
 """
 
 from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from msgpack import unpackb
 
 from quorate.cluster.wire.permissions import Permission, Verb
+from quorate.errors import BadRequest
 from quorate.transactions.coordinator.service import PARTICIPANT
-from quorate.transactions.encoding import MALFORMED
+from quorate.transactions.encoding import MALFORMED, SMALL_BYTES_MAX, check_shape
 from quorate.transactions.resources import TOPICS
 from quorate.transactions.topics.operations import Operation, Query
 
 READS_ALL, WRITES_ALL = Permission(Verb.READ, TOPICS), Permission(Verb.WRITE, TOPICS)
+ARRAYS_MAX, ELEMENTS_MAX, NEEDS_MAX = 40_000, 200_000, 4_000
+"""The limits above which a command counts as unrecognized. If a batch is forbidden, the client sends its operations separately."""
 
 
 def of_topic(verb: Verb, topic: object) -> Permission:
@@ -23,14 +27,16 @@ def of_topic(verb: Verb, topic: object) -> Permission:
 
 def of_command(command: bytes) -> Iterable[Permission]:
     try:
-        return dict.fromkeys(need for operation in unpackb(command) for need in _of_operation(operation)) or PARTICIPANT
-    except MALFORMED:
+        check_shape(command, "", arrays_max=ARRAYS_MAX, elements_max=ELEMENTS_MAX)
+        needs = list(islice((need for operation in unpackb(command) for need in _of_operation(operation)), NEEDS_MAX + 1))
+        return (dict.fromkeys(needs) or PARTICIPANT) if len(needs) <= NEEDS_MAX else (READS_ALL, WRITES_ALL)
+    except (*MALFORMED, BadRequest):
         return READS_ALL, WRITES_ALL
 
 
 def of_query(query: bytes) -> Iterable[Permission]:
     try:
-        asked = unpackb(query)
+        asked = unpackb(query[:SMALL_BYTES_MAX])
     except MALFORMED:
         asked = None
     match asked:
@@ -44,7 +50,7 @@ def of_query(query: bytes) -> Iterable[Permission]:
 def _of_operation(operation: object) -> Iterator[Permission]:
     match operation:
         case [Operation.SEND | Operation.HOLD | Operation.PUBLISH as number, *_, list(rows)]:
-            for topic, *_ in rows:
+            for topic in {topic: None for topic, *_ in rows}:
                 yield of_topic(Verb.WRITE, topic)
             if number != Operation.SEND:
                 yield from PARTICIPANT

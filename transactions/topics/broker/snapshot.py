@@ -1,6 +1,6 @@
 """The snapshot format of topics: a stream of msgpack values in which each header gives the number of rows that follow it."""
 
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -63,21 +63,43 @@ class Snapshot(NamedTuple):
     outcomes: Outcomes
     ids: dict[tuple[str, str], int]
 
-    def encode(self) -> Iterator[bytes]:
-        topics, held, outcomes, ids = self
-        header = Header(SNAPSHOT_VERSION, len(topics), len(held), outcomes.forgotten_ms, len(outcomes), len(ids), outcomes.clock_row)
-        yield packb(header if header.clock_row else header._replace(version=1)[:-1])
-        for topic in topics.values():
-            retention = topic.kept_ms, topic.kept_count, topic.kept_bytes
-            yield packb(TopicHeader(topic.name, topic.first, topic.next, *retention, len(topic.groups)))
-            yield from _sliced(topic.messages.values())
-            for name, group in topic.groups.items():
-                yield packb(GroupHeader(name, group.position, group.generation, len(group.settled), len(group.failed), len(group.dead)))
-                for rows in sorted(group.settled), group.failed.values(), group.dead.values():
-                    yield from _sliced(rows)
-        yield from _sliced(held.values())
-        yield from outcomes.encode(SLICE_ITEMS)
-        yield from _sliced((*known, published_ms) for known, published_ms in ids.items())
+    def freeze(self) -> Callable[[], Iterator[bytes]]:
+        """Copies the state, and returns the function that encodes the copy."""
+        topics = list(map(_freeze_topic, self.topics.values()))
+        held, outcomes, ids = self.held.copy(), self.outcomes.copy(), self.ids.copy()
+
+        def encode() -> Iterator[bytes]:
+            header = Header(SNAPSHOT_VERSION, len(topics), len(held), outcomes.forgotten_ms, len(outcomes), len(ids), outcomes.clock_row)
+            yield packb(header if header.clock_row else header._replace(version=1)[:-1])
+            for encode_topic in topics:
+                yield from encode_topic()
+            yield from _sliced(held.values())
+            yield from outcomes.encode(SLICE_ITEMS)
+            yield from _sliced((*known, published_ms) for known, published_ms in ids.items())
+
+        return encode
+
+
+def _freeze_topic(topic: Topic) -> Callable[[], Iterator[bytes]]:
+    header = TopicHeader(topic.name, topic.first, topic.next, topic.kept_ms, topic.kept_count, topic.kept_bytes, len(topic.groups))
+    messages = list(topic.messages.values())
+    # There can be 100,000 groups, so their empty collections are not copied.
+    groups = [
+        (name, each.position, each.generation, [*each.settled], [*each.failed.values()], [*each.dead.values()])
+        if each.settled or each.failed or each.dead
+        else (name, each.position, each.generation, (), (), ())
+        for name, each in topic.groups.items()
+    ]
+
+    def encode() -> Iterator[bytes]:
+        yield packb(header)
+        yield from _sliced(messages)
+        for name, position, generation, settled, failed, dead in groups:
+            yield packb(GroupHeader(name, position, generation, len(settled), len(failed), len(dead)))
+            for rows in sorted(settled), failed, dead:
+                yield from _sliced(rows)
+
+    return encode
 
 
 def decode(chunks: Iterable[bytes]) -> Generator[None, None, tuple[Snapshot, int]]:

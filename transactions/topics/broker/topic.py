@@ -9,7 +9,6 @@ Invariants:
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from copy import copy
 
 from quorate.backoff import Backoff
 from quorate.transactions.topics.records import FAILURES_MAX, FailedMessage, Failure, Message, NewMessage
@@ -49,11 +48,6 @@ class Group:
         self.dead: dict[int, FailedMessage] = {}
         self.generation = generation
         """A counter that each replay increments. Acknowledgements and failures from an earlier generation are ignored."""
-
-    def copy(self) -> "Group":
-        other = Group(self.position, self.generation)
-        other.settled, other.failed, other.dead = self.settled.copy(), self.failed.copy(), self.dead.copy()
-        return other
 
     @property
     def letter_bytes(self) -> int:
@@ -111,11 +105,6 @@ class Topic:
     def consumed_bytes(self) -> int:
         """The memory that the consumed messages use, estimated from the average message size."""
         return self.bytes * self.consumed_count // max(1, len(self.messages))
-
-    def copy(self) -> "Topic":
-        other = copy(self)
-        other.messages, other.groups = self.messages.copy(), {name: group.copy() for name, group in self.groups.items()}
-        return other
 
     def publish(self, now_ms: int, id: str, key: str, body: bytes) -> int:
         """Appends a message, and returns the number of bytes of memory that it uses."""
@@ -185,7 +174,7 @@ class Topic:
 
     def drop(self, group: Group, sequences: Iterable[int]) -> int:
         """Deletes dead letters, and returns the number of bytes freed."""
-        return _removed(group.dead, [sequence for sequence in list(sequences) or list(group.dead) if sequence in group.dead])
+        return _removed(group.dead, {sequence for sequence in list(sequences) or group.dead if sequence in group.dead})
 
     def find(self, published_ms: int) -> int:
         """Returns the sequence number of the first message that was published at or after the given time.

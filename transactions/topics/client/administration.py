@@ -3,11 +3,13 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from msgpack import packb
+
 from quorate.errors import BadRequest
 from quorate.transactions.records import State
 from quorate.transactions.topics import operations
 from quorate.transactions.topics.client.topics import CALL_TIMEOUT_S, Topics
-from quorate.transactions.topics.records import FailedMessage, HeldSummary, TopicState
+from quorate.transactions.topics.records import DEAD_BYTES_MAX, FailedMessage, HeldSummary, TopicState
 
 LISTED_MAX = 1_000
 DEAD_MAX = 100
@@ -44,7 +46,10 @@ class TopicsAdministration(Topics):
 
     async def dead_letters(self, topic: str, group: str, *, after: int = 0, limit: int = DEAD_MAX) -> list[FailedMessage]:
         """Returns a page of dead letters, starting with the first sequence number greater than the `after` argument."""
-        return (await self._ask(operations.ListDead(topic, group, after, limit))).letters
+        letters = (await self._ask(operations.ListDead(topic, group, after, limit))).letters
+        if len(letters) < limit and len(packb(letters)) > DEAD_BYTES_MAX // 2:  # The next letter might not have fitted.
+            letters += await self.dead_letters(topic, group, after=letters[-1].message.sequence, limit=limit - len(letters))
+        return letters
 
     async def resolve(self, id: str, *, publish: bool) -> bool:
         """Publishes or drops held messages whose transaction can no longer be decided.

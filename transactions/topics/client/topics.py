@@ -29,6 +29,7 @@ from quorate.transactions.tasks import TaskOwner
 from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join, Send
 from quorate.transactions.topics.records import (
     BODY_BYTES_MAX,
+    COMMAND_OPERATIONS,
     FAILURES_MAX,
     GONE,
     NAME_LENGTH_MAX,
@@ -45,7 +46,6 @@ HEARTBEAT_INTERVAL_S = 1.0
 """The interval between heartbeats. It is a small fraction of the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""
 COMMAND_BYTES = 1 << 20
 """The maximum total size of the operations that share a log entry. A single operation may be larger."""
-COMMAND_OPERATIONS = 500
 COMMANDS_MAX = 4
 """The maximum number of log entries in flight. Further operations are batched for the next entry."""
 WINDOW = 100

@@ -2,6 +2,7 @@
 
 import pytest
 
+from quorate.steps import run_at_once
 from quorate.transactions.commands import Command
 from quorate.transactions.coordinator.driver import (
     BACKOFF_MS,
@@ -173,7 +174,7 @@ def test_scans_follow_each_other_sooner_if_one_does_not_cover_all_transactions(c
 def test_a_retry_by_an_operator_ends_the_backoff_once(database: str, count: int) -> None:
     world, _ = committed_backlog(3)
 
-    assert count == world.driver.retry(1, database=database)
+    assert count == run_at_once(world.driver.retry(1, database=database))
     assert [count, 0] == [len(world.orders(1)) for _ in range(2)]
 
 

@@ -1,5 +1,6 @@
 """Which transaction has which rows."""
 
+from quorate.steps import run_at_once
 from quorate.transactions.coordinator.row_locks import RowLocks
 from quorate.transactions.records import row_scope
 
@@ -10,9 +11,9 @@ def test_a_row_that_several_branches_have_written_is_free_when_the_last_of_them_
         locks.take("mine", branch, [b"row"])
 
     for branch in ("second", "first"):
-        locks.release("mine", branch)
+        run_at_once(locks.release("mine", branch))
         assert (b"row", "mine") == locks.taken("another", [b"row"])
-    locks.release("mine", "third")
+    run_at_once(locks.release("mine", "third"))
 
     assert locks.taken("another", [b"row"]) is None
     assert 0 == len(locks)
@@ -22,7 +23,7 @@ def test_nobody_takes_a_row_of_another_transaction() -> None:
     locks = RowLocks()
     locks.take("mine", "first", [b"row"])
     locks.take("another", "first", [b"row", b"free"])
-    locks.release("another", "first")
+    run_at_once(locks.release("another", "first"))
 
     assert (b"row", "mine") == locks.taken("another", [b"row"])
     assert 1 == len(locks)
@@ -37,9 +38,9 @@ def test_a_key_with_a_scope_conflicts_with_its_plain_form_but_not_with_another_s
     locks.take("order", "first", [orders])
     assert ["order", None, "order"] == holders()
     locks.take("bill", "first", [billing])
-    locks.release("order", "first")
+    run_at_once(locks.release("order", "first"))
     assert [None, "bill", "bill"] == holders()
-    locks.release("bill", "first")
+    run_at_once(locks.release("bill", "first"))
     assert vars(RowLocks()) == vars(locks)
     locks.take("older", "first", [b"row"])
     assert ["older"] * 3 == holders()

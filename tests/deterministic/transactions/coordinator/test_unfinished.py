@@ -4,6 +4,7 @@ from random import Random
 
 from msgpack import packb, unpackb
 
+from quorate.steps import run_at_once
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from quorate.transactions.administration import Administration
@@ -32,7 +33,7 @@ def test_who_is_awaited_is_told_with_the_attempts_the_next_one_and_the_last_erro
 
     assert ("database a", 1, 1, "the disk is full") == (awaited.participant, awaited.worker_count, awaited.attempt_count, awaited.reason)
     assert NOW_MS + 100 < awaited.next_ms
-    assert 1 == world.driver.retry(200, database="a")
+    assert 1 == run_at_once(world.driver.retry(200, database="a"))
     assert NOW_MS + 200 == told(world, 200).shown[0].awaited[0].next_ms
 
 
