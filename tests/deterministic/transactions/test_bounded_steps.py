@@ -153,3 +153,16 @@ def test_requests_for_many_transactions_take_steps_or_pages() -> None:
     assert 1 == largest_change(machine.start_command(entry(expire.row)), lambda: sum(machine.counts.values()))
     assert [None] * 2 == list(Driver(machine, 0).retry(0))
     assert 1 == largest_change(machine.start_command(entry(finish.row)), machine.unfinished.__len__)
+
+
+def test_large_publications_do_not_take_the_message_ids_beyond_their_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.transactions.topics.broker.machine.IDS_MAX", 10)
+
+    assert 10 == len(topic_with(50).ids)
+
+
+def test_the_longest_redelivery_delay_fits_in_a_snapshot() -> None:
+    machine = topic_with(1)
+    machine.apply(entry([operations.Fail("t", "g", 0, [(1, 0, (1 << 64) - 1, "postponed")]).row]))
+
+    assert b"postponed" in b"".join(machine.freeze()())

@@ -308,7 +308,7 @@ class TopicsMachine(StateMachine):
 
     def _publish(self, now_ms: int, messages: Iterable[NewMessage]) -> None:
         """Makes messages visible. They have already been validated, so this cannot fail."""
-        at_ms = self.outcomes.clock.steady_ms or now_ms
+        at_ms, id_count = self.outcomes.clock.steady_ms or now_ms, len(self.ids)
         for name, id, key, body in messages:
             if self._is_duplicate(name, id):
                 continue
@@ -324,17 +324,17 @@ class TopicsMachine(StateMachine):
             self.published_count += 1
             if self.listener is not None:
                 self.listener.on_published(topic)
-        self._forget_ids(at_ms)
+        self._forget_ids(at_ms, 2 if self.version == 0 else max(2, len(self.ids) - id_count + 1))
 
     def _is_duplicate(self, topic: str, id: str) -> bool:
         published_ms = self.ids.get((topic, id))
         return published_ms is not None and published_ms > self.outcomes.clock.steady_ms - ID_RETENTION_MS
 
-    def _forget_ids(self, now_ms: int) -> None:
-        """Evicts up to two old message ids. It runs on every publication, so the table gradually shrinks after a busy period."""
+    def _forget_ids(self, now_ms: int, count_max: int) -> None:
+        """Evicts old message ids. A publication can evict more than it adds, so the table gradually shrinks after a busy period."""
         expired: list[tuple[str, str]] = []
         for known, published_ms in self.ids.items():
-            if len(expired) == 2 or (len(self.ids) - len(expired) <= IDS_MAX and published_ms > now_ms - ID_RETENTION_MS):
+            if len(expired) == count_max or (len(self.ids) - len(expired) <= IDS_MAX and published_ms > now_ms - ID_RETENTION_MS):
                 break
             expired.append(known)
         for known in expired:

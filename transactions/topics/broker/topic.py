@@ -20,6 +20,8 @@ KEPT_MS, KEPT_COUNT, KEPT_BYTES = 24 * 3_600_000, 100_000, 32 << 20
 
 Messages that have been consumed are retained for replays until the topic exceeds one of these limits.
 """
+TIME_MS_MAX = (1 << 64) - 1
+"""The latest time that a snapshot can hold."""
 REDELIVERY_BACKOFF_MS = Backoff(500, 300_000)
 """The backoff between deliveries of a failing message. It affects the replicated state, so it must be the same on all nodes."""
 DEAD_MAX = 10_000
@@ -153,7 +155,7 @@ class Topic:
             group.dead[sequence] = FailedMessage(message, count, now_ms, error[:ERROR_LENGTH_MAX])
         else:
             delay_ms = delay_ms if delay_ms >= 0 else REDELIVERY_BACKOFF_MS.delay(before)
-            group.failed[sequence] = FailedMessage(message, count, now_ms + delay_ms, error[:ERROR_LENGTH_MAX])
+            group.failed[sequence] = FailedMessage(message, count, min(now_ms + delay_ms, TIME_MS_MAX), error[:ERROR_LENGTH_MAX])
         if known is not None:
             return 0
         group.settle(sequence)
