@@ -34,7 +34,7 @@ ERRORS = (QuorateError, RpcError, OSError, aiohttp.ClientError)
 SORT_TARGETS = ("key", "version", "create_revision", "mod_revision", "value")
 DONE, OVERLOADED = "done", "overloaded"
 SERVER_TIMEOUT = "etcdserver: request timed out"
-OVERLOAD_TEXTS = ("too many requests", "holds too many bytes", "was dropped", "has evicted", SERVER_TIMEOUT)
+OVERLOAD_TEXTS = ("too many requests", "holds too many bytes", "was dropped", "has evicted", "session has expired", SERVER_TIMEOUT)
 """Parts of the errors with which a node sheds load."""
 CONNECT_ATTEMPTS = 5
 """A node gives a TLS handshake 2 s, which a busy machine can exceed."""

@@ -6,8 +6,8 @@ RUNS = [
     ("unread-events", "native", 0.3),
     ("repeated-deletion", "native", 0.01),
     ("deletions", "grpc", 0.05),
-    ("transactions", "grpc", 0.03),
-    ("ranges", "native", 0.05),
+    ("transactions", "grpc", 0.02),
+    ("ranges", "native", 0.03),
 ]
 
 
