@@ -88,7 +88,8 @@ class Leases:
         except LeaseNotFound:
             remaining_ms = None
         await room(call)
-        respond_to_read(group.replica.scheduler, call, partial(self._find_lease, call, request, id, remaining_ms))
+        scheduler = group.replica.scheduler  # Many of these tasks can resume in one iteration.
+        scheduler.add(partial(respond_to_read, scheduler, call, partial(self._find_lease, call, request, id, remaining_ms)), call.peer)
 
     def _find_lease(self, call: Call, request: Message, id: int, remaining_ms: object) -> Steps[Draft]:
         yield from ()

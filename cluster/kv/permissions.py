@@ -82,7 +82,7 @@ def restricted(replica: "Replica", query: bytes, caller: Caller) -> bytes | Call
     def answer() -> bytes:
         result = replica.machine.query(query)
         match unpackb(result):
-            case [codes.OK, id, ttl_ms, count, keys]:
+            case [codes.OK, id, ttl_ms, count, keys] if keys and not caller.may_read(replica.group, keys[0], keys[-1] + b"\0"):
                 result = pack((codes.OK, id, ttl_ms, count, [key for key in keys if caller.may_read(replica.group, key)]))
         return result
 
