@@ -200,7 +200,11 @@ class SnapshotTransfers:
     def attach(self, replica: Replica) -> None:
         self._replica = replica
         self._log = self._log.bind(group=replica.group)
-        replica.on_failed.append(lambda _: self._incoming and self._continue(self._incoming))  # This frees the shared window.
+        replica.on_failed.append(self._on_replica_failed)
+
+    def _on_replica_failed(self, reason: str) -> None:
+        if self._incoming is not None:
+            self._cancel_requests(self._incoming)
 
     @property
     def is_receiving(self) -> bool:
