@@ -172,7 +172,7 @@ def test_a_cluster_that_is_low_on_disk_accepts_only_the_deletes_of_a_batch():
 
 def test_large_results_are_sent_separately():
     with writing() as (cluster, client):
-        value = bytes(batches.RESULTS_BYTES_MAX - 1_000)
+        value = bytes(batches.RESULTS_BYTES_MAX // 5)  # A much larger one would make the writes expensive, and split the batch.
         do(cluster, client.put("large", value))
         before = applied(cluster)
 
