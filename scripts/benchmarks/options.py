@@ -91,6 +91,7 @@ class Options:
     local: bool
     expensive: bool
     loads: list[str]
+    load_scale: float
     json: Path | None
     data: Path | None
     install_peers: bool
@@ -220,7 +221,7 @@ def parse(words: list[str]) -> Options:
         parser.error("--loads requires --expensive")
     others = given.transactions or given.local or given.locks or given.ops or given.only_peers or given.rounds or given.engines != ["raft"]
     if given.expensive and (others or set(given.against) - {"etcd"}):
-        parser.error("--expensive can be combined only with --loads, --against etcd, --baseline, --secs, --json and --data")
+        parser.error("--expensive can be combined only with --loads, --against etcd, --baseline, --quick, --secs, --json and --data")
     if given.workloads and not given.transactions:
         parser.error("--workloads requires --transactions")
     if given.data is not None and not given.data.is_dir():
@@ -261,6 +262,7 @@ def parse(words: list[str]) -> Options:
         local=given.local,
         expensive=given.expensive,
         loads=given.loads.split(",") if given.loads else [],
+        load_scale=0.05 if quick else 1.0,
         json=given.json,
         data=given.data,
         install_peers=given.install_peers,

@@ -56,8 +56,8 @@ class Commands:
                     await asyncio.sleep(INTERVAL_S)
         return latencies_ms
 
-    async def prepare(self, load: str) -> None:
-        self._repeats, self._burst = loads.LOADS[load].repeats, await loads.prepare(load, self._port, seed=0, scale=1.0)
+    async def prepare(self, load: str, scale: str) -> None:
+        self._repeats, self._burst = loads.LOADS[load].repeats, await loads.prepare(load, self._port, seed=0, scale=float(scale))
         os.nice(NICENESS)
 
     async def send(self, duration_s: str) -> dict:

@@ -54,7 +54,7 @@ def measure(options: Options, data: Path, children: Children, emit: Callable[[Ro
             progress(f"{load} on {system}")
             cluster, row = make(data / system), {"system": system, "op": load}
             try:
-                row |= _measure(cluster, port, load, options.durations.measured, idle_s, idle_ms[system])
+                row |= _measure(cluster, port, load, options, idle_s, idle_ms[system])
             except (BenchError, OSError) as error:
                 row["error"] = str(error)
                 progress("\n".join([str(error), *cluster.log.read_text(errors="replace").splitlines()[-5:]]))
@@ -71,9 +71,9 @@ def measure(options: Options, data: Path, children: Children, emit: Callable[[Ro
     return not any("error" in row for row in rows)
 
 
-def _measure(cluster: Measured, port: str, load: str, load_s: float, idle_s: float, idle_ms: dict[str, list[float]]) -> Row:
+def _measure(cluster: Measured, port: str, load: str, options: Options, idle_s: float, idle_ms: dict[str, list[float]]) -> Row:
     def ask(client: LoadGenerator, *words: object) -> dict:
-        return json.loads(next(client.request(*words, timeout_s=load_s + 2 * TIMEOUT_S)))
+        return json.loads(next(client.request(*words, timeout_s=options.durations.measured + 2 * TIMEOUT_S)))
 
     command, environment = (sys.executable, "-m", "benchmarks.expensive.clients"), {"PYTHONPATH": f"{ROOT / 'scripts'}:{ROOT}"}
     light, heavy = (
@@ -88,9 +88,9 @@ def _measure(cluster: Measured, port: str, load: str, load_s: float, idle_s: flo
     for kind in KINDS:
         idle_ms[kind] += idle[kind]
     term = _term(cluster)
-    ask(heavy, "prepare", load)
+    ask(heavy, "prepare", load, options.load_scale)
     ask(light, "start")
-    sent = ask(heavy, "send", load_s)
+    sent = ask(heavy, "send", options.durations.measured)
     loaded = ask(light, "stop", 0)
     cluster.wait_ready()
     step_s = max(samples(cluster.metrics(number), ["quorate_loop_longest_step_seconds"]) for number in range(MEMBERS))

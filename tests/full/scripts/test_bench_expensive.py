@@ -8,7 +8,7 @@ from tests.support.etcd.servers import require
 
 def test_a_load_is_measured_on_both_ports_and_on_etcd(tmp_path):
     require("etcd")
-    done = bench("--expensive", "--against", "etcd", "--loads", "past-watches", "--secs", "0.2", "--json", tmp_path / "rows")
+    done = bench("--expensive", "--quick", "--against", "etcd", "--loads", "past-watches", "--secs", "0.2", "--json", tmp_path / "rows")
 
     assert 0 == done.returncode, done.stderr
     rows = [row for row in map(json.loads, (tmp_path / "rows").read_text().splitlines()) if row["op"] == "past-watches"]

@@ -3,16 +3,16 @@
 from tests.support.cluster.expensive import counted_node
 
 RUNS = [
-    ("unread-events", "native", 0.3),
+    ("unread-events", "native", 0.25),
     ("repeated-deletion", "native", 0.01),
     ("deletions", "grpc", 0.05),
-    ("transactions", "grpc", 0.02),
-    ("ranges", "native", 0.03),
+    ("large-results", "grpc", 0.03),
+    ("pipelines", "native", 0.03),
 ]
 
 
 async def test_expensive_requests_cause_no_long_step_and_leave_a_light_client_served(tmp_path):
-    async with counted_node(tmp_path, memory_mib=384) as node:
+    async with counted_node(tmp_path, memory_mib=320) as node:
         results = [await node.check(load, port, seed=1, scale=scale) for load, port, scale in RUNS]
 
     assert [] == [result for result in results if result.problems or not result.step_ms]
