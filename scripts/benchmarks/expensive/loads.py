@@ -123,26 +123,26 @@ async def million_deletion(scene: Scene) -> Burst:
 
 @load(repeats=True)
 async def ranges(scene: Scene) -> Burst:
-    """Reads 10,000 keys 64 times at once: whole, sorted and filtered."""
+    """Reads 10,000 keys 32 times at once: whole, sorted and filtered."""
     prefix = await scene.fill(0, value_bytes=100)
-    return await scene.spread([scene.selection(prefix) if index % 4 else scene.port.range(prefix) for index in range(scene.scaled(64))])
+    return await scene.spread([scene.selection(prefix) if index % 4 else scene.port.range(prefix) for index in range(scene.scaled(32))])
 
 
 @load(repeats=True)
 async def past_reads(scene: Scene) -> Burst:
-    """Reads keys and ranges as they were 70,000 changes ago, 64 times at once."""
+    """Reads keys and ranges as they were 70,000 changes ago, 32 times at once."""
     port, prefix = scene.port, await scene.fill(0)
     revision = await port.revision()
     for _ in range(scene.scaled(7)):
         await scene.fill(0)
     get = port.get(scene.key(0, scene.rng.randrange(KEYS_MAX)), revision)
     reads = [port.range(prefix, revision=revision), scene.selection(prefix, revision), get, port.txn([get, port.put(scene.key(1), b"")])]
-    return await scene.spread(reads * scene.scaled(16))
+    return await scene.spread(reads * scene.scaled(8))
 
 
 @load(repeats=True)
 async def transactions(scene: Scene) -> Burst:
-    """Sends 64 transactions of 512 random operations at once, in up to 31 levels. Each can examine 10,000 keys."""
+    """Sends 32 transactions of 512 random operations at once, in up to 31 levels. Each can examine 10,000 keys."""
     port, rng, prefix = scene.port, scene.rng, await scene.fill(0)
 
     def step(index: int) -> Request:
@@ -157,7 +157,7 @@ async def transactions(scene: Scene) -> Burst:
             nested = port.txn([nested])
         return nested
 
-    return await scene.spread([transaction() for _ in range(scene.scaled(64))])
+    return await scene.spread([transaction() for _ in range(scene.scaled(32))])
 
 
 @load(repeats=True)

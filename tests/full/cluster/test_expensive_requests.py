@@ -25,7 +25,7 @@ async def test_a_load_causes_no_long_step_and_leaves_a_light_client_served(tmp_p
 
 async def test_the_check_fails_if_time_slices_never_end(tmp_path):
     async with counted_node(tmp_path, unit="unsliced") as node:
-        [problem] = (await node.check("ranges", "native", seed=0, scale=0.25)).problems
+        [problem] = (await node.check("ranges", "native", seed=0, scale=0.5)).problems
 
     assert problem.startswith("a step did") and ".py:" in problem
 

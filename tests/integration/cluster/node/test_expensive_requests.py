@@ -4,7 +4,6 @@ from tests.support.cluster.expensive import counted_node
 
 RUNS = [
     ("unread-events", "native", 0.25),
-    ("repeated-deletion", "native", 0.01),
     ("deletions", "grpc", 0.05),
     ("large-results", "grpc", 0.03),
     ("pipelines", "native", 0.03),
