@@ -147,7 +147,7 @@ class _Write:
                     "over its session; the write may have been applied"
                 )
             case Status.EVICTED:
-                return _ResultEvicted("the write was applied, but its response was lost and the cluster has evicted its large result")
+                return _ResultEvicted("the request was executed, but its response was lost and the cluster has evicted its large result")
             case Status.FULL:
                 return Overloaded("the cluster has reached its limit of stored results for this session")
             case Status.MALFORMED:

@@ -380,7 +380,7 @@ class _Write:
         if pacer.admits(call.peer, self._command):
             self.start()
         else:
-            pacer.hold(call.peer, Held(self._command, self.start, partial(self.fail, 0), lambda: call.is_open))
+            pacer.hold(call.peer, Held(self._command, self.start, partial(self.fail, 0), lambda: call.is_open, call.peer.unsent))
 
     def start(self) -> None:
         if self._group.replica.is_leader:

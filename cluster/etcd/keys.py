@@ -83,7 +83,11 @@ class Keys:
 
         async with self._large_deletion:
             await group.barrier()
-            await group.replica.scheduler.run(read(0), call.peer)  # This refuses a response that is too large, before anything is deleted.
+            try:
+                await group.replica.scheduler.run(read(0), call.peer)
+            except Refusal:
+                advice = "nothing was deleted; omit prev_kv, or delete smaller ranges"
+                raise RpcError(Code.INVALID_ARGUMENT, f"the previous pairs exceed {self._response_bytes_max} bytes; {advice}") from None
             _, revision, count, *_ = await group.write_keys(commands.encode(commands.delete_range(start, end)), call.caller)
         respond_to_read(group.replica.scheduler, call, find)
 

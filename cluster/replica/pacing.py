@@ -10,6 +10,7 @@ from collections.abc import Callable, Hashable, Iterable
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from quorate.cluster.replica.applying import Applier
+from quorate.cluster.wire.budgets import Account
 from quorate.errors import Overloaded, QuorateError
 
 CHEAP_EFFORT_MAX = 150
@@ -35,6 +36,8 @@ class Held(NamedTuple):
     release: Callable[[], None]
     fail: Callable[[QuorateError], None]
     is_wanted: Callable[[], bool]
+    unsent: Account
+    """The connection's unread responses. A large result cannot wait for memory, so its command does."""
     size: int = 0
     """The memory that the command holds, or 0 if its port limits that memory."""
 
@@ -94,6 +97,10 @@ class Pacer:
         self._timer, self._effort = None, 0
         while self._held and self._effort < ROUND_EFFORT:
             owner, queue = self._held.popitem(last=False)
+            if queue[0].is_wanted() and not _has_room(queue[0].unsent):
+                self._held[owner] = queue
+                self._effort += RELEASE_EFFORT
+                continue
             held = queue.popleft()
             if queue:
                 self._held[owner] = queue
@@ -108,3 +115,10 @@ class Pacer:
                 held.fail(error)
         if self._effort:
             self._start_timer()
+
+
+def _has_room(unsent: Account) -> bool:
+    """Returns True if half of the node's room for responses is free. The commands that are being replicated need the other half."""
+    if not (has_room := unsent.has_room(size := unsent.budget.room_bytes // 2)):
+        unsent.when_room(bool, size)  # A waiter makes the node disconnect the clients that do not read.
+    return has_room

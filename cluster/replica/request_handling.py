@@ -292,7 +292,9 @@ class RequestHandler:
             self.propose_for(responder, request_id, command)
         else:
             release, size = partial(self.propose_for, responder, request_id, command), 2 * len(command) + HELD_OVERHEAD_BYTES
-            self.pacer.hold(connection, Held(inner, release, partial(responder.fail, request_id), lambda: connection.is_open, size))
+            self.pacer.hold(
+                connection, Held(inner, release, partial(responder.fail, request_id), lambda: connection.is_open, connection.unsent, size)
+            )
 
     def accepts_batch(self, commands: list[bytes], batch_bytes: int) -> bool:
         """Returns True if the commands can share one log entry, and `propose_for` would accept each of them without a closer look."""

@@ -136,6 +136,11 @@ class PacedStream(Stream):
         """True if both this connection and the node have room for more unsent data."""
         return not self._paused and self._outgoing_size < WRITE_HIGH_WATER and self._unsent.has_room()
 
+    @property
+    def unsent(self) -> Account:
+        """:meta private:"""
+        return self._unsent
+
     def defer(self, work: Callable[[], None]) -> None:
         """Queues a callback that sends data. The callback runs once `takes_more` is true, and is dropped if the connection closes. The
         caller must limit the number of queued callbacks.

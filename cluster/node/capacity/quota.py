@@ -41,6 +41,10 @@ DEFAULT_BYTES_MIN = 16 * MIB
 
 RESERVE_SHARE = 1 / 16
 """The extra space that coordination commands can use once the store is full, as a fraction of the quota."""
+DELETION_GRACE_MS, DELETION_SHARE = 60_000, 7 / 8
+"""For this time after a large deletion, the history may keep the memory of the deleted data, up to this share of the unused quota. Watches
+need it to deliver the deletion.
+"""
 HISTORY_SHARE = 1 / 4
 """The fraction of the unused quota that history may use."""
 TRIMMED_SHARE = 3 / 4
@@ -161,6 +165,7 @@ class Quota(AdmissionControl):
         self._groups: dict[str, _GroupUsage] = {}
         self._data_bytes = self._history_bytes = self._log_bytes = 0
         self._unchecked_bytes = 0
+        self._deleted_bytes = self._deleted_ms = 0
         self._was_exceeded = False
         self._reserve_start_bytes: int | None = None
         """The data size to which the reserve for coordination commands is added.
@@ -275,7 +280,9 @@ class Quota(AdmissionControl):
         groups = self._groups.values()
         if not [group for group in groups if group.measure()]:
             return False
-        self._data_bytes = sum(group.data_bytes for group in groups)
+        before, self._data_bytes = self._data_bytes, sum(group.data_bytes for group in groups)
+        if before - self._data_bytes > MIB:
+            self._deleted_bytes, self._deleted_ms = max(self._deleted_bytes, before - self._data_bytes), self._node.clock.now_ms()
         self._history_bytes = sum(group.history_bytes for group in groups)
         self._log_bytes = sum(group.log_bytes for group in groups)
         self._count_in_flight()
@@ -296,7 +303,10 @@ class Quota(AdmissionControl):
                     if self._log_bytes > self._working_bytes * CATCH_UP_SHARE:
                         group.replica.snapshots.release_log("the log needs too much memory; raise store.quota_mib")
                     group.replica.snapshots.take_soon()
-        budget = max(0, self.limit_bytes - self._data_bytes) * HISTORY_SHARE
+        if self._deleted_bytes and self._node.clock.now_ms() > self._deleted_ms + DELETION_GRACE_MS:
+            self._deleted_bytes = 0
+        unused = max(0, self.limit_bytes - self._data_bytes)
+        budget = min(unused * HISTORY_SHARE + self._deleted_bytes, unused * DELETION_SHARE)
         if self._history_bytes > budget:
             keep_bytes = fair_share([group.history_bytes for group in groups], int(budget * TRIMMED_SHARE))
             for group in groups:

@@ -87,3 +87,19 @@ def test_the_state_is_frozen_only_between_entries(cluster):
         await results
 
     do(cluster, scenario())
+
+
+def test_expensive_commands_wait_while_their_results_would_not_fit(cluster):
+    budget = cluster.hosts[cluster.leading.node].node.budgets.unsent
+    budget.used_bytes += budget.room_bytes
+
+    async def scenario():
+        results = await deleting(cluster)
+        await asyncio.sleep(0.5)
+        count = len(cluster.leading.machine.store.index)
+        budget.used_bytes -= budget.room_bytes
+        budget.wake_soon()
+        await results
+        return count
+
+    assert (len(PREFIXES) - 1) * COUNT + 1 == do(cluster, scenario())

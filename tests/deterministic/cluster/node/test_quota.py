@@ -396,3 +396,18 @@ def test_a_distributed_transaction_that_only_deletes_keys_commits_above_the_quot
 
     with limited(1, groups=1) as (cluster, client):
         do(cluster, work(client))
+
+
+def test_a_large_deletion_stays_readable_for_a_while_although_it_exceeds_the_share_of_the_history(monkeypatch) -> None:
+    monkeypatch.setattr(quota, "DELETION_GRACE_MS", 4_000)
+    with limited(4) as (cluster, client):
+        for number in range(25):
+            revision = do(cluster, client.put(f"fill/{number}", VALUE)).revision
+        cluster.run_for(2 * SECOND)
+        do(cluster, client.delete_prefix("fill/"))
+        cluster.run_for(3 * SECOND)
+        assert 25 == do(cluster, client.range(prefix="fill/", revision=revision, count_only=True)).total
+
+        cluster.run_for(4 * SECOND)
+
+        assert quota_of(cluster).used_bytes < MIB

@@ -24,7 +24,7 @@ def test_a_retry_whose_result_was_evicted_is_uncertain_and_has_no_effect(monkeyp
             return connection.abort("lost") if isinstance(result, bytes) and LARGE in result else send(connection, id, result)
 
         monkeypatch.setattr(ServerConnection, "reply", reply)
-        with pytest.raises(Uncertain, match=r"^the write was applied"):
+        with pytest.raises(Uncertain, match=r"^the request was executed"):
             do(cluster, client.put("key", LARGE, previous=True))
 
         assert revision + 2 == do(cluster, client.put("other", "")).revision
