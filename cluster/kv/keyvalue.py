@@ -74,6 +74,7 @@ class KeyValueMachine:
         self._adopt(Store(rules))
 
     version_of = staticmethod(codes.version_of)
+    cheap_head = decoder.PLAIN_PUT
     adds_data = staticmethod(costs.adds_data)
     with_error_text = staticmethod(codes.with_error_text)
 

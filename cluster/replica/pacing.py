@@ -47,6 +47,8 @@ class Pacer:
 
     def __init__(self, machine: object, applier: Applier) -> None:
         self._effort_of: Callable[[bytes], int] = machine.effort_of if isinstance(machine, EstimatingMachine) else lambda command: 0
+        self._cheap_head: bytes = getattr(machine, "cheap_head", b"")
+        """The first two bytes of the most common command, which needs no estimate if it is small."""
         self._applier = applier
         self._held: OrderedDict[Hashable, deque[Held]] = OrderedDict()
         self._held_bytes = 0
@@ -56,7 +58,8 @@ class Pacer:
 
     def are_cheap(self, owner: Hashable, commands: Iterable[bytes]) -> bool:
         """Returns True if small commands can be proposed together, without `admits`."""
-        return owner not in self._held and not any(map(CHEAP_EFFORT_MAX.__lt__, map(self._effort_of, commands)))
+        others = [command for command in commands if command[:2] != self._cheap_head]
+        return owner not in self._held and all(self._effort_of(command) <= CHEAP_EFFORT_MAX for command in others)
 
     def admits(self, owner: Hashable, command: bytes) -> bool:
         """Returns True if a command can be proposed now. Otherwise the caller must pass it to `hold`."""

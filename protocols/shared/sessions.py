@@ -21,6 +21,7 @@ byte followed by a payload.
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from enum import IntEnum
+from itertools import repeat
 from struct import Struct
 from types import GeneratorType
 from typing import Any, cast
@@ -354,17 +355,19 @@ class Sessions:
 
     def _store(self, session: Session, sequence: int, results: Sequence[bytes]) -> None:
         """Stores the results of new commands, whose sequence numbers start at `sequence`."""
-        for result in results:
-            session.results[sequence] = result
-            sequence += 1
-            self._bytes += (size := len(result)) + RESULT_OVERHEAD
-            if size > SMALL_BYTES_MAX:
-                session.large_bytes += size
-        self._result_count += len(results)
+        session.results.update(enumerate(results, sequence))
+        self._count(session, results, 1)
         if self._result_count > RESULT_COUNT_MAX and self.evicts_results:
             self._evict_sequences()
         if self._bytes > RESULT_BYTES_MAX and self.evicts_results:
             self._evict_payloads(session)
+
+    def _count(self, session: Session, results: Sequence[bytes], sign: int) -> None:
+        sizes = list(map(len, results))
+        self._result_count += sign * len(sizes)
+        self._bytes += sign * ((total := sum(sizes)) + RESULT_OVERHEAD * len(sizes))
+        if total > SMALL_BYTES_MAX and max(sizes) > SMALL_BYTES_MAX:
+            session.large_bytes += sign * sum([size for size in sizes if size > SMALL_BYTES_MAX])
 
     def _evict_sequences(self) -> None:
         """Raises the low-water marks of the least recently used sessions that exceed their share."""
@@ -398,13 +401,7 @@ class Sessions:
         mark, session.low_water = session.low_water, low_water
         # If the low-water mark jumps far ahead, the cost must not be proportional to the distance.
         passed = range(mark + 1, low_water + 1) if low_water - mark <= len(results) else [s for s in results if s <= low_water]
-        for sequence in passed:
-            result = results.pop(sequence, None)
-            if result is not None:
-                self._result_count -= 1
-                self._bytes -= (size := len(result)) + RESULT_OVERHEAD
-                if size > SMALL_BYTES_MAX:
-                    session.large_bytes -= size
+        self._count(session, list(filter(None, map(results.pop, passed, repeat(None)))), -1)
 
     def _apply_control(self, kind: int, entry: Entry) -> bytes | Steps[bytes]:
         """Applies a request that opens, refreshes, closes or expires a session."""

@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import repeat
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
@@ -35,7 +35,7 @@ import uvloop
 from benchmarks.cluster import samples
 from benchmarks.processes import BenchError, Children, cpu_seconds, resident_bytes
 from benchmarks.quorate_cluster import Quorate
-from quorate import Client, Lease, Watch, connect
+from quorate import Client, Lease, LeaseNotFound, Watch, connect
 from quorate.cluster.node.capacity.open_files import raise_limit
 from quorate.quantiles import quantile
 from quorate.testkit import closed_loop
@@ -58,8 +58,9 @@ class Resident(NamedTuple):
 
     async def write(self) -> None:
         """Writes the client's key, and waits until its watch has reported the change."""
-        revision = (await self.client.put(self.key, VALUE, lease=self.lease)).revision
-        assert revision == (await anext(self.watch)).revision
+        with suppress(LeaseNotFound):  # The lease is counted as lost.
+            revision = (await self.client.put(self.key, VALUE, lease=self.lease)).revision
+            assert revision == (await anext(self.watch)).revision
 
 
 async def run_clients(pipe: Connection, endpoints: list[str], numbers: range, ttl_s: float) -> None:
