@@ -7,8 +7,9 @@ from quorate.cluster.kv.decoder import decode_request
 from quorate.cluster.kv.store import Store
 from quorate.cluster.kv.work import BYTES_PER_EFFORT, OPERATION_EFFORT
 from quorate.cluster.kv_api import codes
+from quorate.cluster.replica.pacing import LONG_EFFORT
 
-EFFORT_MAX = 5_000
+EFFORT_MAX = LONG_EFFORT
 SAMPLED_KEYS_MAX = 100
 """An estimate stops at EFFORT_MAX, and looks at the records of this many keys in each range, so that it is always cheap itself."""
 

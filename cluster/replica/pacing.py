@@ -17,6 +17,10 @@ CHEAP_EFFORT_MAX = 150
 """The estimated microseconds up to which applying a command costs about as much as receiving it, which the scheduler shares fairly."""
 ROUND_EFFORT = 2_000
 """The work that is released at once."""
+LONG_EFFORT = 5_000
+"""A round with this much work must be applied before the next begins. A shorter one waits only for what is already committed, because
+distant followers would otherwise limit the rate.
+"""
 RELEASE_EFFORT = 20
 POLL_S = 0.001
 HELD_BYTES_MAX, HELD_OVERHEAD_BYTES = 16 << 20, 1_000
@@ -45,11 +49,11 @@ class Held(NamedTuple):
 class Pacer:
     """Paces the commands of one group."""
 
-    def __init__(self, machine: object, applier: Applier) -> None:
+    def __init__(self, machine: object, applier: Applier, last_index: Callable[[], int]) -> None:
         self._effort_of: Callable[[bytes], int] = machine.effort_of if isinstance(machine, EstimatingMachine) else lambda command: 0
         self._cheap_head: bytes = getattr(machine, "cheap_head", b"")
         """The first two bytes of the most common command, which needs no estimate if it is small."""
-        self._applier = applier
+        self._applier, self._last_index = applier, last_index
         self._held: OrderedDict[Hashable, deque[Held]] = OrderedDict()
         self._held_bytes = 0
         self._effort = 0
@@ -89,13 +93,13 @@ class Pacer:
                 held.fail(error)
 
     def _start_timer(self) -> None:
-        # Waiting for the commit instead would allow only one round for each round trip to the followers.
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._effort / 1e6, lambda: self._next_round(self._applier.queued_index))
+            self._timer = asyncio.get_running_loop().call_later(self._effort / 1e6, self._next_round, None)
 
-    def _next_round(self, committed_index: int) -> None:
-        if self._applier.index < min(committed_index, self._applier.queued_index):
-            self._timer = asyncio.get_running_loop().call_later(POLL_S, self._next_round, committed_index)
+    def _next_round(self, awaited_index: int | None) -> None:
+        index = self._last_index() if self._effort >= LONG_EFFORT else self._applier.queued_index
+        if self._applier.index < (index := min(index, awaited_index or index)):
+            self._timer = asyncio.get_running_loop().call_later(POLL_S, self._next_round, index)
             return
         self._timer, self._effort = None, 0
         while self._held and self._effort < ROUND_EFFORT:

@@ -160,7 +160,7 @@ class RequestHandler:
         self._clock = clock
         self._log = logger().bind(group=group)
         self.applier = Applier(machine, initial, lambda: self.driver.wake(), self._on_applied, self.fail, scheduler.jobs, work_s)
-        self.pacer = Pacer(self.machine, self.applier)
+        self.pacer = Pacer(self.machine, self.applier, lambda: self.core.status.last)
         self.driver = Driver(core, storage, transport, scheduler, self)
         self.scheduler = scheduler.jobs
         self.core = core

@@ -22,6 +22,7 @@ def cluster(monkeypatch):
     monkeypatch.setattr(drafts, "BULK_KEYS", 2)
     monkeypatch.setattr(work, "STEP_EFFORT", 1)
     monkeypatch.setattr(pacing, "ROUND_EFFORT", 1)
+    monkeypatch.setattr(pacing, "LONG_EFFORT", COUNT)
     with quiet_cluster(1, RunSettings(nodes=3, timeout_ms=20_000)) as cluster:
         cluster.heavy, cluster.light = (do(cluster, cluster.client(name)[0].start()) for name in ("c1", "c2"))
         for prefix in PREFIXES:
@@ -49,7 +50,7 @@ def test_another_client_passes_the_expensive_commands_but_their_own_connection_k
     light, heavy = do(cluster, scenario())
 
     assert sorted(heavy) == heavy
-    assert light < heavy[-3]
+    assert light < heavy[3]
 
 
 def test_commands_beyond_the_memory_bound_are_refused_and_retried(cluster, monkeypatch):
