@@ -110,6 +110,6 @@ ABLATIONS = {
     merging_takes_the_furthest: {
         "MergesByIndexAlone": Ablation([merging], "_choose", choose_by("index"), 1, "merged backup lacks a write"),
         "MergesByTermAlone": Ablation([merging], "_choose", choose_by("term"), 1, "merged backup lacks a write"),
-        "RepairsSurvivor": Ablation([disk], "ReadOnlyFiles", RealFiles, 1, "disk changed by its backup"),
+        "RepairsSurvivor": Ablation([disk], "ReadOnlyFiles", RealFiles, 0, "disk changed by its backup"),
     },
 }
