@@ -21,7 +21,9 @@ LONG_EFFORT = 5_000
 """A round with this much work must be applied before the next begins. A shorter one waits only for what is already committed, because
 distant followers would otherwise limit the rate.
 """
-RELEASE_EFFORT = 20
+PENDING_BYTES_MAX = 2 << 20
+"""The size of the unapplied proposals above which no round begins. Large values are expensive to replicate."""
+RELEASE_EFFORT, BYTES_PER_EFFORT = 20, 1_024
 POLL_S = 0.001
 HELD_BYTES_MAX, HELD_OVERHEAD_BYTES = 16 << 20, 1_000
 """The memory of the held commands above which a connection can have only one. At twice this size, no more commands are held."""
@@ -69,7 +71,7 @@ class Pacer:
         """Returns True if a command can be proposed now. Otherwise the caller must pass it to `hold`."""
         if owner in self._held:
             return False
-        if (effort := self._effort_of(command)) <= CHEAP_EFFORT_MAX:
+        if (effort := self._effort_of(command) + len(command) // BYTES_PER_EFFORT) <= CHEAP_EFFORT_MAX:
             return True
         if self._held or self._effort >= ROUND_EFFORT:
             return False
@@ -98,7 +100,7 @@ class Pacer:
 
     def _next_round(self, awaited_index: int | None) -> None:
         index = self._last_index() if self._effort >= LONG_EFFORT else self._applier.queued_index
-        if self._applier.index < (index := min(index, awaited_index or index)):
+        if self._applier.index < (index := min(index, awaited_index or index)) or self._applier.waiting_bytes > PENDING_BYTES_MAX:
             self._timer = asyncio.get_running_loop().call_later(POLL_S, self._next_round, index)
             return
         self._timer, self._effort = None, 0
@@ -112,7 +114,7 @@ class Pacer:
             if queue:
                 self._held[owner] = queue
             self._held_bytes -= held.size
-            self._effort += RELEASE_EFFORT + len(held.command) // 1_024
+            self._effort += RELEASE_EFFORT + len(held.command) // BYTES_PER_EFFORT
             try:
                 if not held.is_wanted():
                     raise Overloaded("the request was abandoned while it waited for its turn")

@@ -104,3 +104,17 @@ def test_expensive_commands_wait_while_their_results_would_not_fit(cluster):
         return count
 
     assert (len(PREFIXES) - 1) * COUNT + 1 == do(cluster, scenario())
+
+
+def test_large_values_enter_the_log_a_few_at_a_time(cluster, monkeypatch):
+    monkeypatch.setattr(pacing, "LONG_EFFORT", 5_000)
+    monkeypatch.setattr(pacing, "PENDING_BYTES_MAX", 100_000)
+    sizes = []
+    cluster.leading.on_applied.append(lambda: sizes.append(cluster.leading.applier.waiting_bytes))
+
+    async def scenario():
+        await asyncio.gather(*(cluster.heavy.put("large", bytes(200_000)) for _ in range(10)))
+
+    do(cluster, scenario())
+
+    assert max(sizes) < 200_000
