@@ -39,6 +39,8 @@ WAITING_MAX, WAITING_BYTES = 256, 512
 """The number of postponed responses at which a connection stops decoding requests, and the memory that is charged for each."""
 PARTS_S = 0.002
 """The time for the writes of a split batch in one turn. It is enough for a whole batch of ordinary writes."""
+BUSY_S, BUSY_FRAME = 0.4, msgpack.packb((1, -3, None, None))
+"""The interval of a response to no request, which clients ignore, and that response."""
 LINGER_S = 0.25
 """The delay between refusing a frame and closing its connection."""
 
@@ -59,6 +61,7 @@ class PacedStream(Stream):
         "_input",
         "_is_incomplete",
         "_is_reading",
+        "_is_reassuring",
         "_is_scheduled",
         "_parts",
         "_received",
@@ -95,6 +98,7 @@ class PacedStream(Stream):
         self._held_bytes = 0
         self._is_scheduled = False
         self._is_reading = True
+        self._is_reassuring = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -229,6 +233,9 @@ class PacedStream(Stream):
             waiting_bytes = self._held_bytes + WAITING_BYTES * (len(self._due) + len(self._deferred))
             if self._received.resize(waiting_bytes + (0 if self._upload.used_bytes else size_bytes)):
                 self._set_reading(not (has_requests or is_held_back))
+                if (is_held_back or (has_requests and self._held)) and not self._is_reassuring:
+                    self._is_reassuring = True
+                    asyncio.get_running_loop().call_later(BUSY_S, self._scheduler.add, self._reassure, self)
             else:
                 self._received.evict()
         can_serve = self._parts or (has_requests and self._takes_requests())
@@ -239,6 +246,13 @@ class PacedStream(Stream):
                 self._schedule()
             else:
                 self._unsent.when_room(self._schedule)
+
+    def _reassure(self) -> None:
+        """Shows a client that the node is alive while its pings are not being read. It would otherwise reconnect and send all again."""
+        self._is_reassuring = False
+        if not (self._is_reading or self._paused):
+            self.send(BUSY_FRAME)
+        self._plan()
 
     def _may_upload(self) -> bool:
         """Returns True if more of a large frame may be read. Unless memory is plentiful, this needs a reservation for all of it."""

@@ -229,3 +229,15 @@ async def test_the_parts_of_a_request_take_several_turns_but_precede_later_reque
 
     assert await node.most_work_until(lambda: client.frames) < 100
     assert [[1, 2, None, 500]] == client.frames
+
+
+async def test_a_client_whose_pings_wait_behind_a_large_request_keeps_hearing_from_the_node(monkeypatch):
+    monkeypatch.setattr("quorate.cluster.wire.paced.BUSY_S", 0)
+    node = Node()
+    node.methods["slow"] = Method(lambda connection, id, size: connection.hold(id, size), (int,))
+    client = Client(node).ask("slow", 2 * MIB).ask("put", b"ping")
+
+    await until(lambda: len(client.frames) > 1)
+
+    client.close()
+    assert {(1, -3, None, None)} == set(map(tuple, client.frames))
