@@ -36,6 +36,8 @@ NEW_COUNT = 4
 """The number of times that a connection becomes idle before it is no longer new."""
 ACTIVE_S = 0.1
 """How long after its last request a light client keeps the turns of heavy ones short."""
+CREDIT_FACTOR, CREDIT_S_MAX = 8, 2.0
+"""The credit that a connection earns for each second of light work, and the most that it can have."""
 WAKE_S = 0.00005
 """The least time that is charged for waking a task, whose work happens after the turn and so cannot be measured."""
 READS_MAX = 4
@@ -50,7 +52,7 @@ _NEW, _NODE = CLASS_COUNT, CLASS_COUNT + 1
 class Share:
     """The jobs of one owner, and the time that they have used."""
 
-    __slots__ = ("busy_s", "idle_count", "is_connection", "jobs", "lead_s", "owner", "rank", "usual_s")
+    __slots__ = ("busy_s", "credit_s", "idle_count", "is_connection", "jobs", "lead_s", "owner", "rank", "usual_s")
 
     def __init__(self, owner: Hashable, *, is_connection: bool) -> None:
         self.owner = owner
@@ -62,6 +64,8 @@ class Share:
         self.idle_count = 0
         self.usual_s = LIGHT_S
         """The moving average of `busy_s`."""
+        self.credit_s = 0.0
+        """The time for which a connection that has long been light can work off a backlog without joining the heaviest class."""
         self.lead_s = 0.0
         """The duration of the last job, which the others in the class may catch up with before the next one."""
         self.rank = _NEW if is_connection else _NODE
@@ -252,8 +256,10 @@ class Scheduler:
         if share.rank < CLASS_COUNT and self._last_active[share.rank] is share:
             self._active_until_s[share.rank] = 0.0  # A connection must not give way to its own past.
         if needed_s >= _HEAVY_S:
-            share.rank = CLASS_COUNT - 1
+            share.credit_s = max(0.0, share.credit_s - used_s)
+            share.rank = CLASS_COUNT - (2 if share.credit_s else 1)
         elif share.idle_count >= NEW_COUNT:
+            share.credit_s = min(share.credit_s + CREDIT_FACTOR * used_s, CREDIT_S_MAX)
             share.rank = int(needed_s / LIGHT_S).bit_length()
             self._active_until_s[share.rank], self._last_active[share.rank] = now_s + ACTIVE_S, share
 

@@ -63,6 +63,7 @@ class PacedStream(Stream):
         "_is_reading",
         "_is_reassuring",
         "_is_scheduled",
+        "_is_silent",
         "_parts",
         "_received",
         "_refusal",
@@ -98,7 +99,7 @@ class PacedStream(Stream):
         self._held_bytes = 0
         self._is_scheduled = False
         self._is_reading = True
-        self._is_reassuring = False
+        self._is_reassuring = self._is_silent = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -233,9 +234,9 @@ class PacedStream(Stream):
             waiting_bytes = self._held_bytes + WAITING_BYTES * (len(self._due) + len(self._deferred))
             if self._received.resize(waiting_bytes + (0 if self._upload.used_bytes else size_bytes)):
                 self._set_reading(not (has_requests or is_held_back))
-                if (is_held_back or (has_requests and self._held)) and not self._is_reassuring:
-                    self._is_reassuring = True
-                    asyncio.get_running_loop().call_later(BUSY_S, self._scheduler.add, self._reassure, self)
+                if not (self._is_reading or self._is_reassuring):
+                    self._is_reassuring = self._is_silent = True
+                    asyncio.get_running_loop().call_later(BUSY_S, self._reassure)
             else:
                 self._received.evict()
         can_serve = self._parts or (has_requests and self._takes_requests())
@@ -250,9 +251,10 @@ class PacedStream(Stream):
     def _reassure(self) -> None:
         """Shows a client that the node is alive while its pings are not being read. It would otherwise reconnect and send all again."""
         self._is_reassuring = False
-        if not (self._is_reading or self._paused):
+        if self._is_silent and self._input and not self._paused:
             self.send(BUSY_FRAME)
-        self._plan()
+        if not (self._is_reading or self._paused):
+            self._plan()
 
     def _may_upload(self) -> bool:
         """Returns True if more of a large frame may be read. Unless memory is plentiful, this needs a reservation for all of it."""
@@ -370,6 +372,7 @@ class PacedStream(Stream):
         if self._transport is None or self._loop is None:
             return
         if not self._outgoing:
+            self._is_silent = False
             if len(self._outbox.streams) < FLUSHES_MAX:
                 self._outbox.add(self, self._loop)
             else:

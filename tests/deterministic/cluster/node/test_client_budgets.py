@@ -199,7 +199,7 @@ async def test_unfinished_requests_are_bounded_and_do_not_lock_out_a_large_one()
     assert sum(each.done() for each in uploads) <= 3 and not any(each.closed for each in stalled)
 
     await asyncio.gather(honest.upload(frame), *uploads)
-    assert [[1, 1, None, MIB]] == await until(lambda: honest.frames)
+    assert [[1, 1, None, MIB]] == await until(lambda: [frame for frame in honest.frames if frame[1] >= 0])
     assert {"Overloaded"} == {each.frames[0][2][0] for each in stalled if each.frames}
 
 

@@ -139,3 +139,16 @@ async def test_a_computation_and_its_owner_are_freed_without_the_cyclic_collecto
         assert ([ending], None) == (outcomes, reference())
     finally:
         gc.enable()
+
+
+async def test_a_light_connection_works_off_a_backlog_without_joining_the_heavy_crowd() -> None:
+    machine = Machine()
+    for number in range(30):
+        await machine.connect(number, 0.004)
+    await machine.connect("light", 0.0005)
+    for number in range(30):
+        machine.add(number, 0.004, 10)
+    machine.add("light", 0.0005, 25)
+    await machine.iterate(35)
+
+    assert 25 == machine.ran.count("light")
