@@ -92,7 +92,7 @@ class Scheduler:
         self._shares: dict[Hashable, Share] = {}
         self._classes = [_Class() for _ in range(_NODE + 1)]
         self._waiting: list[_Class] = []
-        self._virtual_s = 0.0
+        self._virtual_s = self._backlog_since_s = 0.0
         self._numbers = count()
         self._active_until_s = [0.0] * CLASS_COUNT
         self._last_active: list[Share | None] = [None] * CLASS_COUNT
@@ -278,6 +278,9 @@ class Scheduler:
     def _turn(self) -> None:
         # Long work gets as much time as the requests that needed no job, so that it keeps up with them.
         long_s, left_s, self._inline_s = max(STEP_S, self._inline_s), TURN_S_MAX, 0.0
+        if self._backlog_since_s:  # Replicating and applying can fill the iterations, and must not starve the jobs.
+            owed_s = min((self.work_s() - self._backlog_since_s) / 2, LIGHT_TURN_S_MAX)
+            long_s, left_s = max(long_s, owed_s), max(left_s, owed_s)
         try:
             while self._waiting and long_s > 0 and left_s > 0:
                 used_s = self._run_next(left_s)
@@ -286,6 +289,7 @@ class Scheduler:
                     long_s -= used_s
         finally:
             self._is_scheduled = False
+            self._backlog_since_s = self.work_s() if self._waiting else 0.0
             if self._waiting:
                 self._schedule()
 

@@ -200,7 +200,7 @@ async def test_unfinished_requests_are_bounded_and_do_not_lock_out_a_large_one()
 
     await asyncio.gather(honest.upload(frame), *uploads)
     assert [[1, 1, None, MIB]] == await until(lambda: [frame for frame in honest.frames if frame[1] >= 0])
-    assert {"Overloaded"} == {each.frames[0][2][0] for each in stalled if each.frames}
+    assert {"Overloaded"} == {frame[2][0] for each in stalled for frame in each.frames if frame[1] >= 0}
 
 
 async def test_a_request_with_too_many_values_is_refused() -> None:

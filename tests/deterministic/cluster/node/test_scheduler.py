@@ -152,3 +152,13 @@ async def test_a_light_connection_works_off_a_backlog_without_joining_the_heavy_
     await machine.iterate(35)
 
     assert 25 == machine.ran.count("light")
+
+
+async def test_jobs_get_more_time_when_other_work_makes_the_iterations_long() -> None:
+    machine = Machine()
+    machine.add("a", 0.0003, 20)
+    await machine.iterate(1)
+    machine.now_s += 0.02
+    await machine.iterate(1)
+
+    assert 20 == len(machine.ran)
