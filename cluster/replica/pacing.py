@@ -22,7 +22,7 @@ LONG_EFFORT = 5_000
 distant followers would otherwise limit the rate.
 """
 PENDING_BYTES_MAX = 2 << 20
-"""The size of the unapplied proposals above which no round begins. Large values are expensive to replicate."""
+"""The size of the unapplied proposals above which a round counts as long. Large values are expensive to replicate."""
 RELEASE_EFFORT, BYTES_PER_EFFORT = 20, 1_024
 POLL_S = 0.001
 HELD_BYTES_MAX, HELD_OVERHEAD_BYTES = 16 << 20, 1_000
@@ -99,8 +99,9 @@ class Pacer:
             self._timer = asyncio.get_running_loop().call_later(self._effort / 1e6, self._next_round, None)
 
     def _next_round(self, awaited_index: int | None) -> None:
-        index = self._last_index() if self._effort >= LONG_EFFORT else self._applier.queued_index
-        if self._applier.index < (index := min(index, awaited_index or index)) or self._applier.waiting_bytes > PENDING_BYTES_MAX:
+        is_long = self._effort >= LONG_EFFORT or self._applier.waiting_bytes > PENDING_BYTES_MAX
+        index = self._last_index() if is_long else self._applier.queued_index
+        if self._applier.index < (index := min(index, awaited_index or index)):
             self._timer = asyncio.get_running_loop().call_later(POLL_S, self._next_round, index)
             return
         self._timer, self._effort = None, 0

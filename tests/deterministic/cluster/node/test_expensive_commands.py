@@ -118,3 +118,12 @@ def test_large_values_enter_the_log_a_few_at_a_time(cluster, monkeypatch):
     do(cluster, scenario())
 
     assert max(sizes) < 200_000
+
+
+def test_a_steady_backlog_of_other_proposals_does_not_starve_expensive_commands(cluster, monkeypatch):
+    monkeypatch.setattr(pacing, "PENDING_BYTES_MAX", -1)
+
+    async def scenario():
+        return await (await deleting(cluster))
+
+    assert {COUNT} == {each.deleted for each in do(cluster, scenario())}
