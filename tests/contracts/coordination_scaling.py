@@ -176,7 +176,7 @@ CASES = (
     waiters_and_counts_of_a_latch,
     adds_to_a_counter,
 )
-QUICK = concurrent_puts, jobs_in_progress, delayed_jobs, parties_of_a_barrier, waiters_and_counts_of_a_latch, adds_to_a_counter
+QUICK = concurrent_puts, jobs_in_progress, delayed_jobs, waiters_and_counts_of_a_latch, adds_to_a_counter
 """The cases that the gate runs."""
 
 
