@@ -39,7 +39,7 @@ _BATCHED_HEADS = frozenset(bytes((header, code)) for header in range(0x91, 0xA0)
 because the index of its entry identifies the lease.
 """
 _EXTENDED_BATCHED_HEADS = _BATCHED_HEADS | {bytes((0x94, codes.EXTENDED_TXN))}
-"""The same for a log whose command version allows extended transactions."""
+"""These prefixes apply instead if the log's command version allows extended transactions."""
 
 LEASE_ID_STEP = 1 << 40
 """The distance to the next candidate if an automatic lease ID is taken. The log never grows this far, so the ID is not assigned again."""

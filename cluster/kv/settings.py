@@ -14,9 +14,9 @@ from quorate.cluster.kv_api.limits import DELETED_KEYS_MAX, HISTORY_BYTES_MAX, H
 MIB = 1 << 20
 
 CHANGES_MIN, MIB_MIN = 2 * DELETED_KEYS_MAX, 8
-"""The smallest limits. Watches read from the history, so it must hold the changes of the largest deletion or of the largest put."""
+"""The smallest limits. Watches read from the history, so it must hold the changes of any write other than a bulk deletion."""
 CHANGES_MAX, MIB_MAX = 1_000_000, 65_536
-"""The largest limits. A range read of the oldest revision scans a million changes in about half of the default election timeout."""
+"""The largest limits. A range read of the oldest revision has to scan all changes."""
 
 Changes = Annotated[int, Field(ge=CHANGES_MIN, le=CHANGES_MAX)]
 Mebibytes = Annotated[int, Field(ge=MIB_MIN, le=MIB_MAX)]

@@ -126,7 +126,7 @@ class Applier:
         """
         self._released = asyncio.Event()
         self._steps: Steps[bytes] | None = None
-        """The remaining steps of the first queued entry, if it has been begun. They go on during a pause or a suspension."""
+        """The remaining steps of the first queued entry, if it has been started. They continue during a pause or a suspension."""
         self._between_entries = asyncio.Event()
         self._expected: Snapshot | None = None
         """The snapshot that is being restored. If several restores are pending, this is the newest snapshot."""

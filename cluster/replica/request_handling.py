@@ -330,7 +330,7 @@ class RequestHandler:
         """
         if not self.is_leader or not envelope or envelope[0] not in (sessions.PLAIN, sessions.IN_SESSION):
             return None
-        command = envelope[sessions.COMMAND_OFFSET if envelope[0] == sessions.IN_SESSION else 1 :]
+        command = sessions.command_in(envelope)
         adds_data = self._shrinking.adds_data(command) if self._shrinking is not None else not self.group.startswith(OWN_GROUP)
         return command if adds_data else None
 

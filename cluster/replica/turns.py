@@ -73,7 +73,7 @@ class TurnScheduler:
         self.ticks = 0
         """The number of ticks that had elapsed when the clock was last read."""
         self.running_ticks = 0
-        """The same without the time during which the process was paused, and could not hear its peers. Election timers use this count."""
+        """This count omits the ticks during which the process was paused and could not hear its peers. Election timers use it."""
         self._gap_ticks = max(gap_ticks, timer_ticks)
         self._timer_count = 0
         self._drivers: tuple[dict[ScheduledDriver, None], ...] = tuple({} for _ in range(CHECK_INTERVAL))

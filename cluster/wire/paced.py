@@ -32,7 +32,7 @@ CHUNK_BYTES = 64 << 10
 UNCOUNTED_BYTES = 4 << 10
 """The amount of unsent data up to which a connection is not charged."""
 TLS_READ_AHEAD_BYTES = 512 << 10
-"""What a TLS transport goes on to read after it has been paused."""
+"""The amount of data that a TLS transport continues to read after it has been paused."""
 FLUSHES_MAX = 256
 """The number of sockets that are written together. Further connections write in jobs."""
 WAITING_MAX, WAITING_BYTES = 256, 512
@@ -197,7 +197,7 @@ class PacedStream(Stream):
             self._scheduler.add(self._work, self)
 
     def _work(self) -> None:
-        """Makes progress with each kind of work, until nothing is left or the time is over."""
+        """Makes progress with each kind of work, until nothing is left or the time slice ends."""
         work_s, end_s = self._scheduler.work_s, self._scheduler.end_s()
         try:
             if self._parts:
@@ -304,7 +304,7 @@ class PacedStream(Stream):
                 return
 
     def _serve_small(self, data: bytes | bytearray, end_s: float) -> int:
-        """Serves whole frames until the time is over, and returns their size."""
+        """Serves whole frames until the time slice ends, and returns their size."""
         try:
             decoder = _spare_decoders.pop()
         except IndexError:

@@ -23,7 +23,7 @@ SHOWN_MAX = 1_000
 EXAMINED_MAX = 5_000
 """The maximum number of decided transactions that are examined, oldest first. Examining them takes a few milliseconds."""
 SHOWN_BRANCHES_MAX, EXAMINED_BRANCHES_MAX = 4 * SHOWN_MAX, 4 * EXAMINED_MAX
-"""The same limits for the branches of those transactions, because each transaction can have a hundred."""
+"""These limits apply to the branches of those transactions, because each transaction can have a hundred."""
 LABELS = {State.ACTIVE: "undecided", State.COMMITTED: "committed", State.ROLLED_BACK: "rolled_back"}
 
 GAUGES = {

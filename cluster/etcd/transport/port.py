@@ -96,7 +96,7 @@ class _NewConnection(asyncio.Protocol, Peer):
         if self._port._is_closed:
             self.close(STOPPING)
         elif (connected := transport.get_extra_info("socket")) is not None:
-            with suppress(OSError):  # A watch can be silent for ever, so only the kernel notices that the client's machine is gone.
+            with suppress(OSError):  # A watch can be silent forever, so only the kernel notices that the client's machine is gone.
                 connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     def data_received(self, data: bytes) -> None:
