@@ -37,6 +37,8 @@ STATUS_POLL_MS = 1_500
 """The interval for polling the status of the nodes that serve watches. The client moves its watches off a partitioned node after about two
 intervals.
 """
+POLL_MS_PER_CLIENT, POLL_MS_MAX = 2, 10_000
+"""The interval grows with the number of clients of a ready node, which then answers at most 500 polls per second for 5,000 clients."""
 WATCHES_PER_TURN = 100
 """The number of watches that a client starts on one node before it turns to the next node. Watches on the same connection share their
 notifications and the status polling, whereas the many watches of a large client should not all burden one node.
@@ -364,30 +366,36 @@ class Watches:
     # Detection of partitioned nodes
 
     async def _check_nodes(self) -> None:
+        client_count = 0
         while self._active:
-            await sleep(self.timing, STATUS_POLL_MS)
-            self._network.open_all()
-            for connection in self._serving():
-                await self._check_node(connection)
+            await sleep(self.timing, min(max(STATUS_POLL_MS, POLL_MS_PER_CLIENT * client_count), POLL_MS_MAX))
+            # One spare node is enough until the serving one fails. Thousands of clients should not keep dialing a node that is down.
+            if len(self._network.open_connections()) < 2 or any(self._unready.values()):
+                self._network.open_all()
+            client_count = min([await self._check_node(connection) for connection in self._serving()], default=0)
         self._is_polling = False
         self._unready.clear()
 
     def _serving(self) -> Iterable[Connection]:
         return dict.fromkeys(watch.connection for watch in list(self._active.values()) if watch.connection is not None)
 
-    async def _check_node(self, connection: Connection) -> None:
+    async def _check_node(self, connection: Connection) -> int:
+        """Moves the watches off a node that stays unready. Returns the node's number of clients if it is ready, and otherwise 0."""
         try:
             deadline_ms = self.timing.now_ms() + STATUS_POLL_MS
             reply = await self._requests.send(connection, "status_of", (self._requests.group,), deadline_ms)
-            is_ready = isinstance(reply, dict) and reply.get("ready") is True
         except ConnectionLost:
-            return
-        except (DeadlinePassed, QuorateError):
-            is_ready = False
-        self._unready[connection] = 0 if is_ready else self._unready.get(connection, 0) + 1
+            return 0
+        except QuorateError:
+            reply = None
+        if isinstance(reply, dict) and reply.get("ready") is True:
+            self._unready[connection] = 0
+            return count if type(count := reply.get("client_count")) is int else 0
+        self._unready[connection] = self._unready.get(connection, 0) + 1
         if self._unready[connection] >= UNREADY_COUNT_MAX and len(self._network.open_connections()) > 1:
             self._unready[connection] = 0
             self._network.avoid(connection)
             # Forget this node as the leader, so that watches that require the leader do not return to it.
             self._requests.leader.refused(connection)
             self._resume_elsewhere(connection)
+        return 0

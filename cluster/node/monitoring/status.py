@@ -63,6 +63,7 @@ def status_of(node: WiredNode, group: str) -> dict[str, object]:
     return identity(node) | {
         "ready": not reason,
         "ready_detail": reason,
+        "client_count": len(node.ports.connections),
         "groups": {group: _group_status(node, replica)},
     }
 
