@@ -9,7 +9,7 @@ Ranges are half-open: [start, end). An empty `end` means no upper bound, so ("",
 
 from collections.abc import Callable, Iterable
 from enum import IntEnum
-from typing import Any, Literal
+from typing import Any, Literal, Protocol
 
 from msgpack import Packer
 
@@ -28,6 +28,13 @@ Text = str | bytes
 
 SortKey = Literal["key", "version", "create_revision", "mod_revision", "value"]
 """The name of an attribute by which a range can be sorted."""
+
+
+class GrantedLease(Protocol):
+    """A `Lease` of the asynchronous or the synchronous client."""
+
+    @property
+    def id(self) -> int: ...
 
 
 class Extended(tuple[Any, ...]):
@@ -109,7 +116,7 @@ def put(
     key: Text,
     value: Text,
     *,
-    lease: int = 0,
+    lease: int | GrantedLease = 0,
     keep_lease: bool = False,
     keep_value: bool = False,
     must_exist: bool = False,
@@ -120,12 +127,13 @@ def put(
     Args:
         key: The key.
         value: The value.
-        lease: The ID of the lease to attach the key to. With 0, the key has no lease.
+        lease: The lease to attach the key to, or its ID. With 0, the key has no lease.
         keep_lease: Whether the key keeps its current lease. If true, `lease` is ignored.
         keep_value: Whether the key keeps its current value. If true, `value` is used only if the key does not exist.
         must_exist: Whether the whole transaction fails with `KeyNotFound` if the key did not exist before it, or no longer exists.
         previous: Whether the result includes the key-value pair that is replaced.
     """
+    lease = getattr(lease, "id", lease)
     flags = (codes.PREVIOUS if previous else 0) | (codes.KEEP_LEASE if keep_lease else 0)
     if keep_value or must_exist:
         flags |= (codes.KEEP_VALUE if keep_value else 0) | (codes.MUST_EXIST if must_exist else 0)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from quorate import txn
 from quorate.errors import LeaseNotFound
 from tests.support.clocks import spin
 from tests.support.cluster.client.fake import FakeCluster
@@ -19,6 +20,14 @@ async def test_a_lease_ends_with_its_block_and_takes_its_keys_along(cluster: Fak
 
     assert await client.get("k") is None
     assert lease.lost.is_set()
+
+
+async def test_a_put_in_a_transaction_accepts_a_lease_or_its_id(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    lease = await client.lease(ttl=10)
+    await client.txn().then(txn.put("a", "v", lease=lease), txn.put("b", "v", lease=lease.id)).commit()
+
+    assert 2 == await lease.revoke()
 
 
 async def test_a_lease_can_be_awaited_and_revoked(cluster: FakeCluster) -> None:
