@@ -10,15 +10,15 @@ from itertools import chain
 from quorate.cluster.kv.history import EVENT_OVERHEAD, Segment
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.store import Store, make_record
-from quorate.cluster.kv.views import Layer, View
+from quorate.cluster.kv.views import View
 from quorate.cluster.kv.work import Work, batches
 from quorate.cluster.kv_api.limits import BULK_BYTES, BULK_KEYS, BULK_VERSION
 
 
-class Draft(Layer):
+class Draft:
     """The store together with the uncommitted changes of one write."""
 
-    __slots__ = ("_bulk", "_store", "changes")
+    __slots__ = ("_bulk", "_store", "changes", "view")
 
     def __init__(self, store: Store) -> None:
         self._store, self.view = store, View(store)
@@ -37,6 +37,16 @@ class Draft(Layer):
 
     def changed(self, start: bytes, end: bytes) -> list[bytes]:
         return [key for key in self.changes if start <= key and (not end or key < end)]
+
+    def keys(self, start: bytes, end: bytes) -> Work[tuple[KeyIndex, int]]:
+        (keys, _), changed = (yield from self.view.keys(start, end)), self.changed(start, end)
+        for batch in batches(changed) if changed else ():
+            keys.correct(batch, self.record)
+            yield 3 * len(batch)
+        return keys, len(changed)
+
+    def records(self, keys: list[bytes]) -> list[bytes]:
+        return self.view.records(keys) if self.changes.keys().isdisjoint(keys) else list(filter(None, map(self.record, keys)))
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         self.changes[key] = make_record(value, self._store.revision + 1, self.record(key), lease)
@@ -78,8 +88,7 @@ class Draft(Layer):
                 segments.append(([(revision, key, None, record) for key, record in zip(keys, records, strict=True)], size))
             yield BULK_KEYS
         if segments:
-            for key in changes:  # `write` expects the index to show whether these keys existed.
-                self.view.index.include(key, key in store.records)
+            self.view.index.correct(changes, store.records.get)  # `write` expects the index to show whether these keys existed.
             store.hide(self.view.index, segments)
         store.write(changes.items(), revision)
         yield from store.sweep([segment for segment, _ in segments])

@@ -6,7 +6,7 @@ copy-on-write: it shares the chunks without copying them, and each chunk is copi
 
 import gc
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
@@ -48,10 +48,14 @@ class KeyIndex:
     def __reversed__(self) -> Iterator[bytes]:
         return chain.from_iterable(map(reversed, reversed(self._chunks)))
 
-    def include(self, key: bytes, is_included: bool) -> None:
-        """Adds or removes a key, if necessary."""
-        if is_included != (key in self):
-            (self.add if is_included else self.remove)(key)
+    def correct(self, keys: Iterable[bytes], record_of: Callable[[bytes], bytes | None]) -> None:
+        """Makes the index contain those of the keys that have a record, and none of the others."""
+        lasts, chunks = self._lasts, self._chunks
+        for key in keys:
+            at = bisect_left(lasts, key)
+            is_included = at < len(lasts) and chunks[at][bisect_left(chunks[at], key)] == key
+            if is_included == (record_of(key) is None):
+                (self.remove if is_included else self.add)(key)
 
     def add(self, key: bytes) -> None:
         """Adds a key, which must not be in the index."""

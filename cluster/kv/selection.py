@@ -7,10 +7,11 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from quorate.cluster.kv.decoder import SORT_FIELDS
+from quorate.cluster.kv.drafts import Draft
 from quorate.cluster.kv.index import KeyIndex
 from quorate.cluster.kv.operations import Condition, Selection
 from quorate.cluster.kv.store import fields, metadata, value_span
-from quorate.cluster.kv.views import Layer, Past, View
+from quorate.cluster.kv.views import Past, View
 from quorate.cluster.kv.work import BATCH_KEYS, BYTES_PER_EFFORT, Work, batches
 from quorate.cluster.kv_api import codes, limits
 from quorate.cluster.kv_api.codes import COUNT_ONLY, DESCENDING, KEYS_ONLY, TOO_LARGE
@@ -25,6 +26,7 @@ CHANGES_PER_EFFORT = 8
 
 Pair = tuple[bytes, bytes]
 """A key and its record."""
+_State = View | Past | Draft
 _Ranked = tuple[Any, Pair]
 """The attribute by which a pair is sorted, and the pair."""
 _rank, _pair = itemgetter(0), itemgetter(1)
@@ -87,13 +89,13 @@ class Reader:
         for events in view.changes_after(past.revision):
             change_count += len(events)
             yield 2 * past.add(events) + len(events) // CHANGES_PER_EFFORT + 1
-            if self._limits_scans and (change_count > SCANNED_CHANGES_MAX or len(past.changed_keys) > SCANNED_KEYS_MAX):
+            if self._limits_scans and (change_count > SCANNED_CHANGES_MAX or past.changed_count > SCANNED_KEYS_MAX):
                 raise _scan_too_large()
 
-    def select(self, selection: Selection, draft: Layer | None = None) -> Work[Selected]:
+    def select(self, selection: Selection, draft: Draft | None = None) -> Work[Selected]:
         """Executes a selection. If it has a revision, it must have been passed to `recall`. Otherwise it sees the changes of `draft`."""
         start, end, flags = selection.start, selection.end, selection.flags
-        state: View | Layer = self._view if selection.revision or draft is None else draft
+        state: _State = self._view if selection.revision or draft is None else draft
         if self._past is not None and self._needs_history(selection):
             state, self._past.revision = self._past, selection.revision
         if selection.code == codes.GET or (_is_single(start, end) and not selection.is_page):
@@ -139,7 +141,7 @@ class Reader:
         _, _, modified, _, _ = metadata(record)
         return modified > selection.revision
 
-    def _in_key_order(self, selection: Selection, state: View | Layer, keys: KeyIndex, limit: int) -> Work[Selected]:
+    def _in_key_order(self, selection: Selection, state: _State, keys: KeyIndex, limit: int) -> Work[Selected]:
         found: list[Pair] = []
         ordered, size = reversed(keys) if selection.flags & DESCENDING else iter(keys), 0
         for pairs, effort in _pairs(state, ordered if selection.filters else islice(ordered, limit)):
@@ -154,7 +156,7 @@ class Reader:
             yield effort + bool(selection.filters) * len(pairs)
         return Selected(len(keys), False, found)
 
-    def _sorted(self, selection: Selection, state: View | Layer, keys: KeyIndex, limit: int) -> Work[Selected]:
+    def _sorted(self, selection: Selection, state: _State, keys: KeyIndex, limit: int) -> Work[Selected]:
         """Sorts each batch and merges the sorted runs. Both steps are stable, so ties stay in ascending key order."""
         field, descending = SORT_FIELDS[selection.sort_target], bool(selection.flags & DESCENDING)
         reads_values = selection.sort_target == SortTarget.VALUE
@@ -199,7 +201,7 @@ class Reader:
         return size
 
 
-def _pairs(state: View | Layer, keys: Iterable[bytes], *, reads_values: bool = False) -> Iterator[tuple[list[Pair], int]]:
+def _pairs(state: _State, keys: Iterable[bytes], *, reads_values: bool = False) -> Iterator[tuple[list[Pair], int]]:
     """Yields keys with their records in batches, each with its effort."""
     for batch in batches(keys):
         pairs = list(zip(batch, records := state.records(batch), strict=True))

@@ -9,7 +9,7 @@ a million keys takes about a millisecond, whereas copying the dictionary would b
 
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
 from quorate.cluster.kv.history import Event, Segment
@@ -19,6 +19,7 @@ from quorate.cluster.kv.store import SavedRecords, Store
 from quorate.cluster.kv.work import OPERATION_EFFORT, Work, batches
 
 SLICED_KEYS_PER_EFFORT = 10_000
+FILTER_MASK = 0xFFFF
 
 _revision = itemgetter(0)
 
@@ -53,7 +54,7 @@ class View:
         return self._saved.records
 
     def keys(self, start: bytes, end: bytes) -> Work[tuple[KeyIndex, int]]:
-        """Does the same as `Layer.keys`."""
+        """Returns the keys in a range, and the number of changed keys that had to be examined for it, which only other states have."""
         keys = self.index.slice(start, end)
         yield OPERATION_EFFORT + len(keys) // SLICED_KEYS_PER_EFFORT
         return keys, 0
@@ -81,76 +82,68 @@ class View:
             )
 
 
-class Layer:
-    """A state that differs from a view in some keys. It is an earlier state, or the view with a transaction's uncommitted writes."""
-
-    __slots__ = ("view",)
-    view: View
-
-    def record(self, key: bytes) -> bytes | None:
-        raise NotImplementedError
-
-    def changed(self, start: bytes, end: bytes) -> Collection[bytes]:
-        """Returns the keys in a range that may differ from the view."""
-        raise NotImplementedError
-
-    def keys(self, start: bytes, end: bytes) -> Work[tuple[KeyIndex, int]]:
-        """Returns the keys in a range, and the number of changed keys that had to be examined for it."""
-        (keys, _), changed = (yield from self.view.keys(start, end)), self.changed(start, end)
-        for batch in batches(changed) if changed else ():
-            for key in batch:
-                keys.include(key, self.record(key) is not None)
-            yield 3 * len(batch)
-        return keys, len(changed)
-
-    def records(self, keys: list[bytes]) -> list[bytes]:
-        """Returns the records of existing keys, which are in ascending or descending order."""
-        if not self.changed(min(keys[0], keys[-1]), max(keys[0], keys[-1]) + b"\0"):
-            return self.view.records(keys)
-        return list(filter(None, map(self.record, keys)))
-
-
-class Past(Layer):
+class Past:
     """The states of some ranges at earlier revisions. One pass over the history serves any number of ranges and revisions."""
 
     def __init__(self, view: View, ranges: Iterable[tuple[bytes, bytes]], revisions: Iterable[int]) -> None:
-        self.view = view
+        self._view = view
         self._bounds = _union(ranges)
         self._revisions = sorted(set(revisions))
         self.revision = self._revisions[0]
-        """The revision whose state this layer shows. It can be set to any of the revisions."""
-        self.changed_keys = KeyIndex()
-        """The keys in the ranges that have changed since the oldest of the revisions."""
+        """The revision whose state this object shows. It can be set to any of the revisions."""
+        self.changed_count = 0
+        self._runs: list[list[bytes]] = []
+        """The keys in the ranges that have changed since the oldest of the revisions, in sorted runs."""
         self._changes: defaultdict[int, dict[bytes, tuple[Event, ...]]] = defaultdict(dict)
         """For each changed key, its first change after each of the revisions. It is sharded for the same reason as `Records`."""
+        self._created_or_deleted: set[int] = set()
+        """A filter of bounded size that holds a short hash of each such key. Keys that were only updated are in every state."""
 
     def add(self, events: list[Event]) -> int:
         """Takes the next changes from the history, and returns how many of them are in the ranges."""
-        bounds, revisions = self._bounds, self._revisions
+        bounds, revisions, run = self._bounds, self._revisions, []
         relevant = [event for event in events if bisect_right(bounds, event[1]) & 1]
         for event in relevant:
-            revision, key, _, _ = event
+            revision, key, record, previous = event
+            if record is None or previous is None:
+                self._created_or_deleted.add(hash(key) & FILTER_MASK)
             changes = self._changes[hash(key) & SHARD_MASK]
             if (known := changes.get(key)) is None:
                 changes[key] = (event,)
-                self.changed_keys.add(key)
+                run.append(key)
             elif _revision(known[-1]) <= revisions[bisect_left(revisions, revision) - 1]:
                 changes[key] = (*known, event)
+        if run:
+            self._runs.append(sorted(run))
+            self.changed_count += len(run)
         return len(relevant)
 
     def record(self, key: bytes) -> bytes | None:
-        known = self._changes[hash(key) & SHARD_MASK].get(key, ())
-        position = bisect_right(known, self.revision, key=_revision)
-        return self.view.record(key) if position == len(known) else known[position][3]
+        for revision, _, _, previous in self._changes[hash(key) & SHARD_MASK].get(key, ()):
+            if revision > self.revision:
+                return previous
+        return self._view.record(key)
 
-    def changed(self, start: bytes, end: bytes) -> KeyIndex:
-        return self.changed_keys.slice(start, end)
+    def records(self, keys: list[bytes]) -> list[bytes]:
+        unchanged = [key for key in keys if key not in self._changes[hash(key) & SHARD_MASK]]
+        current = dict(zip(unchanged, self._view.records(unchanged), strict=True))
+        return [record for key in keys if (record := current.get(key) or self.record(key))]
+
+    def keys(self, start: bytes, end: bytes) -> Work[tuple[KeyIndex, int]]:
+        keys, changed_count = yield from self._view.keys(start, end)
+        for run in self._runs:
+            changed = run[bisect_left(run, start) : bisect_left(run, end) if end else None]
+            keys.correct([key for key in changed if hash(key) & FILTER_MASK in self._created_or_deleted], self.record)
+            changed_count += len(changed)
+            yield 1 + (2 + len(self._revisions) // 32) * len(changed)
+        return keys, changed_count
 
     def free(self) -> Work[None]:
-        for shard in range(SHARD_MASK + 1):
+        while self._runs:
+            yield len(self._runs.pop()) // 8
+        for shard in range(SHARD_MASK + 1) if self.changed_count > SHARD_MASK else ():
             self._changes.pop(shard, None)
-            if effort := len(self.changed_keys) // SHARD_MASK:
-                yield effort
+            yield self.changed_count // SHARD_MASK
 
 
 def _union(ranges: Iterable[tuple[bytes, bytes]]) -> list[bytes]:

@@ -48,7 +48,7 @@ def test_what_follows_a_revision_is_all_of_it_and_no_more(sizes: list[int], sinc
         past = Past(view, [(start, end)], [since])
         for batch in view.changes_after(since):
             past.add(batch)
-        assert then == {key: past.record(key) for key in past.changed(start, end)}
+        assert (then, len(then)) == ({key: past.record(key) for key in then}, past.changed_count)
 
 
 def test_compaction_drops_what_is_old_and_keeps_the_rest() -> None:
