@@ -213,6 +213,23 @@ async def test_a_watch_leaves_a_node_that_has_lost_the_cluster(cluster: FakeClus
         assert feeding(cluster) is not node
 
 
+async def test_a_crowded_node_is_polled_less_often_and_is_still_left_when_it_is_partitioned(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    await all_known(cluster, client)
+    async with client.watch("k") as watch:
+        node = feeding(cluster)
+        node.client_count = 1_000_000
+        node.requests.clear()
+        await cluster.timing.run_ms(9_000)
+        assert 1 == len(node.asked("status"))
+
+        node.lags, node.is_ready = True, False
+        write(cluster, "k", "1")
+        waiting = asyncio.ensure_future(take(watch, 1))
+        await cluster.timing.run_ms(6_000)
+        assert waiting.done()
+
+
 async def test_a_watch_that_ends_tells_the_node(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with client.watch("k"):

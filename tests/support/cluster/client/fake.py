@@ -58,6 +58,7 @@ class FakeNode:
         self.skips_events = True
         self.sent_event_count = 0
         self.is_ready = True
+        self.client_count = 1
 
     @property
     def address(self) -> str:
@@ -160,7 +161,8 @@ class FakeNode:
             "members": members,
             "free_number": cluster.free_number,
         }
-        connection.reply(id, {"node": self.name, "cluster": self.cluster_id, "ready": self.is_ready, "groups": {"default": group}})
+        status = {"node": self.name, "cluster": self.cluster_id, "ready": self.is_ready, "client_count": self.client_count}
+        connection.reply(id, status | {"groups": {"default": group}})
 
     def _identity(self, connection: ServerConnection, id: int) -> None:
         connection.reply(id, {"node": self.name, "cluster": self.cluster_id, "storage": self.storage, "protocol": 1, "engine": "raft"})
