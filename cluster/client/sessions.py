@@ -25,7 +25,8 @@ from quorate.clock import sleep
 from quorate.cluster.client.requests import Requests
 from quorate.cluster.client.scheduling import Waiters
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain
-from quorate.protocols.shared.sessions import NONCE_BYTES, RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
+from quorate.protocols.shared.session_table import NONCE_BYTES
+from quorate.protocols.shared.sessions import RESULTS_MAX, Status, close, in_session, open_session, opened, plain, touch
 
 OPEN_MS_MAX = 5_000
 """The minimum timeout of an attempt to open a session. If the attempt times out, a caller whose own deadline has not passed starts another

@@ -1,4 +1,4 @@
-"""Applies committed entries in order, in short time slices, and serves reads once the state is recent enough.
+"""Applies committed entries in order, in short time slices.
 
 A time slice lasts about 2 ms, so that a long catch-up never blocks the event loop long enough to cause an election. An expensive entry can
 take many slices. An unexpected exception from the state machine stops the replica immediately, because skipping an entry would make this
@@ -9,17 +9,14 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
-from functools import partial
-from itertools import groupby, takewhile
-from operator import itemgetter
+from itertools import takewhile
 from types import GeneratorType
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import TypeVar, cast
 
 from quorate.clock import perf_counter
+from quorate.cluster.replica.reading import Read, ReadQueue, Waiter, fail_in_steps
 from quorate.cluster.scheduler import Scheduler
-from quorate.cluster.wire.budgets import SMALL_BYTES
-from quorate.cluster.wire.rpc import ServerConnection
-from quorate.errors import BadRequest, QuorateError, Unavailable, Uncertain
+from quorate.errors import QuorateError, Unavailable, Uncertain
 from quorate.protocols.core import NO_ORIGIN, Configuration, Entry, Kind, Snapshot, StateMachine, Token
 from quorate.steps import Steps
 
@@ -28,46 +25,6 @@ T = TypeVar("T")
 SLICE_S = 0.002
 ENTRY_BYTES = 230
 """The memory overhead of a log entry, in addition to its data."""
-RESPONSES_PER_STEP = 64
-"""The number of waiting requests that are released or failed in one step."""
-_RESPONDER = itemgetter(0)
-
-
-class WriteResponder(Protocol):
-    """The recipient of a response, which is either a client connection or a local caller. A closed connection discards late responses."""
-
-    def reply(self, request_id: int, result: object) -> None: ...
-
-    def fail(self, request_id: int, error: QuorateError) -> None: ...
-
-
-class Responder(WriteResponder, Protocol):
-    """A recipient that can also delay reads, whose responses can be much larger than their requests."""
-
-    @property
-    def takes_more(self) -> bool: ...
-
-    def defer(self, work: Callable[[], None]) -> None:
-        """Calls `work` once the responder can accept more responses."""
-
-
-Waiter = tuple[WriteResponder, int, int]
-"""A pending proposal, as a tuple of its `WriteResponder`, its request id and its memory size in bytes.
-
-This is a plain tuple because a named tuple would be much slower to create.
-"""
-
-
-class Read(NamedTuple):
-    """A read that is waiting for its read barrier. The `query` field holds either a function to call, or the argument for the state
-    machine's `query` method. A function without side effects may return `Steps` instead of a result, and can then be called again.
-    """
-
-    responder: Responder
-    request_id: int
-    query: bytes | Callable[[], object]
-    leader_term: int = 0
-    """If this is set, the read needs only the proof that this node still leads in that term, and does not wait for expensive entries."""
 
 
 class _Steps:
@@ -99,8 +56,6 @@ class Applier:
         self._work_s = work_s
         self.waiting: dict[Token, Waiter] = {}
         """This node's pending proposals, oldest first, keyed by the unique request token that is stored in `Entry.origin`."""
-        self.waiting_reads = 0
-        """The number of reads that are waiting for a log index to be applied."""
         self.unreported_bytes = 0
         """The memory size of the entries applied since `RequestHandler` last reset this counter."""
         self.applying_s = 0.0
@@ -116,7 +71,7 @@ class Applier:
         self._captures: dict[int, list[Callable[[], None]]] = {}
         self._suspension = ""
         """The reason why the state must not be used or changed, or an empty string."""
-        self._reads: deque[tuple[int, list[Read]]] = deque()
+        self.reads = ReadQueue(machine, scheduler)
         self._on_applied = on_applied
         self._on_failed = on_failed
         self._wake = wake
@@ -146,13 +101,6 @@ class Applier:
         self._queue.extend(entries)
         self.queued_index = entries[-1].index
 
-    def read(self, index: int, reads: list[Read]) -> None:
-        """Serves the given reads once the log entry at `index` has been applied."""
-        self._reads.append((index, reads))
-        self.waiting_reads += len(reads)
-        if self._suspension:
-            self._fail_reads(self._suspension)
-
     def run(self) -> None:
         """Applies committed entries for one time slice, and schedules the driver again if entries remain.
 
@@ -169,8 +117,8 @@ class Applier:
                 return
             self.applying_s += self._work_s() - began_s
             self._on_applied()
-        if self._reads:
-            self._serve_reads()
+        if self.reads.count:
+            self.reads.serve(self.index)
         if self._queue:
             self._wake()
 
@@ -250,72 +198,9 @@ class Applier:
             responder, request_id, _ = waiter
             responder.reply(request_id, None)
 
-    def _serve_reads(self) -> None:
-        ready: list[Read] = []
-        later: deque[tuple[int, list[Read]]] = deque()
-        for index, reads in self._reads:
-            if index > self.index:
-                later.append((index, reads))
-            else:
-                ready += reads
-        self._reads = later
-        self._scheduler.start(self._release_reads(ready))
-
-    def _release_reads(self, ready: list[Read]) -> Steps[None]:
-        for start in range(0, len(ready), RESPONSES_PER_STEP):
-            if start:
-                yield
-            some = ready[start : start + RESPONSES_PER_STEP]
-            self.waiting_reads -= len(some)
-            for responder, reads in groupby(some, _RESPONDER):
-                if isinstance(responder, ServerConnection):
-                    responder.in_turn(self.answer, reads)
-                else:
-                    for read in reads:
-                        self.answer(read)
-
-    def answer(self, read: Read, *, is_large: bool = False) -> None:
-        """Serves a read from the current state. If the result turns out to be large and there is no room for it, the read is deferred."""
-        responder = read.responder
-        if not (isinstance(responder, ServerConnection) or responder.takes_more):
-            responder.defer(partial(self.answer, read))
-            return
-        try:
-            result = self._start_query(read)
-            if type(result) is GeneratorType:
-                owner = responder if isinstance(responder, ServerConnection) else None
-                self._scheduler.read(partial(self._answer_in_steps, read, [result], is_large), owner)
-            elif type(result) is bytes and len(result) > SMALL_BYTES and not responder.takes_more:
-                responder.defer(partial(self.answer, read))
-            else:
-                responder.reply(read.request_id, result)
-        except Exception as error:
-            _fail_query(read, error)
-
-    def _start_query(self, read: Read) -> object:
-        if self._suspension or self._stopped:
-            raise Unavailable(self._suspension or "the read failed, because this replica has stopped")
-        query = read.query
-        return query() if callable(query) else getattr(self.machine, "start_query", self.machine.query)(query)
-
-    def _answer_in_steps(self, read: Read, unstarted: list[object], is_large: bool) -> Steps[None]:
-        """Runs the query in `unstarted`, or a new one if the scheduler has closed that. A large read needs room at its start."""
-        responder = read.responder
-        try:
-            if not is_large or responder.takes_more:
-                result = unstarted.pop() if unstarted else self._start_query(read)
-                if type(result) is GeneratorType:
-                    result = yield from _while_connected(read, result)
-                if is_large or type(result) is not bytes or len(result) <= SMALL_BYTES or responder.takes_more:
-                    responder.reply(read.request_id, result)
-                    return
-            responder.defer(partial(self.answer, read, is_large=True))
-        except Exception as error:
-            _fail_query(read, error)
-
     def fail_each(self, requests: Iterable[Read | Waiter], error: QuorateError) -> None:
         """Fails requests that are no longer tracked. If they are many, this takes several steps."""
-        self._scheduler.start(_fail_in_steps(requests, error))
+        self._scheduler.start(fail_in_steps(requests, error))
 
     def needs(self, snapshot: Snapshot) -> bool:
         """Returns True if the snapshot is ahead of all entries that this node knows to be committed."""
@@ -329,19 +214,13 @@ class Applier:
         """
         self.expect(snapshot)
         self.index, self.term = snapshot.index, snapshot.term
-        self._fail_reads("this node has discarded its log history; retry the read")
-
-    def _fail_reads(self, reason: str) -> None:
-        abandoned = [read for _, reads in self._reads for read in reads]
-        self._reads.clear()
-        self.waiting_reads -= len(abandoned)
-        self.fail_each(abandoned, Unavailable(reason))
+        self.reads.fail("this node has discarded its log history; retry the read")
 
     def suspend(self, reason: str) -> None:
         """Stops applying entries and serving reads. Committed entries are queued until `resume`."""
-        self._suspension = reason
+        self._suspension = self.reads.suspension = reason
         self._fail_waiting(Uncertain(reason))
-        self._fail_reads(reason)
+        self.reads.fail(reason)
 
     async def replace(self, snapshot: Snapshot, chunks: Iterable[bytes], scheduler: Scheduler) -> None:
         """Replaces the state of a suspended replica with a snapshot that the core does not know of. Queued entries are kept."""
@@ -364,7 +243,7 @@ class Applier:
         assert self.queued_index >= self.index, (self.queued_index, self.index)
         while self._queue and self._queue[0].index <= self.index:
             self._queue.popleft()
-        self._suspension = ""
+        self._suspension = self.reads.suspension = ""
         self._wake()
 
     def expect(self, snapshot: Snapshot) -> None:
@@ -456,40 +335,9 @@ class Applier:
         self._end_steps()
         self._released.set()
         self._fail_waiting(error)
-        for _, reads in self._reads:
-            for read in reads:
-                read.responder.fail(read.request_id, error)
-        self._reads.clear()
+        self.reads.stop(error)
 
     def _fail_waiting(self, error: QuorateError) -> None:
         abandoned = list(self.waiting.values())
         self.waiting.clear()
         self.fail_each(abandoned, error)
-
-
-def _fail_in_steps(requests: Iterable[Read | Waiter], error: QuorateError) -> Steps[None]:
-    for number, (responder, request_id, *_) in enumerate(requests, 1):
-        responder.fail(request_id, error)
-        if number % RESPONSES_PER_STEP == 0:
-            yield
-
-
-def _while_connected(read: Read, steps: Steps[object]) -> Steps[object]:
-    """Runs a query at the expense of its connection, and abandons it if the connection closes."""
-    connection = read.responder
-    if not isinstance(connection, ServerConnection):
-        return (yield from steps)
-    with contextlib.closing(steps):
-        while connection.is_open:
-            try:
-                next(steps)
-            except StopIteration as end:
-                return end.value
-            connection.hold(read.request_id)
-            yield
-    raise Unavailable("the connection is closed")
-
-
-def _fail_query(read: Read, error: Exception) -> None:
-    # A query changes nothing, so a failing query affects only its caller.
-    read.responder.fail(read.request_id, error if isinstance(error, QuorateError) else BadRequest(f"the query failed: {error!r}"))

@@ -26,7 +26,8 @@ from quorate.cluster.replicated_log import COMMANDS_VERSION, version_of_group
 from quorate.cluster.wire.batches import BATCH, BATCH_COMMANDS_VERSION, decode_batch, encode_results
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.core import Configuration, Entry, RenumberedMachine, StateMachine, VersionedMachine
-from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, ChunkReader, Sessions, Status
+from quorate.protocols.shared.session_table import ChunkReader
+from quorate.protocols.shared.sessions import COMMAND_OFFSET, EXPIRE, IN_SESSION, PLAIN, Sessions, Status
 from quorate.steps import Steps
 
 VERSION = 6

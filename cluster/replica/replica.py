@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
-from quorate.cluster.replica.applying import Responder
+from quorate.cluster.replica.reading import Responder
 from quorate.cluster.replica.request_handling import RequestHandler
 from quorate.cluster.replicated_log import Consistency, Leadership
 from quorate.errors import BadRequest, QuorateError, SessionExpired, Uncertain

@@ -13,12 +13,13 @@ from operator import attrgetter
 from typing import Protocol
 
 from quorate.clock import Clock, perf_counter
-from quorate.cluster.replica.applying import ENTRY_BYTES, Applier, Read, Responder, WriteResponder
+from quorate.cluster.replica.applying import ENTRY_BYTES, Applier
 from quorate.cluster.replica.driver import Driver
 from quorate.cluster.replica.group_machine import GroupMachine
 from quorate.cluster.replica.leader_wait import LeaderWait
 from quorate.cluster.replica.origins import PROPOSAL_MS_MAX, Deadlines, Incarnations, Origins
 from quorate.cluster.replica.pacing import HELD_OVERHEAD_BYTES, Held, Pacer
+from quorate.cluster.replica.reading import Read, Responder, WriteResponder
 from quorate.cluster.replica.turns import TurnScheduler
 from quorate.cluster.replicated_log import OWN_GROUP, Consistency, Leadership
 from quorate.cluster.storage.snapshots import SnapshotStore
@@ -349,10 +350,10 @@ class RequestHandler:
         self.check_running()
         read = Read(responder, request_id, query, leader_term)
         if consistency == 2:  # Consistency.LOCAL
-            self.applier.answer(read)
+            self.applier.reads.answer(read)
             return
         self._read_count += 1
-        if self._read_count + self.applier.waiting_reads > WAITING_MAX:
+        if self._read_count + self.applier.reads.count > WAITING_MAX:
             self._read_count -= 1
             raise Overloaded(f"{self.node} is overloaded, with {WAITING_MAX} reads waiting; retry later")
         (self._lease_reads if consistency == 1 else self._reads).append(read)
@@ -416,9 +417,9 @@ class RequestHandler:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)
             if ready.index > self.applier.index and any(map(_LEADER_TERM, reads)) and self.serving:
-                self.applier.read(0, [read for read in reads if read.leader_term == self.applier.term])
+                self.applier.reads.add(0, [read for read in reads if read.leader_term == self.applier.term])
                 reads = [read for read in reads if read.leader_term != self.applier.term]
-            self.applier.read(ready.index, reads)
+            self.applier.reads.add(ready.index, reads)
         for token in effects.done:
             if token in self._changing:
                 responder, request_id = self._changing.pop(token)

@@ -27,6 +27,16 @@ from types import GeneratorType
 from typing import Any, cast
 
 from quorate.protocols.core import Entry, StateMachine
+from quorate.protocols.shared.session_table import (
+    NONCE_BYTES,
+    RESULT_OVERHEAD,
+    SMALL_BYTES_MAX,
+    ChunkReader,
+    Session,
+    decode_table,
+    encode_row,
+    encode_table,
+)
 from quorate.steps import Steps, finished
 
 SESSIONS_MAX = 10_000
@@ -44,10 +54,7 @@ results.
 RESULT_BYTES_MAX = 64 * 1_048_576
 """The maximum total size of all stored results, including `RESULT_OVERHEAD` for each."""
 
-RESULT_OVERHEAD = 100
-"""The approximate memory overhead of a stored result, in bytes."""
-
-SHARE_COUNT, SHARE_BYTES, SMALL_BYTES_MAX = 16, 2_048, 128
+SHARE_COUNT, SHARE_BYTES = 16, 2_048
 """A session can always keep `SHARE_COUNT` results, and `SHARE_BYTES` of results that are larger than `SMALL_BYTES_MAX`. The shares of all
 sessions fit in `RESULT_BYTES_MAX`.
 """
@@ -80,9 +87,6 @@ RETRY_MS = 5_000
 and the session is checked again.
 """
 
-STEP_BYTES = 65_536
-"""The number of bytes to encode or restore in one step, which takes well under 2 ms."""
-
 PLAIN = 0
 IN_SESSION = 1
 OPEN = 2
@@ -90,8 +94,6 @@ TOUCH = 3
 CLOSE = 4
 EXPIRE = 5
 
-NONCE_BYTES = 16
-"""The size of the random nonce in a request to open a session. The nonce lets a retry find the session that the first attempt opened."""
 PREFIX_BYTES = 8
 """The size of the start of a nonce by which sessions are counted. With access control, it identifies the user."""
 
@@ -102,9 +104,7 @@ _OPEN = Struct(f"<B{NONCE_BYTES}sI")
 _NAMED = Struct("<BQ")
 _EXPIRE = Struct("<BQQ")
 _OPENED = Struct("<BQI")
-_ROW = Struct(f"<Q{NONCE_BYTES}sIQQI")
-_RESULT = Struct("<QI")
-_COUNT = Struct("<I")
+
 
 ApplyAtOnce = Callable[[list[bytes]], list[bytes] | None]
 """A function that either applies all of the given commands and returns their results, which must be small, or applies none and returns
@@ -182,25 +182,6 @@ def opened(result: bytes) -> tuple[int, int]:
     status, session, ttl_ms = _OPENED.unpack_from(result)
     assert status == Status.OPENED, status
     return session, ttl_ms
-
-
-class Session:
-    """The state that is kept for one client."""
-
-    __slots__ = ("id", "large_bytes", "last_index", "low_water", "nonce", "results", "ttl_ms")
-
-    def __init__(self, id: int, nonce: bytes, ttl_ms: int) -> None:
-        self.id = id
-        self.nonce = nonce
-        self.ttl_ms = ttl_ms
-        self.low_water = 0
-        self.last_index = id
-        self.results: dict[int, bytes] = {}
-        self.large_bytes = 0
-        """The total size of the results that are larger than `SMALL_BYTES_MAX`."""
-
-    def __repr__(self) -> str:
-        return f"<Session {self.id} low_water={self.low_water} results={len(self.results)} last_index={self.last_index}>"
 
 
 class Sessions:
@@ -325,11 +306,11 @@ class Sessions:
         return self._freeze(lambda results: dict.fromkeys(results, b""))
 
     def _freeze(self, convert: Callable[[dict[int, bytes]], dict[int, bytes]]) -> Callable[[], Iterator[bytes]]:
-        rows, results = list(map(_row, self)), [session.results.copy() for session in self]
+        rows, results = list(map(encode_row, self)), [session.results.copy() for session in self]
         encode_inner = self.inner.freeze()
 
         def encode() -> Iterator[bytes]:
-            yield from _encode(rows, map(convert, results))
+            yield from encode_table(rows, map(convert, results))
             yield from encode_inner()
 
         return encode
@@ -337,7 +318,7 @@ class Sessions:
     def restore(self, chunks: Iterable[bytes]) -> Generator[None, None, Iterator[None]]:
         stream = ChunkReader(chunks)
         sessions: dict[int, Session] = {}
-        kept = yield from _decode(stream, sessions)
+        kept = yield from decode_table(stream, sessions)
         steps = cast("Generator[None, None, Iterator[None] | None]", self.inner.restore(stream.rest()))
         freeing = yield from steps
         # The inner machine swapped its state in this same step, so its state and the sessions appear to change atomically.
@@ -476,90 +457,3 @@ class _IdleTracker:
         if len(found) < EXPIRIES_PER_CALL:
             self._scanned_ms = now_ms
         return found
-
-
-def _row(session: Session) -> bytes:
-    return _ROW.pack(session.id, session.nonce, session.ttl_ms, session.low_water, session.last_index, len(session.results))
-
-
-def _encode(rows: list[bytes], results: Iterable[dict[int, bytes]]) -> Iterator[bytes]:
-    parts = [_COUNT.pack(len(rows))]
-    size = 0
-    for part in _pieces(zip(rows, results, strict=True)):
-        parts.append(part)
-        size += len(part)
-        if size >= STEP_BYTES:
-            yield b"".join(parts)
-            parts, size = [], 0
-    yield b"".join(parts)
-
-
-def _pieces(rows: Iterable[tuple[bytes, dict[int, bytes]]]) -> Iterator[bytes]:
-    for row, results in rows:
-        yield row
-        for sequence in sorted(results):
-            yield _RESULT.pack(sequence, len(results[sequence]))
-            yield results[sequence]
-
-
-def _decode(stream: "ChunkReader", sessions: dict[int, Session]) -> Generator[None, None, int]:
-    """Decodes the sessions into `sessions`, and returns the total size of their results."""
-    kept, step = 0, STEP_BYTES
-    for _ in range(stream.count()):
-        id, nonce, ttl_ms, low_water, last_index, count = _ROW.unpack(stream.take(_ROW.size))
-        session = sessions[id] = Session(id, nonce, ttl_ms)
-        session.low_water, session.last_index = low_water, last_index
-        for _ in range(count):
-            sequence, length = _RESULT.unpack(stream.take(_RESULT.size))
-            session.results[sequence] = stream.take(length)
-            kept += length + RESULT_OVERHEAD
-            session.large_bytes += length if length > SMALL_BYTES_MAX else 0
-            if stream.taken >= step:
-                step = stream.taken + STEP_BYTES
-                yield
-        if stream.taken >= step:
-            step = stream.taken + STEP_BYTES
-            yield
-    return kept
-
-
-class ChunkReader:
-    """Reads fields from a snapshot that arrives in chunks of any size. The bytes after the session table are passed to the wrapped state
-    machine.
-    """
-
-    def __init__(self, chunks: Iterable[bytes]) -> None:
-        self._chunks = iter(chunks)
-        self._buffer = b""
-        self._position = 0
-        self.taken = 0
-
-    def take(self, size: int) -> bytes:
-        end = self._position + size
-        if end > len(self._buffer):
-            self._fill(size)
-            end = size
-        taken = self._buffer[self._position : end]
-        self._position = end
-        self.taken += size
-        return taken
-
-    def count(self) -> int:
-        value: int = _COUNT.unpack(self.take(_COUNT.size))[0]
-        return value
-
-    def rest(self) -> Iterator[bytes]:
-        if self._position < len(self._buffer):
-            yield self._buffer[self._position :]
-        yield from self._chunks
-
-    def _fill(self, size: int) -> None:
-        parts = [self._buffer[self._position :]]
-        have = len(parts[0])
-        while have < size:
-            chunk = next(self._chunks, None)
-            if chunk is None:
-                raise ValueError(f"the snapshot is truncated in its session table: expected {size} bytes, got {have}")
-            parts.append(chunk)
-            have += len(chunk)
-        self._buffer, self._position = b"".join(parts), 0

@@ -12,7 +12,8 @@ from random import Random
 from typing import Protocol
 
 from quorate.protocols.core import MembershipChange, NodeId
-from quorate.protocols.shared.sessions import NONCE_BYTES, Status, in_session, open_session, opened
+from quorate.protocols.shared.session_table import NONCE_BYTES
+from quorate.protocols.shared.sessions import Status, in_session, open_session, opened
 from quorate.testkit.engine_simulator.invariants.committed_log import Violation
 from quorate.testkit.engine_simulator.invariants.exactly_once import SAME_ANSWER
 from quorate.testkit.engine_simulator.swarm import Settings

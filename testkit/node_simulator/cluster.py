@@ -20,7 +20,7 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import ACCESS_GROUP, DEFAULT_GROUP
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.protocols.core import NodeId
-from quorate.protocols.shared.sessions import NONCE_BYTES
+from quorate.protocols.shared.session_table import NONCE_BYTES
 from quorate.testkit.engine_simulator.faults.shapes import Pair
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule

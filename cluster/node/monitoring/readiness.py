@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 from quorate.clock import Clock
 from quorate.cluster.config.settings import TimingConfig
-from quorate.cluster.replica.applying import Read
+from quorate.cluster.replica.reading import Read
 from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency
 from quorate.errors import QuorateError
@@ -212,7 +212,7 @@ class _Lag:
             elif announced is None and report.heartbeat_count >= first.heartbeat_count + SETTLING_HEARTBEATS:
                 announced = report.commit
             if announced is not None and report.acknowledged >= announced:
-                replica.applier.read(report.acknowledged, [Read(self, 0, lambda: None)])
+                replica.applier.reads.add(report.acknowledged, [Read(self, 0, lambda: None)])
                 replica.driver.wake()
                 return
             yield

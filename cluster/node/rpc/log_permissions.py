@@ -15,7 +15,8 @@ from quorate.cluster.wire.batches import Batch
 from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.cluster.wire.rpc import Caller, ServerConnection
 from quorate.errors import Overloaded, QuorateError
-from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, NONCE_BYTES, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status
+from quorate.protocols.shared.session_table import NONCE_BYTES
+from quorate.protocols.shared.sessions import COMMAND_OFFSET, IN_SESSION, OPEN, PLAIN, SESSIONS_MAX, Sessions, Status
 
 SESSIONS_PER_USER_MAX = SESSIONS_MAX // 2
 """The maximum number of sessions per user, so that one user cannot use up all sessions."""

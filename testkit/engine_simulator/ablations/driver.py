@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Iterator
 
 from quorate.protocols.core import Core, Effects, Entry, NodeId
 from quorate.protocols.shared.log import Log
-from quorate.protocols.shared.sessions import Session, Sessions
+from quorate.protocols.shared.session_table import Session
+from quorate.protocols.shared.sessions import Sessions
 from quorate.testkit.engine_simulator.workload import Operation
 from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node

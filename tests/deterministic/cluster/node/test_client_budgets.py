@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.cluster.replica.applying import Applier, Read
+from quorate.cluster.replica.applying import Applier
+from quorate.cluster.replica.reading import Read
 from quorate.cluster.scheduler import READS_MAX, Scheduler
 from quorate.cluster.wire.budgets import MIB, PROGRESS_S, Budgets
 from quorate.cluster.wire.paced import CHUNK_BYTES, FLUSHES_MAX
@@ -78,8 +79,8 @@ class Node:
         self.budgets.unsent.bytes_max, self.budgets.unsent.room_bytes = 8 * MIB, 2 * MIB
         self.applier = Applier(Sessions(self), Configuration(), bool, bool, print, self.budgets.scheduler)
         self.methods = {
-            "read": Method(lambda connection, id, size: self.applier.answer(Read(connection, id, b"%d" % size)), (int,)),
-            "barrier": Method(lambda connection, id, size: self.applier.read(0, [Read(connection, id, b"%d" % size)]), (int,)),
+            "read": Method(lambda connection, id, size: self.applier.reads.answer(Read(connection, id, b"%d" % size)), (int,)),
+            "barrier": Method(lambda connection, id, size: self.applier.reads.add(0, [Read(connection, id, b"%d" % size)]), (int,)),
             "write": Method(lambda connection, id, size: connection.reply(id, bytes(size)), (int,)),
             "put": Method(lambda connection, id, data: connection.reply(id, len(data)), (bytes,)),
         }

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.cluster.replica.applying import Read
+from quorate.cluster.replica.reading import Read
 from quorate.errors import BadRequest, NotLeader, Unavailable, Uncertain
 from quorate.protocols.core import Configuration, Entry, Kind, Member
 from tests.support.cluster.node.world import Answers, Words, World
@@ -30,8 +30,8 @@ async def test_entries_are_applied_in_order_and_each_waiter_gets_its_own_result(
 async def test_a_read_waits_until_its_index_is_applied(world: World) -> None:
     answers = Answers()
     await world.commit_words(b"a")
-    world.applier.read(2, [Read(answers, 1, b"")])
-    world.applier.read(1, [Read(answers, 2, b"")])
+    world.applier.reads.add(2, [Read(answers, 1, b"")])
+    world.applier.reads.add(1, [Read(answers, 2, b"")])
     await world.turn()
 
     assert {2: b"a"} == answers.replies
@@ -55,12 +55,12 @@ async def test_a_broken_machine_stops_the_replica_and_skips_nothing(world: World
 async def test_a_query_that_fails_harms_only_its_caller(world: World) -> None:
     answers = Answers()
     world.words.broken = ValueError("no such word")
-    world.applier.answer(Read(answers, 1, b""))
+    world.applier.reads.answer(Read(answers, 1, b""))
 
     def refused() -> object:
         raise NotLeader("ask n2")
 
-    world.applier.answer(Read(answers, 2, refused))
+    world.applier.reads.answer(Read(answers, 2, refused))
 
     assert isinstance(answers.errors[1], BadRequest)
     assert isinstance(answers.errors[2], NotLeader)
@@ -71,7 +71,7 @@ async def test_who_does_not_take_answers_gets_a_later_state_and_holds_up_nobody(
     slow, quick = Answers(), Answers()
     slow.takes_more = False
     await world.commit_words(b"a")
-    world.applier.read(1, [Read(slow, 1, b""), Read(quick, 2, b"")])
+    world.applier.reads.add(1, [Read(slow, 1, b""), Read(quick, 2, b"")])
     await world.turn()
     await world.commit_words(b"b")
     slow.takes_more = True
@@ -93,7 +93,7 @@ async def test_an_installed_snapshot_takes_the_place_of_what_was_queued(world: W
     snapshot = world.written(5, b"v", b"w")
     answers = Answers()
     await world.install(snapshot)
-    world.applier.read(6, [Read(answers, 1, b"")])
+    world.applier.reads.add(6, [Read(answers, 1, b"")])
     await world.commit(Entry(6, 1, 0, Kind.COMMAND, b"x"))
     await world.finish()
     await world.turn()

@@ -36,7 +36,7 @@ async def test_what_waits_when_the_replica_stops_is_told_that_the_outcome_is_ope
     world.replica.read_for(answers, 3, b"", Consistency.LINEARIZABLE)
     await world.turn()
     world.replica.read_for(answers, 4, b"", Consistency.LEADER)
-    world.applier.read(9, [])
+    world.applier.reads.add(9, [])
     world.replica.stop()
 
     assert {1, 2, 3, 4} == answers.errors.keys()
