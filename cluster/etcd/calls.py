@@ -173,3 +173,6 @@ class Api(Protocol):
 
     def health(self) -> tuple[bool, str]:
         """Returns whether the node is ready, and otherwise the reason. It answers GET /health."""
+
+    async def metrics(self) -> bytes:
+        """Returns the body of GET /metrics."""

@@ -38,6 +38,7 @@ from quorate.cluster.etcd.transport.resources import (
     message_too_large,
     response_dropped,
 )
+from quorate.cluster.http.exposition import METRICS_TYPE
 from quorate.cluster.scheduler import STEP_S
 
 PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
@@ -323,6 +324,8 @@ class JsonConnection(asyncio.Protocol, Peer):
         self._read_timer.stop()
         try:
             response: web.StreamResponse | None = self._refusal(request)
+            if response is None and request.path == "/metrics" and request.method in ("GET", "HEAD"):
+                response = web.Response(body=await self._gateway.resources.api.metrics(), headers={"Content-Type": METRICS_TYPE})
             if response is None:
                 response = self._probe(request) if request.path in ("/version", "/health") else await self._serve(request)
             if self._is_draining and not response.prepared:
@@ -355,7 +358,9 @@ class JsonConnection(asyncio.Protocol, Peer):
         """Refuses requests that a web page may have made a browser send. See `quorate.cluster.http.guard`."""
         if (origin := request.headers.get("Origin")) is not None:
             reason = f"web pages are not allowed to use the etcd port, got the header Origin: {origin!r:.100}"
-        elif request.path != "/health" and not self._gateway.is_known_host(host := request.headers.get("Host", ""), self.transport):
+        elif request.path not in ("/health", "/metrics") and not self._gateway.is_known_host(
+            host := request.headers.get("Host", ""), self.transport
+        ):
             reason = f"the host name {host!r:.100} is not known to this node; to allow it, add it to http.hosts"
         else:
             return None
