@@ -1,6 +1,7 @@
 """Checks what all calls of the etcd port have in common, and passes each call to the handler of its method."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_address
 
@@ -68,6 +69,7 @@ class EtcdApi:
         self._watches: Watches | None = None
         self._handlers: Mapping[str, Handler] = {}
         self._call_counts = dict.fromkeys(METHODS, 0)
+        self.handled_counts: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._streams: dict[Call, None] = {}
         """The calls that can last indefinitely. Ended calls are removed at the next check."""
         self._tasks.start(self._keep_checking())

@@ -5,11 +5,12 @@ A transport decodes requests, encodes responses and enforces the bounds of a con
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Protocol
 
 from quorate.cluster.etcd.messages import Message, Method
-from quorate.cluster.etcd.status import RpcError
+from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.wire.budgets import SMALL_BYTES, Account
 
 if TYPE_CHECKING:
@@ -164,6 +165,9 @@ class PeerObserver(Protocol):
 
 class Api(Protocol):
     """What the transports serve."""
+
+    handled_counts: defaultdict[tuple[str, Code], int]
+    """The number of ended calls by method name and status. A transport counts each call once, when `is_open` becomes False."""
 
     def serve(self, call: Call, request: Message) -> None:
         """Starts to serve a call, and never raises an exception. `request` is None if the method streams its requests."""

@@ -653,6 +653,8 @@ class _JsonCall(Call):
             self._close(error)
 
     def _close(self, error: RpcError | None) -> None:
+        if self.is_open:
+            self._gateway.resources.api.handled_counts[self.method.name, error.code if error else Code.OK] += 1
         self.is_open = False
         self._error = error and RpcError(error.code, error.message)  # The traceback of a raised error would refer to this call.
         self._report_room()

@@ -803,16 +803,21 @@ class _GrpcCall(Call):
     def finish(self, response: Message = None, *, is_large: bool = False) -> None:
         if response is not None:
             self.send(response, is_large=is_large)
-        self._end_work(_OK_TRAILERS)
+        self._end_work(Code.OK, _OK_TRAILERS)
 
     def fail(self, error: RpcError) -> None:
-        self._end_work(_trailers(error))
+        self._end_work(error.code, _trailers(error))
 
-    def _end_work(self, trailers: bytes) -> None:
+    def _close(self, code: Code) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._connection._api.handled_counts[self.method.name, code] += 1
+
+    def _end_work(self, code: Code, trailers: bytes) -> None:
         self._is_working = False
         self.on_cancel = None
         if self.is_open:
-            self.is_open = False
+            self._close(code)
             self._trailers = trailers
             if self._receiver is not None or self._room_callbacks:
                 self._wake_waiters()
@@ -847,7 +852,7 @@ class _GrpcCall(Call):
         """Ends the stream at once, and drops the unsent responses. The server is notified later, because it may be the caller."""
         if self._stream is None:
             return
-        self.is_open = False
+        self._close(error.code)
         if self._pieces:  # Trailers cannot follow a partly written response.
             self._end_stream(_RESETS.get(error.code, ErrorCodes.INTERNAL_ERROR))
         else:
@@ -857,7 +862,7 @@ class _GrpcCall(Call):
 
     def cancel(self) -> None:
         """Ends the stream without writing anything, and notifies the server."""
-        self.is_open = False
+        self._close(Code.CANCELLED)
         if self._stream is not None:
             self._end_stream(None)
         self._wake_waiters()

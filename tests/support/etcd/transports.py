@@ -40,6 +40,7 @@ class Served:
         self.port = EtcdPort(self, self.budgets, is_known_host=lambda host, transport: host.startswith("127.0.0.1"), timing=self.clock)
         self.address = ""
         self.problem = ""
+        self.handled_counts = defaultdict(int)
         self.calls: list[Call] = []
         self.requests: list[Message] = []
         self.cancelled_count = 0
