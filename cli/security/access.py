@@ -65,7 +65,7 @@ VerbsArgument = Annotated[
     typer.Argument(
         metavar="VERBS",
         show_default=False,
-        help="A comma-separated list of permissions, chosen from `read`, `write`, `operate` and `administer`.",
+        help="A comma-separated list of permissions, chosen from `read`, `write`, `compact`, `operate` and `administer`.",
     ),
 ]
 PrefixOption = Annotated[
@@ -302,8 +302,9 @@ def allow(
 ) -> None:
     """Grant permissions to a role, and create the role if it does not exist.
 
-    `read` allows get, range and watch. `write` allows put, delete and leases. `operate` allows status, membership changes, leadership
-    transfers, snapshots and backups. `administer` allows managing users and roles, and therefore everything.
+    `read` allows get, range and watch. `write` allows put, delete and leases. `compact` allows compacting the history of a group. `operate`
+    allows status, membership changes, leadership transfers, snapshots, compaction and backups. `administer` allows managing users and
+    roles, and therefore everything.
 
     Examples:
 
@@ -344,13 +345,16 @@ def _grants(invocation: Invocation, words: str, prefix: str | None, key: str | N
     except ValueError:
         raise UsageError(f"VERBS must be one or more of {', '.join(Verb)}, got {words!r}") from None
     if Verb.OPERATE in verbs or Verb.ADMINISTER in verbs:
-        if Verb.READ in verbs or Verb.WRITE in verbs or (prefix, key, end, group) != (None, None, None, None):
+        if set(verbs) - {Verb.OPERATE, Verb.ADMINISTER} or (prefix, key, end, group) != (None, None, None, None):
             raise UsageError(
                 "`operate` and `administer` apply to the whole cluster, so they cannot be limited to keys or a group; grant "
-                "`read` and `write` in a separate command"
+                "`compact`, `read` and `write` in a separate command"
             )
         return list(map(Grant, verbs))
-    return [Grant(verb, group or invocation.group or DEFAULT_GROUP, *_bounds(prefix, key, end)) for verb in verbs]
+    bounds = (b"", b"") if (verbs, prefix, key, end) == ([Verb.COMPACT], None, None, None) else _bounds(prefix, key, end)
+    if Verb.COMPACT in verbs and any(bounds):
+        raise UsageError("`compact` applies to a whole group, so it cannot be limited to keys; grant it in a separate command")
+    return [Grant(verb, group or invocation.group or DEFAULT_GROUP, *bounds) for verb in verbs]
 
 
 def _bounds(prefix: str | None, key: str | None, end: str | None) -> tuple[bytes, bytes]:

@@ -8,9 +8,9 @@ from msgpack import packb, unpackb
 
 from quorate.cluster.client.client import Client
 from quorate.cluster.replicated_log import ACCESS_GROUP
-from quorate.cluster.security.access.changes import Change, grant_of
+from quorate.cluster.security.access.changes import ALL_VERBS, Change, grant_of
 from quorate.cluster.security.access.grants import Grant
-from quorate.cluster.wire.stored_messages import reword
+from quorate.cluster.wire.stored_messages import StoredMessage, reword
 from quorate.errors import BadRequest, ProtocolError, QuorateError
 
 
@@ -90,7 +90,7 @@ class AccessAdministration:
 
     async def read(self) -> tuple[dict[str, UserInfo], dict[str, list[Grant]]]:
         """Returns all users and all roles."""
-        users, roles = unpackb(await self._group.query(b"", timeout=self._timeout), use_list=False)
+        users, roles = unpackb(await self._group.query(ALL_VERBS, timeout=self._timeout), use_list=False)
         return (
             {name: UserInfo(*row[: len(UserInfo._fields)]) for name, row in sorted(users.items())},
             {name: list(map(grant_of, rows)) for name, rows in sorted(roles.items())},
@@ -116,5 +116,7 @@ class AccessAdministration:
         # List the members first, because the change may revoke this client's own permissions.
         nodes = [member.name for member in await self._client.members()]
         if refusal := await self._group.propose(packb((change, name, *arguments)), timeout=self._timeout):
-            raise BadRequest(reword(refusal.decode()))
+            may_be_new = change is Change.ALLOW and refusal.decode() == StoredMessage.INVALID_CHANGE.stored
+            advice = "; during an upgrade, `compact` can be granted only after `quorate upgrade finish`" if may_be_new else ""
+            raise BadRequest(reword(refusal.decode()) + advice)
         return list((await call_all_nodes(self._client, "access_catch_up", nodes)).errors)

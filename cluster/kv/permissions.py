@@ -139,7 +139,7 @@ def _operation_permissions(replica: "Replica", request: op.Request) -> Iterator[
             case op.EndLease() | op.ReadLease():
                 yield from _lease_key_permissions(_lease(replica, part.lease), READ if isinstance(part, op.ReadLease) else WRITE, group)
             case op.Compact(revision):
-                yield from audited(f"compact group {group} up to revision {revision}")
+                yield Permission(Verb.COMPACT, group, action=f"compact group {group} up to revision {revision}")
             case HistoryLimits():
                 yield from audited(f"change the history limits of group {group}")
             case op.ListIds():

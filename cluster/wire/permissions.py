@@ -13,9 +13,11 @@ class Verb(StrEnum):
     WRITE = "write"
     """Allows writing and deleting keys."""
     OPERATE = "operate"
-    """Allows operational tasks, such as leadership transfers, snapshots and compaction."""
+    """Allows operational tasks, such as leadership transfers, snapshots and the compaction of any group."""
     ADMINISTER = "administer"
     """Allows managing users and roles, and includes all other verbs."""
+    COMPACT = "compact"
+    """Allows compacting the history of one group."""
 
 
 class Permission(NamedTuple):
@@ -68,6 +70,8 @@ class Permission(NamedTuple):
         """
         if self.owner and self.verb is Verb.ADMINISTER:
             return "use another user's lease or session"
+        if self.verb is Verb.COMPACT:
+            return f"compact group {self.group:.64}"
         if self.verb not in (Verb.READ, Verb.WRITE):
             return self.verb or "connect"
         keys = "any key" if self.start is None else describe_range(self.start, self.end, stored=stored)

@@ -11,11 +11,11 @@ from typing import NamedTuple
 from msgpack import Unpacker, packb, unpackb
 from msgpack.exceptions import UnpackException
 
-from quorate.cluster.security.access.changes import NAME, Change, grant_of
+from quorate.cluster.security.access.changes import ALL_VERBS, NAME, Change, grant_of
 from quorate.cluster.security.access.grants import Grant
 from quorate.cluster.security.access.secrets import DIGEST_BYTES, SALT_BYTES
 from quorate.cluster.security.access.signed_tokens import KEY_BYTES, KEYS_MAX, SigningKey
-from quorate.cluster.wire.permissions import Permission
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.cluster.wire.stored_messages import CodedText, StoredMessage
 from quorate.protocols.core import Entry, StateMachine
 
@@ -28,6 +28,8 @@ recomputed.
 SNAPSHOT_VERSION, SNAPSHOT_WITH_KEYS_VERSION = 1, 2
 """The snapshot formats. The second has the signing keys as an additional last row, and is used only if there are such keys."""
 CODED_ERRORS_VERSION = 2
+ETCD_CHANGES_VERSION = 2
+"""The version of this state machine that introduced the verb `compact` and the changes of etcd's Auth service."""
 _CODED = b"\x92"
 """The first byte of an error that is stored as [code, fields]. No text starts with it."""
 SIGNING_KEYS_VERSION = 1
@@ -118,9 +120,9 @@ class Accounts(StateMachine):
                     rate_max=user.rate_max if rate is None else rate,
                 )
             case [Change.ALLOW, str(name), list(rows)]:
-                self._allow(name, set(map(grant_of, rows)))
+                self._allow(name, self._grants(rows))
             case [Change.REVOKE, str(name), list(rows)]:
-                self._revoke(name, set(map(grant_of, rows)))
+                self._revoke(name, self._grants(rows))
             case [Change.REMOVE_ROLE, str(name)]:
                 self._known_roles([name])
                 if holders := [holder for holder, user in self.users.items() if name in user.roles]:
@@ -132,6 +134,12 @@ class Accounts(StateMachine):
                     self.signing_keys = (*self.signing_keys, SigningKey(secret, ends))[-KEYS_MAX:]
             case _:
                 raise ValueError
+
+    def _grants(self, rows: Iterable[object]) -> set[Grant]:
+        grants = set(map(grant_of, rows))
+        if (self.version or 0) < ETCD_CHANGES_VERSION and any(grant.verb is Verb.COMPACT for grant in grants):
+            raise ValueError  # A replica of an earlier release does the same.
+        return grants
 
     def _user(self, name: str) -> User:
         if name not in self.users:
@@ -170,7 +178,9 @@ class Accounts(StateMachine):
             name: (user.roles, len(user.tokens), bool(user.password), user.connections_max, user.rate_max)
             for name, user in self.users.items()
         }
-        return packb((users, self.roles))
+        if query == ALL_VERBS:
+            return packb((users, self.roles))
+        return packb((users, {name: [each for each in grants if each.verb is not Verb.COMPACT] for name, grants in self.roles.items()}))
 
     def freeze(self) -> Callable[[], Iterator[bytes]]:
         version, keys = (SNAPSHOT_WITH_KEYS_VERSION, [self.signing_keys]) if self.signing_keys else (SNAPSHOT_VERSION, [])

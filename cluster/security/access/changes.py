@@ -8,6 +8,8 @@ from quorate.cluster.wire.permissions import Verb
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 """The pattern for a user or role name."""
+ALL_VERBS = b"all"
+"""The query whose result includes grants of `compact`. Clients of earlier releases cannot decode those, and send an empty query."""
 
 
 class Change(StrEnum):
@@ -35,9 +37,11 @@ def grant_of(row: object) -> Grant:
     match row:
         case [Verb.READ | Verb.WRITE as verb, str(group), bytes(start), bytes(end)] if group and (not end or start < end):
             return Grant(Verb(str(verb)), group, start, end)
+        case [Verb.COMPACT, str(group), b"", b""] if group:
+            return Grant(Verb.COMPACT, group)
         case [Verb.OPERATE | Verb.ADMINISTER as verb, "", b"", b""]:
             return Grant(Verb(str(verb)))
     raise ValueError(
-        'a grant must have the form [verb, group, start, end]; "read" and "write" require a group and a valid key range, and '
-        "the other verbs allow neither"
+        'a grant must have the form [verb, group, start, end]; "read" and "write" require a group and a valid key range, '
+        '"compact" requires only a group, and the other verbs allow neither'
     )

@@ -50,7 +50,7 @@ class PermissionSet:
             return self.allow(Permission(verb, group, min(need.keys), max(need.keys) + b"\0")) or all(map(self.allow, need.of_each_key()))
         ranges = self._ranges.get((verb, group))
         if ranges is None or start is None:
-            return ranges is not None
+            return ranges is not None or (verb is Verb.COMPACT and (Verb.OPERATE, "") in self._ranges)
         if end and end < start:
             start, end = end, start  # An inverted range contains no keys, but its count could reveal the keys between its bounds.
         after = bisect_right(ranges[0], start)
