@@ -217,6 +217,9 @@ class StoredMessage(Enum):
         "role {role} was not given the right to {permission}; revoke a right as `quorate role list` shows it",
         "role {role} was not granted permission to {permission}; specify the permission exactly as `quorate role list` shows it",
     )
+    ROLE_EXISTS = "role {name} already exists"
+    ROLE_NOT_ASSIGNED = "the role is not assigned to user {name}"
+    RANGE_NOT_GRANTED = "role {name} has no permission for exactly this range"
 
     def __init__(self, stored: str, shown: str = "") -> None:
         self.stored = stored
@@ -227,11 +230,14 @@ class StoredMessage(Enum):
         text.code, text.fields = self.name, fields
         return text
 
+    def match(self, text: str) -> re.Match[str] | None:
+        return _pattern(self.stored).fullmatch(text)
+
 
 def reword(text: str) -> str:
     """Returns the user-facing wording of a stored message. Any other text is returned unchanged."""
     for message in StoredMessage:
-        if match := _pattern(message.stored).fullmatch(text):
+        if match := message.match(text):
             return message.shown.format(**match.groupdict())
     return text
 

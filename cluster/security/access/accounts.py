@@ -35,6 +35,7 @@ _CODED = b"\x92"
 SIGNING_KEYS_VERSION = 1
 """The version of this state machine that introduced `Change.ADD_SIGNING_KEY`. It takes effect with command version 3."""
 _ADDS_SIGNING_KEY = packb(Change.ADD_SIGNING_KEY)
+_ETCD_CHANGES = tuple(packb(change) for change in Change if change.startswith("etcd "))
 MALFORMED = (ValueError, TypeError, UnpackException)
 
 
@@ -66,6 +67,8 @@ class Accounts(StateMachine):
         self.on_changed: Callable[[], object] = lambda: None
 
     def version_of(self, command: bytes) -> int:
+        if command.startswith(_ETCD_CHANGES, 1):
+            return ETCD_CHANGES_VERSION
         return SIGNING_KEYS_VERSION if command.startswith(_ADDS_SIGNING_KEY, 1) else 0
 
     def begin_anew(self, index: int) -> None:
@@ -132,8 +135,45 @@ class Accounts(StateMachine):
                 # Several nodes may notice at the same time that a new key is due. Only the first of their keys is stored.
                 if replaced == (self.signing_keys[-1].ends_unix_s if self.signing_keys else 0):
                     self.signing_keys = (*self.signing_keys, SigningKey(secret, ends))[-KEYS_MAX:]
+            case _ if (self.version or 0) >= ETCD_CHANGES_VERSION:
+                self._change_for_etcd(command)
             case _:
                 raise ValueError
+
+    def _change_for_etcd(self, command: object) -> None:
+        match command:
+            case [Change.CREATE_USER, str(name), bytes(digest)] if len(digest) in (0, SALT_BYTES + DIGEST_BYTES):
+                self._change([Change.ADD_USER, name, []])
+                self._change([Change.SET_PASSWORD, name, digest])
+            case [Change.ASSIGN_ROLE, str(name), str(role), list(rows)]:
+                roles = [*self._user(name).roles, role]
+                if rows and role not in self.roles:
+                    self._allow(role, self._grants(rows))
+                self._change([Change.SET_ROLES, name, roles])
+            case [Change.UNASSIGN_ROLE, str(name), str(role)]:
+                if role not in self._user(name).roles:
+                    raise ValueError(StoredMessage.ROLE_NOT_ASSIGNED.format(name=name))
+                self._unassign(role, [name])
+            case [Change.CREATE_ROLE, str(name), list(rows)]:
+                if name in self.roles:
+                    raise ValueError(StoredMessage.ROLE_EXISTS.format(name=name))
+                self._allow(name, self._grants(rows))
+            case [Change.DELETE_ROLE, str(name)]:
+                self._unassign(name, self.users)
+                self._change([Change.REMOVE_ROLE, name])
+            case [Change.SET_RANGE, str(name), list(verbs), *keys]:
+                self._known_roles([name])
+                replaced = self._grants([verb, *keys] for verb in (Verb.READ, Verb.WRITE))
+                if not verbs and replaced.isdisjoint(self.roles[name]):
+                    raise ValueError(StoredMessage.RANGE_NOT_GRANTED.format(name=name))
+                self._allow(name, self._grants([verb, *keys] for verb in verbs), replaced)
+            case _:
+                raise ValueError
+
+    def _unassign(self, role: str, names: Iterable[str]) -> None:
+        for name in names:
+            if role in (user := self.users[name]).roles:
+                self.users[name] = user._replace(roles=tuple(each for each in user.roles if each != role))
 
     def _grants(self, rows: Iterable[object]) -> set[Grant]:
         grants = set(map(grant_of, rows))
@@ -159,10 +199,10 @@ class Accounts(StateMachine):
         self.users[name] = user._replace(tokens=tokens)
         self.users_by_token.update(dict.fromkeys(tokens, name))
 
-    def _allow(self, name: str, grants: set[Grant]) -> None:
+    def _allow(self, name: str, grants: set[Grant], replaced: Iterable[Grant] = ()) -> None:
         if name not in self.roles:
             _check_new(name, "role", len(self.roles), ROLES_MAX)
-        together = grants.union(self.roles.get(name, ()))
+        together = grants | set(self.roles.get(name, ())).difference(replaced)
         if len(together) > GRANTS_MAX:
             raise ValueError(StoredMessage.TOO_MANY_GRANTS.format(limit=GRANTS_MAX))
         self.roles[name] = tuple(sorted(together))
@@ -212,7 +252,11 @@ def describe(command: bytes) -> str:
         change, name, *rest = unpackb(command)
         if change == Change.ADD_SIGNING_KEY:
             return str(change)
-        details = map(grant_of, rest[0]) if change in (Change.ALLOW, Change.REVOKE) else [each for each in rest if type(each) is not bytes]
+        if change == Change.SET_RANGE:
+            rest = [str(grant_of([verb, *rest[1:]])) for verb in rest[0]] or [f"no longer read or {grant_of([Verb.WRITE, *rest[1:]])}"]
+        elif change in (Change.ALLOW, Change.REVOKE, Change.CREATE_ROLE, Change.ASSIGN_ROLE):
+            rest = [*rest[:-1], *map(grant_of, rest[-1])]
+        details = [each for each in rest if type(each) is not bytes]
         return f"{Change(change)} {name} {', '.join(map(str, details))}".rstrip()
     except (*MALFORMED, IndexError):
         return "invalid user or role change"

@@ -30,6 +30,13 @@ class Change(StrEnum):
     ADD_SIGNING_KEY = (
         "signing key add"  # The name is empty. The key, its end in Unix seconds, and the end of the key that it replaces or 0.
     )
+    # The changes of etcd's Auth service. Composing them of the others would lose concurrent changes.
+    CREATE_USER = "etcd user add"  # The password's digest, or empty bytes.
+    ASSIGN_ROLE = "etcd user grant-role"  # A role, and the grants with which to create it if it is missing. Without any, it must exist.
+    UNASSIGN_ROLE = "etcd user revoke-role"  # A role.
+    CREATE_ROLE = "etcd role add"  # A list of grants.
+    DELETE_ROLE = "etcd role delete"  # Unlike REMOVE_ROLE, it unassigns the role first.
+    SET_RANGE = "etcd role permission"  # The verbs that replace the role's read and write grants on a range, and the group, start and end.
 
 
 def grant_of(row: object) -> Grant:
