@@ -5,7 +5,6 @@ logging. The client and the node communicate over a socket pair, so the client h
 """
 
 import asyncio
-import socket
 import sys
 from collections.abc import Callable, Sequence
 from contextvars import Context
@@ -35,6 +34,7 @@ from quorate.cluster.config.settings import (
 from quorate.cluster.node import engines
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
+from quorate.cluster.node.ports import resolve_in_process
 from quorate.cluster.node.upgrade import wait_for_marker
 from quorate.cluster.security.tls.credentials import Credentials
 from quorate.cluster.wire.tcp import Address
@@ -109,7 +109,7 @@ class EmbeddedClient(Client):
             [PLACEHOLDER_ADDRESS],
             timeout=timeout,
             exactly_once=exactly_once,
-            resolve=_resolve,
+            resolve=resolve_in_process,
             connect=self._connect_pair,
             credentials=Credentials(),
         )
@@ -212,14 +212,7 @@ class EmbeddedClient(Client):
     async def _connect_pair(self, make_protocol: Callable[[], Connection], _: Sequence[Address]) -> tuple[asyncio.Transport, Connection]:
         if self._node is None or self._running is None or self._running.done():
             raise OSError("the embedded node is not running; start it with `await client.start()` or `async with client`")
-        client_end, node_end = socket.socketpair()
-        try:
-            await self._node.ports.attach(node_end)
-        except BaseException:
-            client_end.close()
-            node_end.close()
-            raise
-        return await asyncio.get_running_loop().create_unix_connection(make_protocol, sock=client_end)
+        return await self._node.ports.connect_in_process(make_protocol, ())
 
     def _on_forked(self) -> None:
         super()._on_forked()
@@ -280,7 +273,3 @@ def _make_core(config: NodeConfig, initial: Configuration, rng: Random, incarnat
     ticks = options.promise_ticks + options.failover_ticks_max
     core.tick(ticks, turns=ticks)
     return core
-
-
-async def _resolve(host: str, port: int) -> Sequence[Address]:
-    return [(socket.AF_UNIX, socket.SOCK_STREAM, 0, "", (host, port))]

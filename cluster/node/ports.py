@@ -23,7 +23,7 @@ from quorate.cluster.security.tls.node import Listening, handshake_count, listen
 from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, STOPPING, wait_while
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
-from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
+from quorate.cluster.wire.tcp import Address, AnyProtocol, descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
 
 if TYPE_CHECKING:
@@ -216,6 +216,19 @@ class Ports:
         """Serves the client at the other end of this socket."""
         await asyncio.get_running_loop().connect_accepted_socket(partial(self._new_connection, self._on_attached), connected)
 
+    async def connect_in_process(
+        self, make_protocol: Callable[[], AnyProtocol], _: Sequence[Address]
+    ) -> tuple[asyncio.Transport, AnyProtocol]:
+        """Connects a client in the node's own process, which has all permissions. Such a client uses `resolve_in_process`."""
+        client_end, node_end = socket.socketpair()
+        try:
+            await self.attach(node_end)
+        except BaseException:
+            client_end.close()
+            node_end.close()
+            raise
+        return await asyncio.get_running_loop().create_unix_connection(make_protocol, sock=client_end)
+
     def _new_connection(self, on_open: Callable[[ServerConnection], None], meters: RequestMeters | None = None) -> ServerConnection:
         return ServerConnection(
             self.methods, outbox=self._outbox, on_open=on_open, on_closed=self._on_closed, meters=meters, budgets=self._node.budgets
@@ -242,6 +255,10 @@ class Ports:
         self.connections.pop(connection, None)
         if connection.closed_because == UNEXPECTED_TLS:
             self._security.failed_handshakes.note("a client", UNEXPECTED_TLS)
+
+
+async def resolve_in_process(host: str, port: int) -> Sequence[Address]:
+    return [(socket.AF_UNIX, socket.SOCK_STREAM, 0, "", (host, port))]
 
 
 class _Admission(asyncio.Protocol):

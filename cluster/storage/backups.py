@@ -2,6 +2,7 @@
 
     start     magic, format, checksum of both
     frames    length, kind, checksum, body. In this order: HEADER; for each group GROUP, its STATE in chunks, GROUP_END; END
+    trailer   only in a backup from the etcd port (see `Trailer`)
 
 The state is what the group's state machine writes into a snapshot. Each frame's checksum also covers the previous checksum, so a
 truncated, modified, reordered or missing frame is detected before its data is used.
@@ -9,6 +10,7 @@ truncated, modified, reordered or missing frame is detected before its data is u
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from hashlib import sha256
 from struct import Struct
 from typing import TypeVar
 from zlib import crc32
@@ -27,6 +29,7 @@ FRAME = Struct("<IBQ")
 """The header of a frame: the length of its body, its kind and its checksum."""
 FRAME_BYTES_MAX = 1 << 20
 """The maximum size of a frame's body, so that a corrupt length cannot cause a huge allocation."""
+SECTOR_BYTES = 512
 
 HEADER, GROUP, STATE, GROUP_END, END = range(1, 6)
 
@@ -66,6 +69,22 @@ class GroupEnd:
 
     size: int
     digest: str
+
+
+class Trailer:
+    """The end that etcdctl requires of a snapshot: zeros up to a whole number of sectors, and then the SHA-256 hash of all before it."""
+
+    def __init__(self) -> None:
+        self._size, self._hash = 0, sha256()
+
+    def add(self, data: bytes) -> bytes:
+        """Takes the next bytes of the backup, and returns them."""
+        self._size += len(data)
+        self._hash.update(data)
+        return data
+
+    def encode(self) -> bytes:
+        return self.add(bytes(-self._size % SECTOR_BYTES)) + self._hash.digest()
 
 
 class BackupWriter:
@@ -120,12 +139,13 @@ class BackupReader:
     """
 
     def __init__(self, read: Callable[[int], bytes], name: str) -> None:
-        self._read = read
+        trailer = self._trailer = Trailer()
+        self._read: Callable[[int], bytes] = lambda size: trailer.add(read(size))
         self._name = name
         self._checksum = 0
         self.ended = GroupEnd(0, "")
         """The size and digest of the most recently read group."""
-        start = read(START.size)
+        start = self._read(START.size)
         if not start:
             raise self.damaged("the file is empty")
         if not start.startswith(MAGIC[: len(start)]):
@@ -151,7 +171,8 @@ class BackupReader:
             if kind != GROUP:
                 raise self.damaged(f"expected a frame that starts a group (type {GROUP}), got a frame of type {kind}")
             yield self._value(GroupHeader, body)
-        if self._read(1):
+        trailer = self._trailer.encode()
+        if self._read(len(trailer) + 1) not in (b"", trailer):
             raise self.damaged("there is trailing data after the end of the backup")
 
     def state(self) -> Iterator[bytes]:
