@@ -203,7 +203,14 @@ class Ports:
         self._service_ports.append(opened)
         # A TLS listener applies the limits itself, before it spends time on a handshake.
         make_protocol = opened.make_protocol if self._security.tls else lambda: _Admission(self._refusal_of_client, opened.make_protocol)
-        served = Port(make_protocol, self._refusal_of_client, opened.plaintext_response, name=setting, alpn=opened.alpn)
+        served = Port(
+            make_protocol,
+            self._refusal_of_client,
+            opened.plaintext_response,
+            name=setting,
+            alpn=opened.alpn,
+            allows_tls_1_2=opened.allows_tls_1_2,
+        )
         host, port = split_address(address)
         with _reporting_setting(setting, address):
             hosts = await hosts_to_listen_on(host, self._resolve)

@@ -198,6 +198,8 @@ class ServicePort(NamedTuple):
     """The protocols that TLS offers by ALPN, the preferred one first."""
     plaintext_response: bytes = b""
     """The response to a client that does not use TLS although `tls.mode` is "required". The connection is then closed."""
+    allows_tls_1_2: bool = False
+    """True if the port accepts TLS 1.2 as well as 1.3."""
 
 
 class NoSettings(BaseModel):

@@ -59,6 +59,7 @@ class Port(NamedTuple):
     """For the port of a service, the name under which `NodeTls` keeps its contexts."""
     alpn: Sequence[str] = ()
     """For the port of a service, the protocols to offer by ALPN."""
+    allows_tls_1_2: bool = False
 
 
 def close_after_backlog(sockets: Sequence[socket.socket]) -> list[tuple[socket.socket, str]]:

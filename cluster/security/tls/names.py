@@ -2,8 +2,8 @@
 `quorate:user:NAME`.
 
 A certificate with a user URI never identifies a node, and a certificate with a node URI identifies only that node. In both cases, the hosts
-in the certificate are ignored. The common name is always ignored. A wildcard matches exactly one label, which must be the first label of
-the host name (RFC 9525, section 6.3).
+in the certificate are ignored. Only the etcd port can use the common name. A wildcard matches exactly one label, which must be the first
+label of the host name (RFC 9525, section 6.3).
 """
 
 import asyncio
@@ -25,12 +25,14 @@ class Certificate(NamedTuple):
     issuer: str
     ends_unix_s: int
     serial: str = ""
+    common_names: tuple[str, ...] = ()
 
     @staticmethod
     def decode(fields: Mapping[str, object]) -> "Certificate":
         """Decodes the result of `SSLSocket.getpeercert`."""
         names = cast(Iterable[tuple[str, str]], fields.get("subjectAltName", ()))
         uris = [name for kind, name in names if kind == "URI"]
+        subject = cast(Iterable[Iterable[tuple[str, str]]], fields["subject"])
         return Certificate(
             nodes=tuple(uri.removeprefix(NODE_URI) for uri in uris if uri.startswith(NODE_URI)),
             users=tuple(uri.removeprefix(USER_URI) for uri in uris if uri.startswith(USER_URI)),
@@ -39,6 +41,7 @@ class Certificate(NamedTuple):
             issuer=str(fields["issuer"]),
             ends_unix_s=int(ssl.cert_time_to_seconds(str(fields["notAfter"]))),
             serial=str(fields.get("serialNumber", "")),
+            common_names=tuple(name for part in subject for kind, name in part if kind == "commonName"),
         )
 
     def names_node(self, node: str | None, hosts: Iterable[str]) -> bool:

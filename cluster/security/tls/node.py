@@ -151,6 +151,10 @@ class NodeTls:
             return contexts.for_peers if port.needs_certificate else contexts.for_clients
         context = contexts.for_services[port.name]
         context.set_alpn_protocols(port.alpn)  # The files are first loaded before the service has named its protocols.
+        if port.allows_tls_1_2 and context.minimum_version != ssl.TLSVersion.TLSv1_2:
+            context.minimum_version = ssl.TLSVersion.TLSv1_2
+            context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+            context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")
         return context
 
     async def connect(
@@ -205,14 +209,19 @@ class NodeTls:
 
     def _track(self, transport: asyncio.Transport) -> None:
         """Tracks a new connection. Raises Untrusted if the peer's CA was removed during the handshake."""
-        origin, chain = self._origin_of(transport), verified_chain(transport.get_extra_info("ssl_object"))
+        origin, session = self._origin_of(transport), transport.get_extra_info("ssl_object")
+        chain = verified_chain(session)
+        if session.version() == "TLSv1.2" and (presented := session.getpeercert(binary_form=True)):
+            chain = origin.resumable[presented] = chain or origin.resumable.get(presented, [])
+            if min((each.ends_unix_s for each in chain), default=0) < self._unix_s():
+                raise Untrusted("the certificate of a resumed session has expired")
         authority = chain[-1] if chain else None
         if _has_lost_trust(authority, origin.authorities, self._in_use.authorities):
             raise Untrusted(
                 f"the CA that issued the peer's certificate, {chain[-1].subject}, was removed from this node's trusted CAs during "
                 "the handshake"
             )
-        is_user_of_other = bool(chain and chain[0].users) and authority not in origin.chain
+        is_user_of_other = bool(chain) and authority not in origin.chain and not self.is_node(chain[0])
         connection = _Connection(transport, min(each.ends_unix_s for each in (*origin.chain, *chain)), authority, is_user_of_other)
         self._connections.append(connection)
         self._note_authorities([connection])
@@ -242,7 +251,7 @@ class NodeTls:
             raise BadRequest(f"{files.certificate} is {own}, but node {self._node} needs a certificate with {needed}{wildcards}")
         for_clients = files.context(is_server=True, verify=ssl.CERT_OPTIONAL)
         for_services = {name: files.context(is_server=True, verify=ssl.CERT_OPTIONAL) for name in self._service_ports}
-        origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialing.get_ca_certs())))
+        origin = _Origin([own, *issuers], frozenset(map(Certificate.decode, dialing.get_ca_certs())), {})
         self._origins.update(dict.fromkeys((dialing, for_peers, for_clients, *for_services.values()), origin))
         return Contexts(
             dialing, for_peers, for_clients, for_services, own, origin.authorities, chain_expiries(files, origin.chain, for_peers)
@@ -254,6 +263,8 @@ class _Origin(NamedTuple):
 
     chain: Sequence[Certificate]
     authorities: frozenset[Certificate]
+    resumable: dict[bytes, list[Certificate]]
+    """The chain of each certificate that was verified with TLS 1.2. OpenSSL neither keeps nor checks it when a session is resumed."""
 
 
 class _Connection(NamedTuple):
