@@ -51,14 +51,14 @@ class NodeResponses(NamedTuple):
     errors: Mapping[str, QuorateError]
 
 
-async def call_all_nodes(client: Client, method: str, nodes: Sequence[str] = ()) -> NodeResponses:
+async def call_all_nodes(client: Client, method: str, nodes: Sequence[str] = (), *, timeout: float | None = None) -> NodeResponses:
     """Calls an RPC method concurrently on the given nodes. If no nodes are given, it calls the method on all members."""
     results: dict[str, object] = {}
     errors: dict[str, QuorateError] = {}
 
     async def ask(node: str) -> None:
         try:
-            results[node] = await client.ask(node, method)
+            results[node] = await client.ask(node, method, timeout=timeout)
         except QuorateError as error:
             errors[node] = error
 

@@ -10,8 +10,8 @@ that never log in again rely on this, because etcd extends a token whenever it i
 
 import asyncio
 import secrets
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from msgpack import packb
 
@@ -23,10 +23,12 @@ from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.node.services import HostingNode
 from quorate.cluster.replicated_log import ACCESS_GROUP
 from quorate.cluster.security.access import signed_tokens
+from quorate.cluster.security.access.accounts import describe
 from quorate.cluster.security.access.audit import Request
 from quorate.cluster.security.access.changes import Change
 from quorate.cluster.security.access.control import AccessControl, BoundCaller, Login
 from quorate.cluster.security.tls.names import certificate_of
+from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.permissions import ANY_USER, Permission
 from quorate.cluster.wire.tcp import peer_name
 from quorate.errors import Forbidden, QuorateError, Unavailable
@@ -40,6 +42,8 @@ TOKENS_MAX = 16
 """The number of verified tokens that a connection remembers. Go's client fetches a new token for every stream."""
 NEW_KEY_S = 3.0
 """The timeout for storing a new signing key."""
+CONFIRM_S = 1.0
+"""How long a change of users or roles waits for each node. A node that is down must not make the call miss its deadline."""
 ANONYMOUS_TOKEN = "anonymous"
 """The token that `observe` mode issues after a failed login. It is invalid, so the client logs in again once access control is required."""
 KEEP_ALIVE = "LeaseKeepAlive"
@@ -51,11 +55,14 @@ class Guard:
     `client` returns the node's own client of the cluster.
     """
 
-    def __init__(self, node: HostingNode, client: Callable[[], Client]) -> None:
+    def __init__(self, node: HostingNode, client: Callable[[], Client], uses_common_names: bool) -> None:
         assert node.access is not None
         self._node = node
         self._client = client
         self._control = node.access
+        self._uses_common_names = uses_common_names
+        self._changing = asyncio.Lock()
+        """Held during a change, because each opens and closes the session of the same client."""
         self._connections: dict[Peer, _Connection] = {}
         self._adding_key: asyncio.Task[None] | None = None
 
@@ -116,16 +123,35 @@ class Guard:
         secret, ends_unix_s = secrets.token_bytes(signed_tokens.KEY_BYTES), self._now_s() + signed_tokens.KEY_LIFE_S
         command = packb((Change.ADD_SIGNING_KEY, "", secret, ends_unix_s, keys[-1].ends_unix_s if keys else 0))
         try:
-            async with self._client().group(ACCESS_GROUP) as client:
-                await client.propose(command, timeout=NEW_KEY_S)
-                await call_all_nodes(client, "access_catch_up")
+            await self.change(command, NEW_KEY_S)
         except QuorateError as error:
             logger().warning("could not store a new key for signing etcd tokens", reason=error.message)
+
+    async def change(self, command: bytes, timeout_s: float) -> str:
+        """Changes the users or roles, and waits until the reachable nodes know it. Returns the stored message if the change is refused."""
+        async with self._changing, self._client().group(ACCESS_GROUP) as client:
+            nodes = [member.name for member in await client.members(timeout=timeout_s)]
+            refusal = await client.propose(command, timeout=timeout_s)
+        if not refusal and (errors := (await call_all_nodes(client, "access_catch_up", nodes, timeout=CONFIRM_S)).errors):
+            logger().warning("some nodes have not confirmed a change of users or roles", nodes=list(errors), change=describe(command))
+        return refusal.decode()
+
+    @contextmanager
+    def keeping_open(self, peer: Peer) -> Iterator[None]:
+        """Lets an administrator who changes their own account get the response. Further requests are refused at once nevertheless."""
+        connection = self._connection(peer)
+        connection.change_count += 1
+        try:
+            yield
+        finally:
+            connection.change_count -= 1
+            if connection.closed_because and not connection.change_count:
+                self._node.start(_close_when_idle(peer, connection.closed_because))
 
     def _connection(self, peer: Peer) -> "_Connection":
         connection = self._connections.get(peer)
         if connection is None:
-            connection = _Connection(self._control, peer)
+            connection = _Connection(self._control, peer, self._uses_common_names)
             if not peer.transport.is_closing():
                 self._connections[peer] = connection
                 peer.at_end.append(lambda: self._connections.pop(peer).release())
@@ -137,13 +163,24 @@ class Guard:
         return self._node.unix_ms() // 1000
 
 
+async def _close_when_idle(peer: Peer, because: str) -> None:
+    await wait_while(lambda: peer.is_busy, CONFIRM_S)
+    peer.close(because)
+
+
 class _Connection:
     """The users of one connection."""
 
-    def __init__(self, control: AccessControl, peer: Peer) -> None:
+    def __init__(self, control: AccessControl, peer: Peer, uses_common_name: bool) -> None:
         self.control = control
         self.address = peer_name(peer.transport)
-        self.certified = control.login_by_certificate(certificate_of(peer.transport))
+        certificate = certificate_of(peer.transport)
+        self.certified = self._without_token = control.login_by_certificate(certificate)
+        if uses_common_name and certificate is not None and not (self.certified.user or certificate.users):
+            # As in etcd, a token takes precedence over the common name, so that several users can share such a certificate.
+            self._without_token = control.login_by_certificate(certificate._replace(users=certificate.common_names))
+        self.change_count = 0
+        """The number of calls that are changing users or roles."""
         self.by_token: dict[bytes, _User] = {}
         """The user of each accepted token. The empty token stands for calls that have only the certificate."""
         self.closed_because = ""
@@ -155,7 +192,7 @@ class _Connection:
         """Verifies a token that this connection has not presented recently, and returns its user."""
         if self.closed_because:
             raise Unavailable(self.closed_because)
-        login = self._login_by_token(token, method, now_s) if token else self.certified
+        login = self._login_by_token(token, method, now_s) if token else self._without_token
         user = self._users.get(login)
         if user is None:
             user = self._users[login] = _User(self, login)
@@ -184,7 +221,8 @@ class _Connection:
     def close(self, because: str) -> None:
         if not self.closed_because:
             self.release(because)
-            self._peer.close(because)
+            if not self.change_count:
+                self._peer.close(because)
 
     def release(self, because: str = "the connection has closed") -> None:
         """Logs all users out. Requests that have already arrived are refused from now on."""
@@ -198,7 +236,7 @@ class _Connection:
     def _close_without_user(self) -> None:
         if not self.control.is_required:
             return
-        if self.certified.user:  # A client with a certificate has logged in, even if it has made no call yet.
+        if self._without_token.user:  # A client with a certificate has logged in, even if it has made no call yet.
             with suppress(QuorateError):
                 self.log_in(b"", "", 0).bind("connection")
         if not any(user.principal for user in self._users.values()):
@@ -252,6 +290,10 @@ class _Caller:
 
     def may_read(self, group: str, start: bytes, end: bytes | None = None) -> bool:
         return self._user.may_read(group, start, end)
+
+
+def user_of(call: Call) -> str:
+    return call.caller._user.login.user if isinstance(call.caller, _Caller) else ""
 
 
 def _audited(method: str) -> str:

@@ -12,16 +12,21 @@ from quorate.cluster.etcd.group import Group
 from quorate.cluster.etcd.keys import Keys
 from quorate.cluster.etcd.leases import Leases
 from quorate.cluster.etcd.locks import Locks
+from quorate.cluster.etcd.maintenance import Maintenance
 from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Members
-from quorate.cluster.etcd.messages import METHODS, Message, pb
+from quorate.cluster.etcd.messages import METHODS, USER_METHODS, Message, pb
+from quorate.cluster.etcd.metrics import call_samples, node_samples
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
 from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
+from quorate.cluster.etcd.users import Users, refuse_without_access_control
 from quorate.cluster.etcd.watches import Watches
+from quorate.cluster.http.exposition import exposition
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.services import HostingNode, ServicePort
+from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.tcp import split_address
@@ -37,6 +42,8 @@ LEADERLESS_TIMEOUTS = 3
 """The number of election timeouts without a leader after which the streams that require a leader are ended, as in etcd."""
 START_S = 10.0
 """How long a starting node may be unable to serve the port before it logs the reason."""
+SCRAPE_S = 0.005
+"""An upper estimate of the time to render the metrics. All scrapes have one share of the event loop, because they need no user."""
 ALPN = "http/1.1", "h2"
 """gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway, which needs HTTP/1.1."""
 PLAINTEXT_RESPONSE = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port requires TLS; use an https:// URL\n"
@@ -48,20 +55,29 @@ CALLS, CALLS_HELP = "quorate_etcd_calls", "number of calls that the etcd port ha
 
 _COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
 _WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
-_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader"}
+_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader", "HashKV"}
 """The methods that must work without a quorum, and therefore do not wait for the store's first revision."""
 
 
 class EtcdApi:
     """Serves one key-value group through etcd's API. `address` is the address to advertise, and its host may be a wildcard."""
 
-    def __init__(self, node: HostingNode, group: str, address: str, progress_interval_s: float, routes: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        node: HostingNode,
+        group: str,
+        address: str,
+        progress_interval_s: float,
+        routes: Mapping[str, str],
+        *,
+        uses_common_names: bool = False,
+    ) -> None:
         self._node = node
         self._group_name = group
         self._address = address
         self._progress_interval_s = progress_interval_s
         self._routes = routes
-        guard = self._guard = Guard(node, lambda: self._usable_group().client) if node.access is not None else None
+        guard = self._guard = Guard(node, lambda: self._usable_group().client, uses_common_names) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
         self._port = EtcdPort(self, node.budgets, is_known_host=self._is_known_host, observer=guard)
@@ -117,6 +133,12 @@ class EtcdApi:
         is_ready, reason = self._node.ready()
         problem = self._problem() if is_ready else reason
         return not problem, "" if self._requires_users else problem
+
+    async def metrics(self) -> bytes:
+        node = self._node
+        assert isinstance(node, WiredNode), node
+        await node.budgets.scheduler.turn(self, SCRAPE_S)
+        return exposition([*node_samples(node, self._group_name), *call_samples(self._call_counts, self.handled_counts)])
 
     def samples(self) -> Iterator[Sample]:
         counts = self._port.connection_count, len(self._watches.hub) if self._watches is not None else 0
@@ -194,6 +216,8 @@ class EtcdApi:
         keys, watches, members = Keys(group), Watches(group), Members(group, self.url)
         leases = Leases(group)
         locks = Locks(group, watches, leases)
+        maintenance = Maintenance(group)
+        serve_users: Handler = refuse_without_access_control if self._guard is None else Users(group, self._guard).serve
         self._handlers = {
             "Range": keys.range,
             "Put": keys.put,
@@ -211,6 +235,11 @@ class EtcdApi:
             "Alarm": members.alarm,
             "Defragment": members.defragment,
             "MoveLeader": members.move_leader,
+            "MemberRemove": members.change,
+            "MemberPromote": members.change,
+            "Snapshot": maintenance.snapshot,
+            "HashKV": maintenance.hash_kv,
+            **dict.fromkeys(USER_METHODS, serve_users),
             "Authenticate": self._authenticate,
             "AuthStatus": self._auth_status,
             "Lock": locks.lock,

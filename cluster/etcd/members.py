@@ -1,23 +1,28 @@
 """The parts of etcd's Cluster and Maintenance services that have an equivalent in Quorate."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
+from quorate.cluster.client.client import Client
+from quorate.cluster.client.status import MemberStatus
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call
 from quorate.cluster.etcd.group import REQUEST_S, Group, require
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.wire.permissions import ANY_USER, OPERATOR, audited
-from quorate.errors import NotLeader, QuorateError
-from quorate.protocols.core import Member
+from quorate.errors import ChangeRefused, NotLeader, QuorateError, Uncertain
+from quorate.protocols.core import Member, PromoteLearner, RemoveMember
 
 SERVER_VERSION, CLUSTER_VERSION = "3.5.21", "3.5.0"
 """The etcd release whose behaviour the port offers. Clients choose features by it: Kubernetes requests progress only from 3.5.13 on."""
 FIRST_ASK_S, ASK_AGAIN_S = 1.5, 0.25
 """How long MemberList waits for a member's URL, if the URL is unknown and if an earlier answer can be used instead."""
 ACTIVATE, NOSPACE = 1, 1
+LEARNER_NOT_READY = Code.FAILED_PRECONDITION, "etcdserver: can only promote a learner member which is in sync with leader"
 
 
 class Members:
@@ -34,10 +39,13 @@ class Members:
         group = self._group
         if request.linearizable:
             await group.barrier()
-        members = group.replica.core.configuration.members
+        await self._list(call, group.replica.core.configuration.members)
+
+    async def _list(self, call: Call, members: Sequence[Member | MemberStatus]) -> None:
+        group = self._group
         self._urls[group.node.name] = self._own_url()
         await asyncio.gather(*(self._ask(member) for member in members if member.name != group.node.name))
-        response, scheme = pb.MemberListResponse(header=group.header()), self._own_url().partition(":")[0]
+        response, scheme = call.method.response(header=group.header()), self._own_url().partition(":")[0]
         for member in members:
             response.members.add(
                 ID=group.member_id(member.name),
@@ -48,10 +56,35 @@ class Members:
             )
         call.finish(response)
 
-    async def _ask(self, member: Member) -> None:
+    async def _ask(self, member: Member | MemberStatus) -> None:
         with suppress(QuorateError):
             timeout_s = ASK_AGAIN_S if member.name in self._urls else FIRST_ASK_S
             self._urls[member.name] = str(await self._group.client.ask(member.client_address, "etcd_url", timeout=timeout_s))
+
+    async def change(self, call: Call, request: Message) -> None:
+        """Serves MemberRemove and MemberPromote. Like `quorate member`, it changes the default group last, and can be repeated."""
+        group, is_removal = self._group, call.method.name == "MemberRemove"
+        require(call, OPERATOR)
+        members = await group.client.group(DEFAULT_GROUP).members()
+        target = next((member for member in members if group.member_id(member.name) == request.ID), None)
+        if target is None:
+            raise RpcError(Code.NOT_FOUND, "etcdserver: member not found")
+        if target.voter and not is_removal:
+            raise RpcError(Code.FAILED_PRECONDITION, "etcdserver: can only promote a learner member")
+        require(call, audited(f"{'remove' if is_removal else 'promote'} member {target.name}"))
+        change = RemoveMember(target.name) if is_removal else PromoteLearner(target.name)
+        _check_quorum(members, change)
+        for number, name in enumerate([*sorted({replica.group for replica in group.node.replicas} - {DEFAULT_GROUP}), DEFAULT_GROUP]):
+            try:
+                await _reconfigure(group.client.group(name), change)
+            except (QuorateError, RpcError) as error:
+                if isinstance(error, ChangeRefused) and not (is_removal or error.retry_after):
+                    raise RpcError(*LEARNER_NOT_READY) from None
+                if not number:
+                    raise
+                raise RpcError(Code.ABORTED, f"the change stopped at group {name}: {error}; repeat the call to finish it") from None
+        others = [member for member in members if member is not target]
+        await self._list(call, others if is_removal else [*others, replace(target, voter=True)])
 
     def status(self, call: Call, request: Message) -> None:
         require(call, ANY_USER)
@@ -104,3 +137,25 @@ class Members:
         except NotLeader:
             raise RpcError(*status.NOT_LEADER) from None
         call.finish(pb.MoveLeaderResponse(header=group.header()))
+
+
+async def _reconfigure(client: Client, change: RemoveMember | PromoteLearner) -> None:
+    """Makes a change in one group, unless the group has it already."""
+
+    def is_pending(members: Sequence[MemberStatus]) -> bool:
+        return any(each.name == change.name and (isinstance(change, RemoveMember) or not each.voter) for each in members)
+
+    if is_pending(members := await client.members()):
+        _check_quorum(members, change)
+        try:
+            await client.reconfigure(change, timeout=REQUEST_S)
+        except Uncertain:  # The connection to a leader that removes itself can close before the response.
+            if is_pending(await client.members()):
+                raise
+
+
+def _check_quorum(members: Sequence[MemberStatus], change: RemoveMember | PromoteLearner) -> None:
+    """Refuses a removal after which the reachable voters would be no majority, as etcd does."""
+    are_active = [each.active is not False for each in members if each.voter and each.name != change.name]
+    if isinstance(change, RemoveMember) and 0 < len(are_active) >= 2 * sum(are_active):
+        raise RpcError(Code.UNAVAILABLE, "etcdserver: unhealthy cluster")

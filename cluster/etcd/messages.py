@@ -23,10 +23,28 @@ _ENUMS = {
     "FilterType": "NOPUT NODELETE",
     "AlarmAction": "GET ACTIVATE DEACTIVATE",
     "AlarmType": "NONE NOSPACE CORRUPT",
+    "PermissionType": "READ WRITE READWRITE",
 }
 """The values of each enum, numbered from 0."""
 
 _HEADER = "1 header ResponseHeader"
+USER_METHODS = {
+    "AuthEnable": ("enable", "", ""),
+    "UserAdd": ("user/add", "1 name string, 2 password string, 3 options UserAddOptions, 4 hashedPassword string", ""),
+    "UserGet": ("user/get", "1 name string", "2 roles string repeated"),
+    "UserList": ("user/list", "", "2 users string repeated"),
+    "UserDelete": ("user/delete", "1 name string", ""),
+    "UserChangePassword": ("user/changepw", "1 name string, 2 password string, 3 hashedPassword string", ""),
+    "UserGrantRole": ("user/grant", "1 user string, 2 role string", ""),
+    "UserRevokeRole": ("user/revoke", "1 name string, 2 role string", ""),
+    "RoleAdd": ("role/add", "1 name string", ""),
+    "RoleGet": ("role/get", "1 role string", "2 perm Permission repeated"),
+    "RoleList": ("role/list", "", "2 roles string repeated"),
+    "RoleDelete": ("role/delete", "1 role string", ""),
+    "RoleGrantPermission": ("role/grant", "1 name string, 2 perm Permission", ""),
+    "RoleRevokePermission": ("role/revoke", "1 role string, 2 key bytes, 3 range_end bytes", ""),
+}
+"""The methods that administer users and roles, each with its JSON path, the fields of its request, and those of its response."""
 _MESSAGES = {
     "ResponseHeader": "1 cluster_id uint64, 2 member_id uint64, 3 revision int64, 4 raft_term uint64",
     # KV
@@ -101,7 +119,19 @@ _MESSAGES = {
     "DefragmentResponse": _HEADER,
     "MoveLeaderRequest": "1 targetID uint64",
     "MoveLeaderResponse": _HEADER,
+    "MemberRemoveRequest": "1 ID uint64",
+    "MemberRemoveResponse": f"{_HEADER}, 2 members Member repeated",
+    "MemberPromoteRequest": "1 ID uint64",
+    "MemberPromoteResponse": f"{_HEADER}, 2 members Member repeated",
+    "SnapshotRequest": "",
+    "SnapshotResponse": f"{_HEADER}, 2 remaining_bytes uint64, 3 blob bytes",
+    "HashKVRequest": "1 revision int64",
+    "HashKVResponse": f"{_HEADER}, 2 hash uint32, 3 compact_revision int64, 4 hash_revision int64",
     # Auth
+    "UserAddOptions": "1 no_password bool",
+    "Permission": "1 permType PermissionType, 2 key bytes, 3 range_end bytes",
+    **{f"{name}Request": fields for name, (_, fields, _) in USER_METHODS.items()},
+    **{f"{name}Response": f"{_HEADER}, {fields}" for name, (_, _, fields) in USER_METHODS.items()},
     "AuthenticateRequest": "1 name string, 2 password string",
     "AuthenticateResponse": f"{_HEADER}, 2 token string",
     "AuthStatusRequest": "",
@@ -201,12 +231,17 @@ METHODS = {
         _method("etcdserverpb.Lease", "LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive"),
         _method("etcdserverpb.Lease", "LeaseLeases", "lease/leases", "kv/lease/leases"),
         _method("etcdserverpb.Cluster", "MemberList", "cluster/member/list"),
+        _method("etcdserverpb.Cluster", "MemberRemove", "cluster/member/remove"),
+        _method("etcdserverpb.Cluster", "MemberPromote", "cluster/member/promote"),
+        _method("etcdserverpb.Maintenance", "Snapshot", "maintenance/snapshot", streams_responses=True),
+        _method("etcdserverpb.Maintenance", "HashKV", "maintenance/hashkv"),
         _method("etcdserverpb.Maintenance", "Status", "maintenance/status"),
         _method("etcdserverpb.Maintenance", "Alarm", "maintenance/alarm"),
         _method("etcdserverpb.Maintenance", "Defragment", "maintenance/defragment"),
         _method("etcdserverpb.Maintenance", "MoveLeader", "maintenance/transfer-leadership"),
         _method("etcdserverpb.Auth", "Authenticate", "auth/authenticate"),
         _method("etcdserverpb.Auth", "AuthStatus", "auth/status"),
+        *(_method("etcdserverpb.Auth", name, f"auth/{path}") for name, (path, _, _) in USER_METHODS.items()),
         _method("v3lockpb.Lock", "Lock", "lock/lock"),
         _method("v3lockpb.Lock", "Unlock", "lock/unlock"),
         _method("v3electionpb.Election", "Campaign", "election/campaign"),

@@ -33,6 +33,8 @@ class EtcdSettings(BaseModel):
     advertise: str = Field(default="", description="the host:port at which etcd clients reach this node")
     group: str = Field(default=DEFAULT_GROUP, min_length=1, description="the key-value group that etcd clients use")
     progress_interval_s: float = Field(default=5.0, ge=0.1, le=3_600, description="the interval of watch progress notifications")
+    user_from_common_name: bool = Field(default=False, description="whether the common name of a client certificate names a user")
+    allow_tls_1_2: bool = Field(default=False, description="whether the port accepts TLS 1.2 as well as 1.3")
     routes: dict[str, str] = Field(default={}, description="the host:port at which this node reaches the client port of each member")
 
     @field_validator("listen")
@@ -87,8 +89,16 @@ class EtcdService(Service):
         from quorate.cluster.etcd.api import EtcdApi  # It needs the `etcd` extra.
 
         settings = self._settings
-        self._api = EtcdApi(self.node, settings.group, settings.advertise or settings.listen, settings.progress_interval_s, settings.routes)
-        return self._api.service_port()
+        address = settings.advertise or settings.listen
+        self._api = EtcdApi(
+            self.node,
+            settings.group,
+            address,
+            settings.progress_interval_s,
+            settings.routes,
+            uses_common_names=settings.user_from_common_name,
+        )
+        return self._api.service_port()._replace(allows_tls_1_2=settings.allow_tls_1_2)
 
     def announce_stop(self) -> None:
         if self._api is not None:

@@ -10,7 +10,7 @@ THEIR_METHODS = {
     for service in rpc_pb2.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
-NEWER_THAN_AETCD = set()
+NEWER_THAN_AETCD = {"HashKVResponse.hash_revision"}
 
 
 def shape(field) -> tuple[object, ...]:
