@@ -99,11 +99,8 @@ def from_error(error: errors.QuorateError) -> RpcError:
 
 
 _ALTERNATIVES = {
-    "snapshot": "use `quorate backup`",
-    "hash": "use `quorate backup create` and `quorate backup verify`",
+    "hash": "use HashKV, or `quorate replicas check`",
     "member": "use `quorate member`",
-    "user": "use `quorate user`",
-    "role": "use `quorate role`",
     "auth": "set access.mode in the configuration of the nodes",
 }
 """What to use instead of an unsupported method, keyed by a word in the method's path. The first match applies."""
