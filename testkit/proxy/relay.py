@@ -239,9 +239,9 @@ class Relay:
             case [_, str(method), _] if method == PROBE:
                 self._is_accepted = self._is_probe = True
                 return True
-            case [request_id, "hello", list(fields)] if len(fields) > HELLO_STORAGE:
+            case [request_id, "hello" | "tunnel" as method, list(fields)] if len(fields) > HELLO_STORAGE:
                 if (fields[HELLO_SOURCE], fields[HELLO_DESTINATION]) == (source, destination):
-                    self._is_accepted = True
+                    self._is_accepted, self._welcomed = True, method == "tunnel"  # A tunnel gets no frames of earlier links.
                     self._source_identity = fields[HELLO_STORAGE], fields[HELLO_INCARNATION]
                     return True
                 wrong = f"{fields[HELLO_SOURCE]!r:.70} tried to connect to {fields[HELLO_DESTINATION]!r:.70}"
