@@ -4,7 +4,7 @@ Requests use connections that are already open. New connections are opened while
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from random import Random
@@ -122,6 +122,8 @@ class Network:
         requests that it tracks is still waiting.
         """
 
+        self.tunnel_to: Callable[[str], Callable[[Connection], Awaitable[None]] | None] = lambda name: None
+        """In a node's own client, returns a function that connects to the named member without using its client address."""
         self._resolve = resolve
         self.credentials = credentials or Credentials()
         # Report an unusable credentials file now, so that it is not mistaken for an unreachable node later.
@@ -288,7 +290,8 @@ class Network:
         problem, endpoint.problem = endpoint.problem, "the host name has not been resolved yet; check that the DNS server is responding"
         try:
             try:
-                addresses = () if isolation.redirect else await self._resolve(endpoint.host, endpoint.port)
+                needs_address = not (isolation.redirect or self.tunnel_to(endpoint.name))
+                addresses = await self._resolve(endpoint.host, endpoint.port) if needs_address else ()
             except NotResolved as error:
                 self._on_unreachable(endpoint, f"cannot resolve the host name ({error})")
                 return
@@ -303,7 +306,7 @@ class Network:
     async def _connect_to(self, endpoint: Endpoint, addresses: Sequence[Address]) -> None:
         """Connects to the resolved addresses, with a timeout."""
         limit_ms = CONNECT_MS_MAX + round(NEXT_ADDRESS_S * 1000) * (len(addresses) - 1)
-        limit_ms += LOGIN_MS_MAX if self.credentials.authority else 0
+        limit_ms += LOGIN_MS_MAX if self.credentials.authority or self.tunnel_to(endpoint.name) else 0
         connection = Connection(
             on_notification=self._on_notification, on_closed=lambda closed, reason: self._on_closed(endpoint, closed, reason)
         )
@@ -330,6 +333,9 @@ class Network:
 
     async def _establish(self, endpoint: Endpoint, connection: Connection, addresses: Sequence[Address]) -> None:
         """Connects, and logs in if the connection uses TLS."""
+        if (tunnel := self.tunnel_to(endpoint.name)) is not None:
+            await tunnel(connection)
+            return
         if isolation.redirect is not None:
             await isolation.redirect(self, connection)
             return
