@@ -65,7 +65,7 @@ class KRaftLeaderHandler(core.LeaderHandler[Fetcher]):
             if fetch is None:
                 continue
             if state.rules.meets(state.log, fetch.offset, fetch.last_epoch):
-                done = self._send_records(me, name, fetch, shared, may_send_commit=may_send_commit)
+                done = self._send_records(me, name, fetch, shared, may_send_commit=may_send_commit or me.is_expedited(name, state.now))
             else:
                 done = self._send_divergence_or_snapshot(me, name, peer, fetch)
             if done:

@@ -168,7 +168,7 @@ class PaxosLeaderHandler(PushReplication, HeartbeatRounds[Leader], FollowerTrack
             if peer.next <= me.opened or peer.state != REPLICATE:
                 self._feed(me, name, peer, shared)
             known = min(peer.match, commit)
-            if known > peer.commit_sent and may_send_commit:
+            if known > peer.commit_sent and (may_send_commit or me.is_expedited(name, state.now)):
                 peer.commit_sent = known
                 me.commit_sent_at = state.now
                 state.send(name, Chosen(state.ballot, known))

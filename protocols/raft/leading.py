@@ -137,7 +137,7 @@ class RaftLeaderHandler(PushReplication, core.LeaderHandler[Peer]):
             if peer.next <= last or peer.state != REPLICATE:
                 self._feed(me, name, peer, shared)
             known = peer.match if peer.match < commit else commit
-            if known > peer.commit_sent and may_send_commit:
+            if known > peer.commit_sent and (may_send_commit or me.is_expedited(name, state.now)):
                 # A `Commit` message is not sent for every write. Reads do not wait for one, because the heartbeat that confirms them also
                 # carries the commit index.
                 peer.commit_sent = known

@@ -39,6 +39,12 @@ class LeaderBasedCore(NodeCore, Generic[Role]):
     def read(self, token: Token, *, lease: bool = False) -> None:
         self.reads.add(token, lease=lease)
 
+    def expedite_commits(self, peer: NodeId) -> None:
+        """Makes a leader announce each commit to a follower at once, for the next election timeout."""
+        state = self.reads.state
+        if state.serving is not None:
+            state.serving.expedited_until[peer] = state.now + state.options.election_ticks
+
     def reconfigure(self, change: MembershipChange, token: Token) -> None:
         if self.handover.running is not None:
             self.state.refuse(token, Reason.CHANGE_IN_FLIGHT, None, f"a leadership transfer to {self.handover.running.to} is in progress")

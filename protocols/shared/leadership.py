@@ -41,6 +41,11 @@ class Leadership(LeaderRole):
     """
     commit_sent_at: int = -1
     """The tick at which a message with only the commit index was last sent."""
+    expedited_until: dict[NodeId, int] = field(default_factory=dict)
+    """For each follower whose clients wait for commits, the tick until which `commit_ticks` does not apply to it."""
+
+    def is_expedited(self, peer: NodeId, now: int) -> bool:
+        return now < self.expedited_until.get(peer, 0)
 
     def open_round(self, round_: int, now: int, every: int) -> None:
         """Records that a heartbeat round is being sent, and schedules the next one. `every` is the interval in ticks.

@@ -166,6 +166,7 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
         """
         state, options = self.state, self.state.options
         me.open_round(round_, state.now, options.heartbeat_ticks)
+        me.commit_sent_at = state.now - options.commit_ticks  # A ping has no commit index, which the reads at a follower wait for.
         for name, peer in me.peers.items():
             channel = peer.channel
             if channel is not None and peer.heard is not None and state.timer - peer.heard >= options.election_ticks:
@@ -200,7 +201,7 @@ class ZabLeaderHandler(HeartbeatRounds[Leader], FollowerTracker[Leader]):
                 if (
                     peer.sent_up_to_date
                     and min(state.commit, peer.next - 1) > peer.commit_sent
-                    and may_send_commit
+                    and (may_send_commit or me.is_expedited(name, state.now))
                     and self._has_room(peer)
                 ):
                     peer.commit_sent = min(state.commit, peer.next - 1)
