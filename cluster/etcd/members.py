@@ -51,7 +51,7 @@ class Members:
     async def _ask(self, member: Member) -> None:
         with suppress(QuorateError):
             timeout_s = ASK_AGAIN_S if member.name in self._urls else FIRST_ASK_S
-            self._urls[member.name] = str(await self._group.client.ask(member.client_address, "etcd_url", timeout=timeout_s))
+            self._urls[member.name] = str(await self._group.client.ask(member.name, "etcd_url", timeout=timeout_s))
 
     def status(self, call: Call, request: Message) -> None:
         require(call, ANY_USER)
