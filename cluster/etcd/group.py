@@ -1,15 +1,14 @@
 """Linearizable reads and writes on the served group, from any of its members.
 
 A read waits for a read barrier and then uses this node's own store. The leader proposes a write directly. Any other node forwards the write
-through a client of its own, which applies it exactly once, and responds only when it has applied the write too. A serializable read on the
-same node therefore sees every write that the node has acknowledged.
+through a client of its own (forwarding.py), which applies it exactly once, and responds only when it has applied the write too.
+A serializable read on the same node therefore sees every write that the node has acknowledged.
 
 The common cases, a read while there is a leader and a write on the leader, need no task.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache, partial
 from heapq import heappop, heappush
 from itertools import count
@@ -23,6 +22,7 @@ from quorate.cluster.client.client import Client
 from quorate.cluster.client.writes import LOCKED_BACKOFF_MS
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call, Caller
+from quorate.cluster.etcd.forwarding import MemberClient
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.responses import respond_later
@@ -43,14 +43,17 @@ from quorate.cluster.replica.replica import Replica
 from quorate.cluster.replicated_log import Consistency
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.permissions import Permission
-from quorate.cluster.wire.tcp import Address, resolve, split_address
 from quorate.errors import NotLeader, QuorateError, Superseded, Unavailable, Uncertain
+from quorate.logs import logger
 from quorate.protocols.core import HearsPrimary
 from quorate.protocols.shared.sessions import plain
 from quorate.steps import Steps, run_at_once
 
 REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
+REQUEST_MS = int(REQUEST_S * 1000)
+WARNING_MS = 10_000
+"""The minimum interval between two warnings about calls that could not be forwarded."""
 REQUEST_BYTES_MAX = 3 << 19
 """The maximum size of a write, 1.5 MiB as in etcd."""
 
@@ -97,6 +100,7 @@ class Group:
         self._waiter_numbers = count()
         self._forwarded_count = 0
         """The number of forwarded writes that the leader has not answered yet."""
+        self._warning_due_ms = node.clock.now_ms()
         self._on_applied()
         replica.on_applied.append(self._on_applied)
 
@@ -104,21 +108,21 @@ class Group:
     def client(self) -> Client:
         """This node's client of the group. It has all permissions, so a request must be authorized before it is forwarded."""
         if self._client is None:
-            addresses = [member.client_address for member in self.replica.core.configuration.members if member.client_address]
-            if not addresses:
-                raise Unavailable(f"{self.node.name} does not know the members of the cluster yet")
-            self._client = Client(
-                addresses, group=self.replica.group, timeout=REQUEST_S, credentials=self.node.credentials, resolve=self._resolve
-            )
+            self._client = MemberClient(self.node, self.replica.group, self._routes, REQUEST_S)
         return self._client
 
-    async def _resolve(self, host: str, port: int) -> Sequence[Address]:
-        """Resolves a member's client address, or the address that replaces it in `services.etcd.routes`."""
-        for name, route in self._routes.items():
-            member = self.replica.core.configuration.get(name)
-            if member is not None and member.client_address and split_address(member.client_address) == (host, port):
-                return await resolve(*split_address(route))
-        return await resolve(host, port)
+    async def ask_leader(self, method: str, *params: object) -> object:
+        """Calls an idempotent method of the group on the leader."""
+        try:
+            return await self.client.call(method, self.replica.group, *params, repeatable=True)
+        except (Unavailable, Uncertain) as error:
+            self._warn(error)
+            raise
+
+    def _warn(self, error: QuorateError) -> None:
+        if (now_ms := self.node.clock.now_ms()) >= self._warning_due_ms:
+            self._warning_due_ms = now_ms + WARNING_MS
+            logger().warning("could not forward an etcd call to the leader", leader=self.replica.core.leader, reason=error.message)
 
     @property
     def is_forwarding(self) -> bool:
@@ -189,7 +193,7 @@ class Group:
     async def barrier(self) -> None:
         """Waits until this node has applied all writes that were acknowledged before the call. It outlasts an election."""
         clock, leader_wait = self.node.clock, self.replica.leader_wait
-        deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
+        deadline_ms = clock.now_ms() + REQUEST_MS
         while True:
             found_count = leader_wait.found_count
             try:
@@ -218,19 +222,12 @@ class Group:
         applied: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiter = revision, next(self._waiter_numbers), applied
         heappush(self._waiters, waiter)
-        if not self._forwarded_count:
-            # No further append is due to bring the commit index, and a separate notice can take a whole tick. A barrier brings it at once.
-            self.tasks.start(self._prompt_leader())
         try:
             async with asyncio.timeout(REQUEST_S):
                 await applied
         except TimeoutError:
             self._waiters = sorted(each for each in self._waiters if not each[2].done())
             raise Uncertain(f"{self.node.name} has not applied revision {revision} within {REQUEST_S:g} s") from None
-
-    async def _prompt_leader(self) -> None:
-        with suppress(QuorateError):
-            await self.replica.barrier(timeout=REQUEST_S)
 
     # Writes
 
@@ -273,23 +270,28 @@ class Group:
         await self._reach(_revision_of(result))
         return result
 
-    async def _forward(self, command: bytes, caller: Caller | None = None) -> bytes:
+    async def _forward(self, command: bytes, caller: Caller | None = None, deadline_ms: int = 0) -> bytes:
         # The client would retry this refusal until its timeout.
         if self.replica.is_restricted and self.machine.adds_data(command):
             raise RpcError(*status.NO_SPACE)
         clock, pause_ms = self.node.clock, LOCKED_BACKOFF_MS.first
-        deadline_ms = clock.now_ms() + int(REQUEST_S * 1000)
-        encoded = await self._propose(command)
+        deadline_ms = deadline_ms or clock.now_ms() + REQUEST_MS
+        if (left_ms := deadline_ms - clock.now_ms()) <= 0:
+            raise Unavailable("the write timed out behind the earlier writes of its connection")
+        encoded = await self._propose(command, left_ms / 1000)
         while encoded[1] == LOCKED and clock.now_ms() + pause_ms < deadline_ms:
             await asyncio.sleep(pause_ms / 1000)
             pause_ms = LOCKED_BACKOFF_MS.after(pause_ms)
-            encoded = await self._propose(command)
+            encoded = await self._propose(command, REQUEST_S)
         return encoded if caller is None else redacted(self.replica.group, encoded, caller)
 
-    async def _propose(self, command: bytes) -> bytes:
+    async def _propose(self, command: bytes, timeout_s: float) -> bytes:
         self._forwarded_count += 1
         try:
-            return await self.client.propose(command, timeout=REQUEST_S)
+            return await self.client.propose(command, timeout=timeout_s)
+        except (Unavailable, Uncertain) as error:
+            self._warn(error)
+            raise
         finally:
             self._forwarded_count -= 1
 
@@ -353,11 +355,12 @@ class _Read:
 class _Write:
     """The `WriteResponder` of a write. If the leader's own proposal had no effect but could succeed later, the write is forwarded."""
 
-    __slots__ = ("_call", "_command", "_group", "_on_too_large", "_request", "_respond")
+    __slots__ = ("_call", "_command", "_deadline_ms", "_group", "_on_too_large", "_request", "_respond")
 
     def __init__(self, group: Group, call: Call, request: Message, command: bytes, respond: Respond, on_too_large: Serve | None) -> None:
         self._group, self._call, self._request, self._command, self._respond = group, call, request, command, respond
         self._on_too_large = on_too_large
+        self._deadline_ms = 0
 
     def reply(self, request_id: int, result: object) -> None:
         assert type(result) is bytes, result
@@ -380,6 +383,7 @@ class _Write:
         if pacer.admits(call.peer, self._command):
             self.start()
         else:
+            self._deadline_ms = self._group.node.clock.now_ms() + REQUEST_MS
             pacer.hold(call.peer, Held(self._command, self.start, partial(self.fail, 0), lambda: call.is_open, call.peer.unsent))
 
     def start(self) -> None:
@@ -389,10 +393,15 @@ class _Write:
             self.forward()
 
     def forward(self) -> None:
-        self._group.tasks.serve(self._call, self.forwarded())
+        effort = self._group.replica.pacer.begin_forwarding(self._call.peer, self._command)
+        self._group.tasks.serve(self._call, self.forwarded(effort))
 
-    async def forwarded(self) -> None:
-        encoded = await self._group._forward(self._command, self._call.caller)
+    async def forwarded(self, effort: int) -> None:
+        replica = self._group.replica
+        try:  # Without a leader, the time that the write was held counts, or each part of a backlog would wait for a timeout of its own.
+            encoded = await self._group._forward(self._command, self._call.caller, 0 if replica.core.leader else self._deadline_ms)
+        finally:
+            replica.pacer.end_forwarding(self._call.peer, effort)
         if len(encoded) <= SMALL_RESULT_BYTES or self._call.reserve(RESULT_COPIES * len(encoded)):
             await self._group._reach(_revision_of(_decoded(encoded)) if encoded[1] == OK else 0)
             self._finish(encoded)

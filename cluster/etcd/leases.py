@@ -49,10 +49,9 @@ class Leases:
         await group.write(commands.lease_grant_with_id(ttl_s * 1000, id, owner))
         return id
 
-    async def revoke(self, call: Call, request: Message) -> None:
-        operation = await self._group.authorized(call, commands.lease_revoke(max(0, request.ID)))
-        result = await self._group.write_keys(commands.encode(operation), call.caller)
-        call.finish(pb.LeaseRevokeResponse(header=self._group.header(result[1])))
+    def revoke(self, call: Call, request: Message) -> None:
+        group, operation = self._group, commands.lease_revoke(max(0, request.ID))
+        group.write_for(call, request, operation, lambda _, result: pb.LeaseRevokeResponse(header=group.header(result[1])))
 
     async def keep_alive(self, call: Call, request: None) -> None:
         stop_with(call)
@@ -84,7 +83,7 @@ class Leases:
         id = id if group.machine.leases.get(id) is not None else 0  # Another user could be granted a missing ID in the meantime.
         group.authorize(call, commands.lease(id))
         try:
-            remaining_ms = await group.client.call("lease_remaining", group.replica.group, id, repeatable=True)
+            remaining_ms = await group.ask_leader("lease_remaining", id)
         except LeaseNotFound:
             remaining_ms = None
         await room(call)

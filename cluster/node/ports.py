@@ -89,6 +89,7 @@ class Ports:
             await network.listen(config.peer.listen, backlog=self.limit.backlog)
         with _reporting_setting("client.listen", config.client.listen):
             self._clients = await self._listen_to_clients()
+        network.serve_tunnel = self._new_tunnel
         listeners = listeners_of_services(config)
         for service in self._services:
             if address := listeners.get(listen_setting(service.name)):
@@ -221,6 +222,11 @@ class Ports:
             self.methods, outbox=self._outbox, on_open=on_open, on_closed=self._on_closed, meters=meters, budgets=self._node.budgets
         )
 
+    def _new_tunnel(self, member: str) -> ServerConnection:
+        connection = self._new_connection(self._on_open, self.meters)
+        connection.member = member
+        return connection
+
     def _on_attached(self, connection: ServerConnection) -> None:
         self.connections[connection] = None
 
@@ -231,7 +237,10 @@ class Ports:
         return self.limit.refusal("client", descriptor)
 
     def _on_open(self, connection: ServerConnection) -> None:
-        refusal = self._refusal_of_client(connection.descriptor)
+        if connection.member:  # The limit of the peer port has been applied, so that clients cannot lock the other nodes out.
+            refusal = STOPPING if self._clients is None else ""
+        else:
+            refusal = self._refusal_of_client(connection.descriptor)
         self.connections[connection] = None
         if self._security.access is not None:
             self._security.access.guard(connection)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:  # The `quorate` command imports this module, and these import
     from typer import Typer
 
     from quorate.cluster.config.settings import NodeConfig
+    from quorate.cluster.peers.peers import PeerNetwork
     from quorate.cluster.replica.replica import Replica
     from quorate.cluster.security.access.control import AccessControl
     from quorate.cluster.wire.budgets import Budgets
@@ -134,6 +135,12 @@ class HostingNode(ABC):
 
     budgets: "Budgets"
     """The time and the memory that the clients of all ports share.
+
+    :meta private:
+    """
+
+    peers: "PeerNetwork"
+    """The connections to the other nodes.
 
     :meta private:
     """

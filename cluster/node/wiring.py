@@ -150,7 +150,7 @@ class WiredNode(ServingNode):
         describe_cluster(identity, directory)
         if environment.has_ports and announces_addresses(config, directory):
             identity.client_address = config.client_address
-        network = PeerNetwork(
+        network = self.peers = PeerNetwork(
             identity,
             hosting.on_message,
             hosting.on_lost,

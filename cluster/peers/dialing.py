@@ -31,11 +31,19 @@ WRITE_BYTES_MAX = 1 << 20
 class PeerOutbound(Stream):
     """An outbound peer connection. It sends `Hello` and waits for `Welcome`, and from then on is used only for sending."""
 
-    def __init__(self, identity: PeerIdentity, destination: NodeId, outbox: Outbox | None, history: Callable[[], bytes] = bytes) -> None:
+    def __init__(
+        self,
+        identity: PeerIdentity,
+        destination: NodeId,
+        outbox: Outbox | None,
+        history: Callable[[], bytes] = bytes,
+        method: str = "hello",
+    ) -> None:
         super().__init__(frame_size_max=PEER_FRAME_MAX, outbox=outbox)
         self._identity = identity
         self._destination = destination
         self._history = history
+        self._method = method
         loop = asyncio.get_running_loop()
         self.welcomed: asyncio.Future[Welcome] = loop.create_future()
         self.ended: asyncio.Future[None] = loop.create_future()
@@ -44,7 +52,7 @@ class PeerOutbound(Stream):
         super().connection_made(transport)
         set_keepalive(transport, PEER_TIMEOUT_S)
         hello = replace(self._identity.hello_to(self._destination), history=self._history())
-        self.send(pack((REQUEST, 0, "hello", to_row(hello))))
+        self.send(pack((REQUEST, 0, self._method, to_row(hello))))
 
     def flush(self) -> None:
         """Writes a bounded part of the frames, and none while the transport is full, because TLS copies its whole backlog at once."""
@@ -97,6 +105,7 @@ async def say_hello(
     outbox: Outbox | None = None,
     resolve: Resolve = resolve,
     history: Callable[[], bytes] = bytes,
+    method: str = "hello",
 ) -> tuple[PeerOutbound, Welcome]:
     """Connects to a peer and performs the handshake. Returns a pair: the open connection and the peer's `Welcome` message.
 
@@ -106,7 +115,7 @@ async def say_hello(
     addresses = await resolve(*split_address(address))
     dial: Connect[PeerOutbound] = connect if identity.tls is None else partial(identity.tls.connect, destination)
     async with asyncio.timeout(HELLO_S_MAX + NEXT_ADDRESS_S * (len(addresses) - 1)):
-        _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox, history), addresses)
+        _, stream = await dial(lambda: PeerOutbound(identity, destination, outbox, history, method), addresses)
         try:
             return stream, await stream.welcomed
         except BaseException:

@@ -7,19 +7,23 @@ Delivery is best effort. Sending on a full or closed link never blocks. Instead,
 
 A link tries the known addresses of its peer one after another. This is safe because the handshake verifies the peer's cluster, name and
 storage id.
+
+A tunnel is a further connection to the peer port, which speaks the client protocol after the same handshake. It is separate from the link,
+so consensus messages never wait behind forwarded requests, and it has the budgets and the access control of a client connection.
 """
 
 import asyncio
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 from quorate.backoff import Backoff
 from quorate.cluster.peers.dialing import HELLO_S_MAX, PEER_TIMEOUT_S, PeerOutbound, say_hello
 from quorate.cluster.peers.handshake import PeerIdentity
 from quorate.cluster.peers.heartbeats import HeartbeatBatch, pack_message, unpack_heartbeats
-from quorate.cluster.peers.hello import ANY_NODE, WITNESS_PROTOCOL_VERSION, Hello, from_row, to_row
+from quorate.cluster.peers.hello import ANY_NODE, TUNNEL_PROTOCOL_VERSION, WITNESS_PROTOCOL_VERSION, Hello, from_row, to_row
 from quorate.cluster.peers.rivals import Pings, are_rivals
 from quorate.cluster.peers.witness import Witness
 from quorate.cluster.security.tls.listening import Port
@@ -29,7 +33,7 @@ from quorate.cluster.storage.high_water import Mark, decode_marks
 from quorate.cluster.storage.storage_ids import descent_of, supersedes
 from quorate.cluster.wire.codec import decode
 from quorate.cluster.wire.rpc import NOTIFICATION, PEER_FRAME_MAX, RESPONSE, Outbox, Stream, pack
-from quorate.cluster.wire.tcp import Resolve, descriptor, hosts_to_listen_on, resolve, set_keepalive, split_address
+from quorate.cluster.wire.tcp import Resolve, descriptor, hosts_to_listen_on, join_address, resolve, set_keepalive, split_address
 from quorate.errors import BadRequest, ProtocolError, QuorateError, to_wire
 from quorate.logs import logger
 from quorate.protocols.core import Configuration, Message, NodeId
@@ -51,6 +55,7 @@ SLOW_DISK_PROTOCOL = 8
 """The first peer protocol with the notification "slow_disk". An older peer would close the connection."""
 NONMEMBERS_MAX = 64
 """The maximum number of links to non-members. A non-member is a node that has connected but is not listed in any known configuration."""
+_LOOPBACK_HOSTS = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class PeerInbound(Stream):
@@ -151,9 +156,9 @@ class PeerInbound(Stream):
 
     def _on_hello(self, frame: object) -> None:
         match frame:
-            case [0, int(request_id), "hello", [int(version), *_] as row] if self._contest is None:
+            case [0, int(request_id), "hello" | "tunnel" as method, [int(version), *_] as row] if self._contest is None and self.is_open:
                 try:
-                    self._admit(request_id, self._read_hello(version, list(row)))
+                    (self._admit if method == "hello" else self._admit_tunnel)(request_id, self._read_hello(version, list(row)))
                 except BadRequest as refusal:
                     self._refuse(request_id, refusal)
             case [2, "pong", [int(number)]]:
@@ -198,6 +203,15 @@ class PeerInbound(Stream):
 
     def place(self, hello: Hello) -> str:
         return f"{hello.address} (connected from {self.peer_name})"
+
+    def _admit_tunnel(self, request_id: int, hello: Hello) -> None:
+        identity, serve = self._network.identity, self._network.serve_tunnel
+        if identity.tls is not None:
+            identity.tls.check_peer(hello.source, self.transport)
+        if serve is None or hello.destination == ANY_NODE:
+            raise BadRequest(f"{identity.node} is not serving clients, or the tunnel names no destination")
+        self.send(pack((RESPONSE, request_id, None, to_row(identity.welcome(hello)))))
+        self.hand_over(serve(hello.source))
 
     def _admit(self, request_id: int, hello: Hello) -> None:
         identity, witness = self._network.identity, self._network.witness if hello.history else None
@@ -374,6 +388,8 @@ class PeerNetwork:
         """Called when a member is refused because of its storage id."""
         self.on_slow_disk: Callable[[NodeId, int], None] = lambda peer, delay_ms: None
         self.on_clock: Callable[[NodeId, list[object]], None] = lambda peer, times: None
+        self.serve_tunnel: Callable[[NodeId], asyncio.Protocol] | None = None
+        """Returns the protocol that serves a tunnel from a peer."""
         self.links: dict[NodeId, PeerLink] = {}
         self.inbound: dict[PeerInbound, None] = {}
         """The connections that peers opened, oldest first."""
@@ -537,6 +553,30 @@ class PeerNetwork:
                     connection.close(error.message)
         for link in self.links.values():
             link.dial_now()
+
+    def tunnel_to(self, peer: NodeId) -> Callable[[asyncio.Protocol], Awaitable[None]] | None:
+        """Returns a function that connects a protocol to a peer or to this node, or None if the peer's release has no tunnels."""
+        link = self.links.get(peer)
+        return None if link and 0 < link.protocol < TUNNEL_PROTOCOL_VERSION else partial(self._open_tunnel, peer)
+
+    async def _open_tunnel(self, peer: NodeId, protocol: asyncio.Protocol) -> None:
+        if peer == self.identity.node and self._server is not None and self._server.sockets:
+            host, port, *_ = self._server.sockets[0].getsockname()
+            address = join_address(_LOOPBACK_HOSTS.get(host, host), port)
+        elif self.is_up(peer):
+            address = self.links[peer].address
+        else:
+            raise ConnectionError("its peer port is not connected")
+        try:
+            stream, welcome = await say_hello(self.identity, peer, address, resolve=self.resolve, method="tunnel")
+        except OSError as error:
+            raise ConnectionError(f"cannot connect to its peer port {address}: {error!r}") from None
+        try:
+            self.identity.check_welcome(peer, welcome)
+            if stream.is_open:
+                stream.hand_over(protocol)
+        finally:
+            stream.abort("the handshake failed")  # This has no effect after the handover.
 
     def is_up(self, peer: NodeId) -> bool:
         """Returns whether the link to this peer is open."""

@@ -2,6 +2,8 @@
 
 The log is applied in order, so a thousand range deletions in it would delay every other write. Here they delay only the later commands of
 their own connection. A cheap command of another connection passes them, and finds about one expensive command ahead of it in the log.
+
+A follower forwards the commands of all its connections through one tunnel, so it limits the work that each of them has on its way.
 """
 
 import asyncio
@@ -23,6 +25,9 @@ distant followers would otherwise limit the rate.
 """
 PENDING_BYTES_MAX = 2 << 20
 """The size of the unapplied proposals above which a round counts as long. Large values are expensive to replicate."""
+FORWARDED_EFFORT_MAX = LONG_EFFORT
+"""The unanswered work that a follower forwards for one connection: one long command, 5 MB, or a few hundred small writes."""
+FORWARDING_EFFORT = 5
 RELEASE_EFFORT, BYTES_PER_EFFORT = 20, 1_024
 POLL_S = 0.001
 HELD_BYTES_MAX, HELD_OVERHEAD_BYTES = 16 << 20, 1_000
@@ -58,6 +63,7 @@ class Pacer:
         self._applier, self._last_index = applier, last_index
         self._held: OrderedDict[Hashable, deque[Held]] = OrderedDict()
         self._held_bytes = 0
+        self._forwarded: dict[Hashable, int] = {}
         self._effort = 0
         """The work that has been released in this round."""
         self._timer: asyncio.TimerHandle | None = None
@@ -69,7 +75,7 @@ class Pacer:
 
     def admits(self, owner: Hashable, command: bytes) -> bool:
         """Returns True if a command can be proposed now. Otherwise the caller must pass it to `hold`."""
-        if owner in self._held:
+        if owner in self._held or self._forwarded.get(owner, 0) >= FORWARDED_EFFORT_MAX:
             return False
         if (effort := self._effort_of(command) + len(command) // BYTES_PER_EFFORT) <= CHEAP_EFFORT_MAX:
             return True
@@ -84,6 +90,17 @@ class Pacer:
             raise Overloaded("too many expensive writes are waiting for their turn; retry later")
         self._held_bytes += held.size
         self._held.setdefault(owner, deque()).append(held)
+        self._start_timer()
+
+    def begin_forwarding(self, owner: Hashable, command: bytes) -> int:
+        """Charges a connection for a command until `end_forwarding` is called with the result."""
+        effort = FORWARDING_EFFORT + self._effort_of(command) + len(command) // BYTES_PER_EFFORT
+        self._forwarded[owner] = self._forwarded.get(owner, 0) + effort
+        return effort
+
+    def end_forwarding(self, owner: Hashable, effort: int) -> None:
+        if left := self._forwarded.pop(owner) - effort:
+            self._forwarded[owner] = left
 
     def fail_all(self, error: QuorateError) -> None:
         """Refuses the held commands. None of them has had any effect."""
@@ -107,7 +124,7 @@ class Pacer:
         self._timer, self._effort = None, 0
         while self._held and self._effort < ROUND_EFFORT:
             owner, queue = self._held.popitem(last=False)
-            if queue[0].is_wanted() and not _has_room(queue[0].unsent):
+            if queue[0].is_wanted() and (self._forwarded.get(owner, 0) >= FORWARDED_EFFORT_MAX or not _has_room(queue[0].unsent)):
                 self._held[owner] = queue
                 self._effort += RELEASE_EFFORT
                 continue

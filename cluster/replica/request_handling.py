@@ -164,6 +164,8 @@ class RequestHandler:
         self.driver = Driver(core, storage, transport, scheduler, self)
         self.scheduler = scheduler.jobs
         self.core = core
+        self.expedite_commits: Callable[[NodeId], None] = getattr(core, "expedite_commits", lambda peer: None)
+        """Is called for each write that a follower forwards, because the follower responds only when it has applied the write."""
         self.snapshots = snapshots
         self.failure = ""
         """The reason why this replica has stopped or is suspended, or an empty string while it is serving."""
@@ -288,12 +290,16 @@ class RequestHandler:
     def propose_paced(self, connection: ServerConnection, responder: WriteResponder, request_id: int, command: bytes) -> None:
         """Does the same as `propose_for`, but an expensive command waits for the turn of its connection."""
         inner = sessions.command_in(command)
+        if connection.member:
+            self.expedite_commits(connection.member)
         if not (inner and self.is_leader) or self.pacer.admits(connection, inner):
             self.propose_for(responder, request_id, command)
         else:
             release, size = partial(self.propose_for, responder, request_id, command), 2 * len(command) + HELD_OVERHEAD_BYTES
+            # The commands in a tunnel come from many clients and have no order, so the cheap ones pass those that are held.
+            owner = connection.member or connection
             self.pacer.hold(
-                connection, Held(inner, release, partial(responder.fail, request_id), lambda: connection.is_open, connection.unsent, size)
+                owner, Held(inner, release, partial(responder.fail, request_id), lambda: connection.is_open, connection.unsent, size)
             )
 
     def accepts_batch(self, commands: list[bytes], batch_bytes: int) -> bool:

@@ -135,6 +135,12 @@ class ServerConnection(PacedStream):
         budgets: The time and the memory that the connection shares with others. Without them, its time is not limited.
     """
 
+    member = ""
+    """The name of the node at the other end, if the connection is a tunnel that carries the requests of that node's clients.
+
+    :meta private:
+    """
+
     def __init__(
         self,
         methods: Mapping[str, Method],

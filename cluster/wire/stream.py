@@ -219,6 +219,17 @@ class Stream(asyncio.Protocol):
             self.closed_because = self.closed_because or because
             self._transport.abort()
 
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Passes the connection to another protocol, and ends this stream. The remote end must be waiting for this side.
+
+        :meta private:
+        """
+        self.flush()
+        transport = self.transport
+        self.connection_lost(None)
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+
     def leave_to_parent(self, because: str) -> None:
         """Closes the connection in a forked child process while leaving it open for the parent.
 

@@ -37,6 +37,8 @@ class BatchService:
             replica = self._node.replica(group)
             if replica.accepts_batch(batch.commands, len(data)) and replica.pacer.are_cheap(connection, batch.commands):
                 connection.in_flight += count
+                if connection.member:
+                    replica.expedite_commits(connection.member)
                 connection.count_as(id, "propose", count)
                 redact = None if caller is None else self._permissions.redacting(group, connection, caller).redact
                 replica.submit(_BatchResponder(connection, count, redact), id, data)
