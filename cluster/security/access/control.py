@@ -381,6 +381,8 @@ class ConnectedCaller(BoundCaller):
         principal = self.principal
         if principal is None or principal.user.rate_max or self._control.audits_writes:
             return False
+        if self._connection.member and principal.name.startswith(NODE):  # The other node has authorized each write that it forwards.
+            return True
         allow_writing = principal.permissions.allow_writing
         return all(key is not None and allow_writing(group, key) for key in keys)
 
