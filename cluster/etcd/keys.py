@@ -1,7 +1,8 @@
 """etcd's KV service: Range, Put, DeleteRange, Txn and Compact."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -11,11 +12,13 @@ from quorate.cluster.etcd.group import Group, Result
 from quorate.cluster.etcd.messages import ONEOF, Message, pb
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
 from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.kv.history import Segment
+from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.reads import Branch, Selected, read_in_slices
 from quorate.cluster.kv.store import fields
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import Operation
-from quorate.cluster.kv_api.limits import Refusal
+from quorate.cluster.kv_api.limits import COMPACT_ONCE_VERSION, Refusal
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.steps import Steps
 
@@ -67,28 +70,26 @@ class Keys:
         """Serves a deletion whose previous pairs are too large for the result of a command, by reading them from the history."""
         group, (start, end) = self._group, translation.bounds(request.key, request.range_end)
 
-        def read(revision: int) -> Steps[Selected | Branch]:
-            operation = codes.SELECT, start, end, 0, revision, 0, 0, 0, 0, 0, 0
-            return (yield from read_in_slices(group.machine.store, operation, self._response_bytes_max))
+        def check_size() -> Steps[None]:
+            yield from read_in_slices(group.machine.store, (codes.SELECT, start, end, 0, 0, 0, 0, 0, 0, 0, 0), self._response_bytes_max)
 
         def find() -> Steps[Draft]:
-            try:
-                found = (yield from read(revision - 1)) if count else Selected(0, False, [])
-            except Refusal:
-                raise RpcError(Code.DATA_LOSS, f"{count} keys were deleted, but their previous values are no longer available") from None
-            assert isinstance(found, Selected), found
             response = pb.DeleteRangeResponse(header=group.header(revision), deleted=count)
-            filling = each_in_steps(found.pairs, lambda pair: set_pair(response.prev_kvs.add(), pair[0], fields(pair[1])))
-            return Draft(response, (yield from _measure(pb.RangeRequest(), found)), filling)
+            filling = each_in_steps(pairs, lambda pair: set_pair(response.prev_kvs.add(), pair[0], fields(pair[1])))
+            return Draft(response, (yield from _measure(pb.RangeRequest(), Selected(count, False, pairs))), filling)
 
         async with self._large_deletion:
             await group.barrier()
             try:
-                await group.replica.scheduler.run(read(0), call.peer)
+                await group.replica.scheduler.run(check_size(), call.peer)
             except Refusal:
                 advice = "nothing was deleted; omit prev_kv, or delete smaller ranges"
                 raise RpcError(Code.INVALID_ARGUMENT, f"the previous pairs exceed {self._response_bytes_max} bytes; {advice}") from None
-            _, revision, count, *_ = await group.write_keys(commands.encode(commands.delete_range(start, end)), call.caller)
+            with _keeping_changes(group.machine) as segments:
+                _, revision, count, *_ = await group.write_keys(commands.encode(commands.delete_range(start, end)), call.caller)
+            pairs = await group.replica.scheduler.run(_deleted_pairs(segments, revision), call.peer) if count else []
+        if len(pairs) != count:  # This node has skipped the deletion by installing a snapshot.
+            raise RpcError(Code.DATA_LOSS, f"{count} keys were deleted, but their previous values are no longer available")
         respond_to_read(group.replica.scheduler, call, find)
 
     def txn(self, call: Call, request: Message) -> None:
@@ -108,9 +109,10 @@ class Keys:
         if request.revision > group.machine.revision:
             raise RpcError(*status.FUTURE_REVISION)
         compacted = group.machine.history.compacted
-        if request.revision < 0 or (compacted and request.revision <= compacted + 1):
+        if request.revision < 0 or ((compacted or group.machine.has_compacted) and request.revision <= compacted + 1):
             raise RpcError(*status.COMPACTED)
-        await group.write(operation)
+        if request.revision:  # Only the log can decide between concurrent compactions at one revision.
+            await group.write((*operation, True) if group.machine.store.version >= COMPACT_ONCE_VERSION else operation)
         call.finish(pb.CompactionResponse(header=group.header()))
 
     # Responses to writes
@@ -144,6 +146,32 @@ class Keys:
         revision, response = group.machine.revision, call.method.response(header=group.header())
         found = yield from read_in_slices(group.machine.store, operation, self._response_bytes_max)
         return Draft(response, (yield from _measure(request, found)), _fill_read(response, request, found, revision))
+
+
+@contextmanager
+def _keeping_changes(machine: KeyValueMachine) -> Iterator[dict[int, Segment]]:
+    """Collects the segments with the changes that are applied during a block, in order, even if the history discards them."""
+    history, revision, segments = machine.history, machine.revision, dict[int, Segment]()
+
+    def keep() -> None:
+        if machine.history is not history:
+            segments.clear()
+        segments.update((id(each), each) for each in machine.history.segments_after(revision))
+
+    history.before_discarding.append(keep)
+    try:
+        yield segments
+        keep()
+    finally:
+        history.before_discarding[:] = [each for each in history.before_discarding if each is not keep]
+
+
+def _deleted_pairs(segments: dict[int, Segment], revision: int) -> Steps[list[tuple[bytes, bytes]]]:
+    pairs = []
+    for number in list(segments):
+        pairs += [(key, previous) for at, key, _, previous in segments.pop(number) if at == revision and previous]
+        yield
+    return pairs
 
 
 def _measure(request: Message, found: Selected | Branch) -> Steps[int]:

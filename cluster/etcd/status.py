@@ -81,7 +81,6 @@ _RECOGNIZED: dict[type[errors.QuorateError], tuple[Code, str]] = {
     results.FutureRevision: FUTURE_REVISION,
     results.KeyNotFound: KEY_NOT_FOUND,
     results.LeaseExists: LEASE_EXISTS,
-    results.LimitReached: TOO_MANY_REQUESTS,
 }
 
 
@@ -95,6 +94,8 @@ def from_error(error: errors.QuorateError) -> RpcError:
         if isinstance(error, kind):
             return RpcError(*status)
     # A limit that etcd does not have keeps its own message, which names the limit.
+    if isinstance(error, results.LimitReached):
+        return RpcError(Code.FAILED_PRECONDITION, error.message)
     return RpcError(Code.ABORTED if isinstance(error, errors.Refused) else Code.INVALID_ARGUMENT, error.message)
 
 

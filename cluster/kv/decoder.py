@@ -211,6 +211,8 @@ class _Decoder:
                 return op.Simple.EMPTY_REVISION
             case [codes.COMPACT, revision]:
                 return op.Compact(checked_number(revision, "a revision"))
+            case [codes.COMPACT, int(revision), True] if type(revision) is int and revision >= 0:
+                return op.Compact(revision, is_once=True)
             case [codes.LIMIT_HISTORY, changes_max, bytes_max] if is_versioned:
                 return HistoryLimits(checked_number(changes_max, "a limit"), checked_number(bytes_max, "a limit"))
         return UNKNOWN_COMMAND

@@ -69,6 +69,8 @@ class KeyValueMachine:
         """
         self.wanted_history_limits: HistoryLimits | None = None
         """The history limits that this node proposes while it is the leader. They are not part of the replicated state."""
+        self.has_compacted = False
+        """True once this process has applied a compaction. One at revision 0, which etcd numbers 1, leaves no other trace."""
         self._limits_due_ms = 0
         self._version: int | None = None
         self._adopt(Store(rules))
@@ -242,8 +244,11 @@ class KeyValueMachine:
             case op.Simple.EMPTY_REVISION:
                 store.revision += store.revision == history.compacted
                 return pack((OK, store.revision))
-            case op.Compact(revision):
-                check_readable(revision, store.revision, history.compacted)
+            case op.Compact(revision, is_once):
+                if is_once and store.version < limits.COMPACT_ONCE_VERSION:
+                    raise decoder.UNKNOWN_COMMAND.refusal()
+                check_readable(revision, store.revision, history.compacted + is_once)
+                self.has_compacted = True
                 history.compact(max(revision, history.compacted))
             case HistoryLimits():
                 history.limit(command)

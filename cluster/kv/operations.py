@@ -146,6 +146,8 @@ class CheckpointLeases:
 @dataclass(slots=True)
 class Compact:
     revision: int
+    is_once: bool = False
+    """True if a repetition fails, as it does in etcd."""
 
 
 @dataclass(slots=True)
