@@ -67,7 +67,7 @@ RESULT_COPIES = 3
 """A larger result is held in encoded form, in decoded form and as a message."""
 Serve = Callable[[Call, Message], Work]
 
-_LINEARIZABLE = Consistency.LINEARIZABLE
+_LINEARIZABLE, _LEADER = Consistency.LINEARIZABLE, Consistency.LEADER
 
 
 @lru_cache(maxsize=512)
@@ -90,10 +90,12 @@ class Group:
         self.replica = replica
         self.machine = machine_of(replica)
         self.tasks = tasks
+        self.uses_leader_lease = False
+        """True if the leader answers reads without asking the other nodes while its lease is valid."""
         self._routes = routes
         self._client: Client | None = None
         self._header = pb.ResponseHeader()
-        self._cluster_id: str | None = None
+        self._cluster_id = ""
         self._term = 0
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         """A heap of the forwarded writes that wait for this node to apply their revision."""
@@ -148,11 +150,11 @@ class Group:
         """
         if call.caller is None:
             return operation
-        checked = operation
-        if missing := {id for id in leases_in(operation) if self.machine.leases.get(id) is None}:
-            checked = with_leases(operation, lambda id: 0 if id in missing else id)
+        checked = commands.encode(operation)
+        if missing := {id for id in leases_in(checked) if self.machine.leases.get(id) is None}:
+            checked = commands.encode(with_leases(operation, lambda id: 0 if id in missing else id))
             operation = with_leases(operation, lambda id: random_lease_id() if id in missing else id)
-        require(call, required_permissions(self.replica, commands.encode(checked)))
+        require(call, required_permissions(self.replica, checked))
         return operation
 
     async def catch_up_with(self, call: Call, leases: Iterable[int]) -> None:
@@ -162,7 +164,7 @@ class Group:
 
     async def authorized(self, call: Call, operation: Operation) -> Operation:
         """Does the same as `authorize` for an operation that may use leases."""
-        await self.catch_up_with(call, leases_in(operation))
+        await self.catch_up_with(call, leases_in(commands.encode(operation)))
         return self.authorize(call, operation)
 
     def _is_current_on(self, leases: Iterable[int]) -> bool:
@@ -172,7 +174,7 @@ class Group:
     def _on_applied(self) -> None:
         # The term of the applied entries never falls, and is the same on all nodes that are up to date. A candidate's term is neither.
         term, header = self.replica.applier.term, self._header
-        if term > self._term or self._cluster_id != self.node.cluster_id:
+        if term > self._term or not self._cluster_id:
             self._term, self._cluster_id = max(term, self._term), self.node.cluster_id
             header.cluster_id, header.member_id = numeric_id(self._cluster_id), self.member_id(self.node.name)
             header.raft_term = self._term or 1
@@ -188,7 +190,8 @@ class Group:
         if is_serializable:
             _Read(self, call, work).run()
         else:
-            self.replica.read_for(_Read(self, call, work), 0, _nothing, _LINEARIZABLE)
+            consistency = _LEADER if self.uses_leader_lease and self.replica.is_leader else _LINEARIZABLE
+            self.replica.read_for(_Read(self, call, work), 0, _nothing, consistency)
 
     async def barrier(self) -> None:
         """Waits until this node has applied all writes that were acknowledged before the call. It outlasts an election."""
@@ -240,10 +243,10 @@ class Group:
         if len(command) > REQUEST_BYTES_MAX:
             raise RpcError(*status.REQUEST_TOO_LARGE)
         if call.caller is not None:
-            if not self._is_current_on(leases_in(operation)):
+            if (leases := leases_in(command)) and not self._is_current_on(leases):
                 self.tasks.serve(call, self._write_later(call, request, operation, respond))
                 return
-            self.authorize(call, operation)
+            require(call, required_permissions(self.replica, command))
         _Write(self, call, request, command, respond, on_too_large).pace()
 
     async def _write_later(self, call: Call, request: Message, operation: Operation, respond: Respond) -> None:

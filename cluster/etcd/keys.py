@@ -8,7 +8,7 @@ from typing import Any
 
 from quorate.cluster.etcd import status, translation
 from quorate.cluster.etcd.calls import Call
-from quorate.cluster.etcd.group import Group, Result
+from quorate.cluster.etcd.group import Group, Result, require
 from quorate.cluster.etcd.messages import ONEOF, Message, pb
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
 from quorate.cluster.etcd.status import Code, RpcError
@@ -18,8 +18,9 @@ from quorate.cluster.kv.reads import Branch, Selected, read_in_slices
 from quorate.cluster.kv.store import fields
 from quorate.cluster.kv_api import codes, commands
 from quorate.cluster.kv_api.commands import Operation
-from quorate.cluster.kv_api.limits import COMPACT_ONCE_VERSION, Refusal
+from quorate.cluster.kv_api.limits import COMPACT_ONCE_VERSION, KEY_BYTES_MAX, Refusal
 from quorate.cluster.wire.budgets import SMALL_BYTES
+from quorate.cluster.wire.permissions import Permission, Verb
 from quorate.steps import Steps
 
 RESPONSE_BYTES_MAX = 256 << 20
@@ -50,9 +51,13 @@ class Keys:
         return min(RESPONSE_BYTES_MAX, self._group.node.budgets.response_bytes_max)
 
     def range(self, call: Call, request: Message) -> None:
-        operation = translation.select(request)
-        self._group.authorize(call, operation)
-        self._group.read(call, lambda: self._read(call, request, operation), is_serializable=request.serializable)
+        group, key = self._group, request.key
+        if 0 < len(key) <= KEY_BYTES_MAX and len(request.ListFields()) == 1 + request.serializable:
+            require(call, [Permission(Verb.READ, group.replica.group, key, key + b"\0")])
+            work = partial(self._get, call, request, key)
+        else:
+            work = partial(self._read, call, request, group.authorize(call, translation.select(request)))
+        group.read(call, work, is_serializable=request.serializable)
 
     def put(self, call: Call, request: Message) -> None:
         operation = translation.put(request)
@@ -137,6 +142,17 @@ class Keys:
         return response
 
     # Reads
+
+    def _get(self, call: Call, request: Message, key: bytes) -> None:
+        """The fast path for one key without options."""
+        response = pb.RangeResponse(header=self._group.header())
+        if (record := self._group.machine.store.records.get(key)) is not None:
+            if len(key) + len(record) > SMALL_BYTES:
+                self._read(call, request, translation.select(request))
+                return
+            response.count = 1
+            set_pair(response.kvs.add(), key, fields(record))
+        call.finish(response)
 
     def _read(self, call: Call, request: Message, operation: Operation) -> None:
         respond_to_read(self._group.replica.scheduler, call, partial(self._find, call, request, operation))

@@ -1,7 +1,9 @@
 """etcd's Lease service. The leases are those of the key-value service, with TTLs in whole seconds."""
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
+from typing import Any, cast
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call
@@ -11,16 +13,30 @@ from quorate.cluster.etcd.named_leases import random_lease_id
 from quorate.cluster.etcd.responses import ITEM_BYTES, Draft, each_in_steps, respond_to_read
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import room, stop_with
+from quorate.cluster.kv.keyvalue_rpc import renew_grants
+from quorate.cluster.kv.leases import Lease
 from quorate.cluster.kv.permissions import check_lease_count, permissions_to_use_lease
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import LEASE_TTL_MS_MAX
-from quorate.errors import LeaseNotFound
+from quorate.cluster.replica.replica import call_locally
+from quorate.errors import LeaseNotFound, QuorateError
 from quorate.steps import Steps
 
 TTL_S_MIN = 2
 """The TTL that a shorter one is raised to, as in etcd with its default election timeout."""
+BATCH_MAX, BATCH_S = 128, 0.5
+"""The number of leases at which a batch of keep-alives is full, and the time after which its leases are renewed one by one."""
 EXPIRED_TTL = -1
 """The TTL that LeaseTimeToLive reports for a lease that does not exist."""
+
+
+class _Batch:
+    """Keep-alives that share one request to the leader. See `renew_grants` for the grants and the results."""
+
+    def __init__(self) -> None:
+        self.grants: list[tuple[int, int]] = []
+        self.results: Any = None
+        self.is_answered = asyncio.Event()
 
 
 class Leases:
@@ -28,6 +44,8 @@ class Leases:
 
     def __init__(self, group: Group) -> None:
         self._group = group
+        self._batch = _Batch()
+        self._sent: _Batch | None = None
 
     async def grant(self, call: Call, request: Message) -> None:
         if request.TTL * 1000 > LEASE_TTL_MS_MAX:
@@ -56,24 +74,60 @@ class Leases:
     async def keep_alive(self, call: Call, request: None) -> None:
         stop_with(call)
         while requests := await call.receive():
-            await self._group.catch_up_with(call, (each.ID for each in requests))
-            outcomes = await asyncio.gather(*(self._renew(call, each.ID) for each in requests), return_exceptions=True)
-            for each, outcome in zip(requests, outcomes, strict=True):
+            ids = [each.ID for each in requests]
+            for id, outcome in zip(ids, await self._renew_all(call, ids), strict=True):
                 if isinstance(outcome, BaseException):
                     raise outcome
-                call.send(pb.LeaseKeepAliveResponse(header=self._group.header(), ID=each.ID, TTL=outcome))
+                call.send(pb.LeaseKeepAliveResponse(header=self._group.header(), ID=id, TTL=outcome))
             await room(call)
         call.finish()
 
-    async def _renew(self, call: Call, id: int) -> int:
+    async def _renew_all(self, call: Call, ids: list[int]) -> Sequence[int | BaseException]:
+        """Renews the caller's own leases in a batch with those of other streams. In any other case, each lease is renewed by itself."""
+        group, caller = self._group, call.caller
+        own = [lease for lease in map(group.machine.leases.get, ids) if lease and (caller is None or b"" != lease.owner == caller.owner)]
+        if len(own) < len(ids):
+            own = []
+        else:
+            for id in ids:
+                require(call, permissions_to_use_lease(group.replica, id))
+            if len(self._batch.grants) >= BATCH_MAX:
+                self._batch = _Batch()
+            batch, first = self._batch, len(self._batch.grants)
+            if not first:
+                group.tasks.start(self._send(batch))
+            batch.grants += [(lease.id, lease.granted) for lease in own]
+            await batch.is_answered.wait()
+            if batch.results and all(batch.results[first : first + len(own)]):
+                return [_seconds(lease.ttl_ms) for lease in own]
+        await group.catch_up_with(call, ids)
+        return await asyncio.gather(*(self._renew(call, id, own) for id in ids), return_exceptions=True)
+
+    async def _send(self, batch: _Batch) -> None:
+        """Lets a batch fill while an earlier one is in flight, and then sends it."""
+        group = self._group
+        if self._sent is not None:
+            await self._sent.is_answered.wait()
+        self._sent, self._batch = batch, _Batch() if self._batch is batch else self._batch
+        try:
+            if group.replica.is_leader:
+                batch.results = await call_locally(BATCH_S, partial(renew_grants, group.replica, group.node.clock, batch.grants))
+            else:
+                batch.results = await group.client.call("keep_all_alive", group.replica.group, batch.grants, timeout=BATCH_S)
+        except QuorateError:
+            pass  # The single renewals retry, report errors, and work with a leader of an earlier release.
+        finally:
+            batch.is_answered.set()
+
+    async def _renew(self, call: Call, id: int, authorized: list[Lease]) -> int:
         """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""
-        if call.caller is not None:
-            if self._group.machine.leases.get(id) is None:
+        if call.caller is not None and (lease := self._group.machine.leases.get(id)) not in authorized:
+            if lease is None:
                 require(call, ())
                 return 0
             require(call, permissions_to_use_lease(self._group.replica, id))
         try:
-            return _seconds(await self._group.client.keep_alive(id))
+            return _seconds(cast(int, await self._group.ask_leader("keep_alive", id)))
         except LeaseNotFound:
             return 0
 

@@ -8,7 +8,6 @@ import secrets
 
 from quorate.cluster.kv.decoder import decode_request
 from quorate.cluster.kv.operations import EndLease, Put, parts_of
-from quorate.cluster.kv_api.commands import Operation, encode
 from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MAX, CHOSEN_LEASE_ID_MIN
 
 
@@ -17,6 +16,6 @@ def random_lease_id() -> int:
     return CHOSEN_LEASE_ID_MIN + secrets.randbelow(CHOSEN_LEASE_ID_MAX - CHOSEN_LEASE_ID_MIN)
 
 
-def leases_in(operation: Operation) -> list[int]:
+def leases_in(command: bytes) -> list[int]:
     """Returns the IDs of the leases that a command uses, in any branch."""
-    return [part.lease for part in parts_of(decode_request(encode(operation))) if isinstance(part, (Put, EndLease)) and part.lease]
+    return [part.lease for part in parts_of(decode_request(command)) if isinstance(part, (Put, EndLease)) and part.lease]

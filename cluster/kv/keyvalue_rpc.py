@@ -9,7 +9,8 @@ import asyncio
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
+from itertools import repeat
+from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel
 
@@ -34,6 +35,7 @@ from quorate.errors import LeaseNotFound, Overloaded, QuorateError
 from quorate.protocols.shared.sessions import plain
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
+    from quorate.cluster.replica.applying import Responder
     from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
@@ -84,6 +86,11 @@ class KeyValueService(Service):
                 lambda connection, id, group, *params: self._keep_alives_of(group).keep_alive(connection, id, *params),
                 ExtendedTypes((str, int), int, int),
                 lambda group, id, *_: permissions_to_use_lease(self.node.replica(group), id),
+            ),
+            "keep_all_alive": Method(
+                lambda connection, id, group, grants: renew_grants(self.node.replica(group), self.node.clock, grants, connection, id),
+                (str, list),
+                (Permission(Verb.ADMINISTER),),
             ),
             "lease_remaining": Method(self._lease_remaining, (str, int), self._needs_to_read_lease),
             "watch": Method(
@@ -193,6 +200,28 @@ def _free(scheduler: Scheduler, segments: list[Segment]) -> None:
     del segments[-FREED_SEGMENTS_MAX:]
     if segments:
         scheduler.add(partial(_free, scheduler, segments))
+
+
+def renew_grants(replica: "Replica", clock: Clock, grants: list[Any], responder: "Responder", request_id: int) -> None:
+    """Renews leases with one read barrier, and responds with a boolean for each. False means that the lease needs an ordinary keep-alive.
+
+    A lease is given as its ID and the log index of its grant. A follower can therefore check the owner without being up to date.
+    """
+    machine, term = machine_of(replica), replica.applier.term
+
+    def renew(are_wanted: Iterable[bool]) -> list[bool]:
+        now_ms, find, deadlines = clock.now_ms(), machine.leases.get, machine.deadlines
+        return [
+            is_wanted
+            and (lease := find(id)) is not None
+            and lease.granted == index
+            and deadlines.renew(id, now_ms, term) is Renewal.RENEWED
+            for is_wanted, (id, index) in zip(are_wanted, grants)
+        ]
+
+    if not replica.serving:
+        raise replica.not_leader()
+    replica.read_for(responder, request_id, partial(renew, renew(repeat(True))), Consistency.LINEARIZABLE, term)
 
 
 class KeepAlives:
