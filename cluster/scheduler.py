@@ -89,6 +89,7 @@ class Scheduler:
 
     def __init__(self, work_s: Callable[[], float] = perf_counter) -> None:
         self.work_s = work_s
+        self.on_busy: Callable[[], None] = lambda: None
         self._shares: dict[Hashable, Share] = {}
         self._classes = [_Class() for _ in range(_NODE + 1)]
         self._waiting: list[_Class] = []
@@ -273,6 +274,7 @@ class Scheduler:
 
     def _schedule(self) -> None:
         self._is_scheduled = True
+        self.on_busy()
         asyncio.get_running_loop().call_soon(self._turn)
 
     def _turn(self) -> None:

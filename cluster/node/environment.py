@@ -63,6 +63,8 @@ class Environment:
     make_core: MakeCore = make_core
     timer_ticks: int = 1
     """The number of ticks between timer events. Client requests never wait for the timer, but heartbeats and elections do."""
+    timer_rests: bool = False
+    """True if the timer skips the ticks in which an idle node has nothing to do."""
     has_ports: bool = True
     """True if the node listens on its peer, client and HTTP ports. Otherwise it serves only the sockets passed to `Ports.attach`."""
     records_activity: bool = True

@@ -133,6 +133,7 @@ class WiredNode(ServingNode):
         scheduler.jobs = self.budgets.scheduler
         hosting = GroupHost(config, environment, directory, journal, self.clock, scheduler, start, self.groups, on_members)
         scheduler.on_tick = self.steps.on_tick
+        scheduler.may_rest, scheduler.jobs.on_busy = environment.timer_rests, scheduler.end_rest  # The step meter needs every busy tick.
         hosting.on_hosted = on_hosted
         identity = PeerIdentity(
             config.cluster,

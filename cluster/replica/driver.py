@@ -132,6 +132,7 @@ class Driver:
             if self._is_idle:
                 if message.is_heartbeat and not self.is_woken and self._answer_heartbeat(sender, message):
                     return
+                self._scheduler.end_rest()
                 self._tick()
             self.wake()
             self.core.receive(sender, message)
@@ -166,6 +167,7 @@ class Driver:
             return
         try:
             if self._is_idle:
+                self._scheduler.end_rest()
                 self._tick()
             event()
         except Exception as error:

@@ -3,6 +3,8 @@
 A turn reads the clock once, runs every driver that has been woken, and only then flushes the messages that the drivers sent. All groups
 therefore count the same ticks, and the messages of one tick are sent together. A thousand groups need no more socket writes than one group.
 A driver is not woken until its core has work to do, so an idle group costs one comparison per tick.
+
+Waking the process is most of the cost of an idle node with few groups, so its timer rests until a driver is due or other work arrives.
 """
 
 import asyncio
@@ -23,6 +25,8 @@ GAPS_PER_ELECTION_TIMEOUT = 5
 """A pause counts as at most a fifth of the election timeout. Heartbeats are at most a third apart, so a pause alone starts no election."""
 CHECK_INTERVAL = 10
 """The number of timer ticks between a driver's deadline checks."""
+RESTING_DRIVERS_MAX = 20
+"""The number of groups up to which the timer rests. After a rest, all of them check their deadlines in one step."""
 
 
 class ScheduledDriver(Protocol):
@@ -86,6 +90,11 @@ class TurnScheduler:
         """The drivers that the last time slice for applying entries did not reach."""
         self._turn_due = False
         self._timer: asyncio.TimerHandle | None = None
+        self.may_rest = self._has_worked = False
+        self._timer_at = 0
+        """The tick at which the timer last fired."""
+        self._rest_ticks = 0
+        """The delay of the timer if it is longer than usual, and otherwise 0."""
         self.on_tick: Callable[[], None] = lambda: None
 
     def add(self, driver: ScheduledDriver) -> None:
@@ -112,16 +121,39 @@ class TurnScheduler:
     def _schedule_turn(self) -> None:
         if not self._turn_due:
             self._turn_due = True
+            self.end_rest()
             self._loop.call_soon(self._turn)
 
-    def _start_timer(self) -> None:
-        self._timer = self._loop.call_later(self._timer_ticks * TICK_MS / 1000, self._on_timer)
+    def _start_timer(self, rest_ticks: int = 0) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._rest_ticks = rest_ticks
+        self._timer = self._loop.call_later((rest_ticks or self._timer_ticks) * TICK_MS / 1000, self._on_timer)
+
+    @property
+    def _can_rest(self) -> bool:
+        return self.may_rest and 0 < sum(map(len, self._drivers)) <= RESTING_DRIVERS_MAX
+
+    def _rest(self) -> None:
+        """Postpones the timer until the first driver is due. A rest is short enough not to count as a pause of the process."""
+        if self._can_rest:
+            due_ticks = min([driver.due for drivers in self._drivers for driver in drivers]) - self.ticks
+            if (rest_ticks := min(due_ticks, self._gap_ticks - 1, CHECK_INTERVAL)) > self._timer_ticks:
+                self._start_timer(rest_ticks)
+
+    def end_rest(self) -> None:
+        """Returns the timer to its usual interval, because the node has work."""
+        self._has_worked = True
+        if self._rest_ticks and self._timer is not None:
+            self.read_clock()
+            self._start_timer()
 
     def _on_timer(self) -> None:
         self.on_tick()
         self._start_timer()
-        first, self._timer_count = self._timer_count + 1, self._timer_count + self._timer_ticks
         ticks = self.read_clock()
+        passed = min(ticks - self._timer_at, CHECK_INTERVAL) if self._can_rest else self._timer_ticks
+        first, self._timer_count, self._timer_at = self._timer_count + 1, self._timer_count + passed, ticks
         for drivers in self._drivers:
             for driver in drivers:
                 if driver.due <= ticks and not driver.is_woken:
@@ -129,6 +161,9 @@ class TurnScheduler:
         for position in range(first, self._timer_count + 1):
             for driver in list(self._drivers[position % CHECK_INTERVAL]):
                 driver.check_deadlines()
+        if not self._has_worked:
+            self._rest()
+        self._has_worked = False
 
     def read_clock(self) -> int:
         """Brings `ticks` up to date, and returns it."""

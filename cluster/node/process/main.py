@@ -123,7 +123,8 @@ def run(
     gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
-        return uvloop.run(_run(config, environment or Environment(in_background=_disk_threads(), cpu_s=thread_time), stop_within_s))
+        environment = environment or Environment(in_background=_disk_threads(), cpu_s=thread_time, timer_rests=True)
+        return uvloop.run(_run(config, environment, stop_within_s))
     except (QuorateError, OSError) as error:
         logs.logger().error("cannot run", reason=str(error))
         return 1
