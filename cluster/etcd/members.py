@@ -59,7 +59,7 @@ class Members:
     async def _ask(self, member: Member | MemberStatus) -> None:
         with suppress(QuorateError):
             timeout_s = ASK_AGAIN_S if member.name in self._urls else FIRST_ASK_S
-            self._urls[member.name] = str(await self._group.client.ask(member.client_address, "etcd_url", timeout=timeout_s))
+            self._urls[member.name] = str(await self._group.client.ask(member.name, "etcd_url", timeout=timeout_s))
 
     async def change(self, call: Call, request: Message) -> None:
         """Serves MemberRemove and MemberPromote. Like `quorate member`, it changes the default group last, and can be repeated."""
