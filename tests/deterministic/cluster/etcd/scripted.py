@@ -155,8 +155,9 @@ class ScriptedNode(Served, HostingNode):
         await self.world.commit(Entry(self.world.core.commit, self.world.core.term, -1, Kind.COMMAND, plain(command)))
         await settle()
 
-    async def call(self, method: str, headers=None, **fields) -> RecordedCall:
+    async def call(self, method: str, headers=None, peer=None, **fields) -> RecordedCall:
         call = RecordedCall(method, headers, self.budgets)
+        call.peer = peer or call.peer
         self.api.serve(call, None if call.method.streams_requests else call.method.request(**fields))
         await settle()
         return call

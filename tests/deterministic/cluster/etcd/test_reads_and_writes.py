@@ -5,16 +5,18 @@ from itertools import pairwise
 
 import msgpack
 import pytest
+from structlog.testing import capture_logs
 
 from quorate.cluster.etcd import keys, locks, status
 from quorate.cluster.etcd.messages import pb
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.etcd.translation import Transaction, bounds
-from quorate.cluster.kv_api import codes, commands
+from quorate.cluster.kv_api import codes, commands, limits
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import NotLeader, Overloaded, SessionExpired, Unavailable, Uncertain
 from quorate.protocols.core import Configuration, Entry, Kind, Member, Reason, RequestRefused
-from tests.deterministic.cluster.etcd.scripted import ScriptedNode, settle
+from tests.deterministic.cluster.etcd.scripted import RecordedPeer, ScriptedNode, settle
+from tests.support.waiting import until
 
 
 async def lead(node):
@@ -49,16 +51,97 @@ async def test_a_follower_responds_once_it_has_applied_the_write_itself(node):
     assert 2 == call.responses[0].header.revision
 
 
-async def test_a_follower_asks_for_the_commit_index_only_when_no_other_write_will_bring_it(node):
-    for _ in range(2):
-        await node.call("Put", key=b"a")
-    barrier_counts = []
-    for revision, (_, result) in enumerate(node.leader.proposals, 2):
-        result.set_result(msgpack.packb([codes.OK, revision]))
-        await settle()
-        barrier_counts.append(len(node.world.core.all("read")))
+async def test_a_follower_forwards_a_bounded_part_of_the_writes_of_each_connection(node):
+    heavy = RecordedPeer(node.budgets)
+    calls = [await node.call("Put", peer=heavy, key=b"heavy", value=bytes(100_000)) for _ in range(60)]
+    await asyncio.sleep(0.02)
+    await node.call("Put", key=b"light")
+    assert len(node.leader.proposals) < 52
+    assert b"light" in node.leader.proposals[-1][0]
 
-    assert [0, 1] == barrier_counts
+    while not all(call.responses for call in calls):
+        await until(lambda: node.leader.proposals)
+        await node.commit_forwarded()
+    assert {} == node.world.replica.pacer._forwarded
+
+
+async def test_a_follower_logs_that_it_cannot_forward_but_not_for_every_write(node):
+    with capture_logs() as lines:
+        for elapsed_ms in (0, 1_000, 10_000):
+            node.world.clock.pass_ms(elapsed_ms)
+            await node.call("Put", key=b"a")
+            node.leader.proposals.pop()[1].set_exception(Unavailable("n2: connection refused"))
+            await settle()
+
+    assert ["n2: connection refused"] * 2 == [line["reason"] for line in lines if "could not forward" in line["event"]]
+
+
+async def test_a_key_beyond_the_limit_of_its_lease_gets_an_error_that_clients_do_not_retry(node, monkeypatch):
+    monkeypatch.setattr(limits, "LEASE_KEYS_MAX", 1)
+    await node.do(commands.lease_grant_with_id(60_000, 7), commands.put("a", "", lease=7))
+    call = await node.call("Put", key=b"b", lease=7)
+    await node.commit_forwarded()
+
+    assert status.Code.FAILED_PRECONDITION == call.error[0]
+    assert "lease 7" in call.error[1]
+
+
+@pytest.mark.parametrize("revision", [1, 2])
+async def test_a_second_compaction_at_one_revision_fails(node, revision):
+    await node.do(commands.put("a", ""), commands.compact(revision - 1))
+    call = await node.call("Compact", revision=revision)
+    await node.barrier()
+    await settle()
+
+    assert status.COMPACTED == call.error
+
+
+async def test_a_compaction_fails_if_another_one_reaches_the_log_first(node):
+    await node.do(commands.put("a", ""))
+    call = await node.call("Compact", revision=2)
+    await node.barrier()
+    await settle()
+    await node.do(commands.compact(1))
+    await node.commit_forwarded()
+
+    assert status.COMPACTED == call.error
+
+
+async def test_a_log_of_the_previous_release_refuses_the_compaction_that_cannot_be_repeated(node):
+    node.machine.version = 3
+    await node.do((*commands.compact(1), True))
+
+    assert 0 == node.machine.history.compacted
+
+
+async def test_a_large_deletion_returns_its_previous_pairs_although_it_is_compacted_first(node):
+    pairs = [(b"k%d" % number, bytes([number]) * 900_000) for number in range(5)]
+    await node.do(*(commands.put(*pair) for pair in pairs))
+    call = await node.call("DeleteRange", key=b"k", range_end=b"l", prev_kv=True)
+    node.leader.proposals.pop()[1].set_result(codes.refusal(codes.TOO_LARGE, "too large", 0))
+    await settle()
+    await node.barrier()
+    [(_, result)] = await until(lambda: node.leader.proposals)
+    await node.do(commands.delete_range(prefix="k"), commands.put("k0", "later"), commands.compact(8))
+    await until(lambda: node.machine.history.compacted)
+    result.set_result(msgpack.packb([codes.OK, 7, 5]))
+    await until(lambda: call.is_ended)
+
+    assert pairs == [(kv.key, kv.value) for kv in call.responses[0].prev_kvs]
+
+
+async def test_the_keep_alives_of_all_streams_share_a_barrier_and_are_not_confirmed_before_it(node):
+    await lead(node)
+    await node.do(*(commands.lease_grant_with_id(id * 10_000, id) for id in (1, 2, 3)))
+    calls = [await node.call("LeaseKeepAlive") for _ in range(3)]
+    for id, call in enumerate(calls, 1):
+        await call.request(pb.LeaseKeepAliveRequest(ID=id))
+    for expected in ([], [10]):
+        assert expected == [response.TTL for call in calls for response in call.responses]
+        await node.barrier()
+        await settle()
+
+    assert [10, 20, 30] == [call.responses[0].TTL for call in calls]
 
 
 async def test_a_follower_that_cannot_apply_an_acknowledged_write_reports_a_timeout(node):

@@ -275,3 +275,23 @@ async def test_groups_with_more_to_send_take_turns_without_waiting_for_an_event(
         sent.append("".join(line[0] for line in world.diary if line.endswith("sends")))
 
     assert ["a", "ab", "aba", "abab", "abab"] == sent
+
+
+async def test_the_timer_of_an_idle_node_rests_without_losing_ticks_or_deadline_checks() -> None:
+    world, loop, fired = World(), asyncio.get_running_loop(), []
+    world.clock.now_ms = lambda: round(loop.time() * 1000)
+    scheduler = world.scheduler = TurnScheduler(world.clock, lambda: None, gap_ticks=20)
+    scheduler.may_rest, scheduler.on_tick = True, lambda: fired.append(None)
+    group = world.group("a", due_ticks=50)
+    group.driver.start()
+    await asyncio.sleep(1.055)
+    assert len(fired) < 20
+    assert (10, 2) == (group.check_count, group.core.fed.count(("tick", 50, 50)))
+
+    group.core.due_ticks = 1
+    group.core.fed.clear()
+    group.driver.unreachable("n2")
+    await asyncio.sleep(0.032)
+    group.driver.stop()
+    assert ("tick", 5, 5) == group.core.fed[0]
+    assert 3 == group.core.fed.count(("tick", 1, 1))
