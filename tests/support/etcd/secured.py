@@ -108,7 +108,7 @@ def audit_lines(capsys):
     return [(line["user"], line["method"], line["outcome"], line["what"]) for line in lines]
 
 
-def _configs(path, directory, count, mode, audit, settings):
+def _configs(path, directory, count, mode, audit, etcd, settings):
     addresses = iter(f"127.0.0.1:{port}" for port in free_ports(3 * count, path))
     members = {f"n{number}": {"number": number, "peer": next(addresses), "client": next(addresses)} for number in range(1, count + 1)}
     authority.create(directory, nodes={name: ["127.0.0.1"] for name in members}, users=["ada", "eve"])
@@ -124,7 +124,7 @@ def _configs(path, directory, count, mode, audit, settings):
             "client": {"listen": member["client"]},
             "tls": {"mode": "both" if mode == "observe" else "required", **files},
             "access": {"mode": mode, "administrators": ["ada"], "audit": audit},
-            "services": {"etcd": {"listen": next(addresses)}},
+            "services": {"etcd": {"listen": next(addresses), **etcd}},
             "log": {"segment_mib": 1},
             "timing": timing,
         }
@@ -132,10 +132,10 @@ def _configs(path, directory, count, mode, audit, settings):
 
 
 @asynccontextmanager
-async def secured_etcd(path, mode="required", *, count=1, audit="changes", **settings):
+async def secured_etcd(path, mode="required", *, count=1, audit="changes", etcd=None, **settings):
     directory = path / "certificates"
     async with AsyncExitStack() as stack:
-        made = SecuredEtcd(list(_configs(path, directory, count, mode, audit, settings)), directory, stack)
+        made = SecuredEtcd(list(_configs(path, directory, count, mode, audit, etcd or {}, settings)), directory, stack)
         lives = asyncio.gather(*(node.run() for node in made.nodes))
         stack.push_async_callback(asyncio.wait_for, lives, PATIENCE_S)
         for node in made.nodes:

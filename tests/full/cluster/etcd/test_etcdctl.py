@@ -139,17 +139,15 @@ def test_move_leader_transfers_the_leadership(ours: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "advice"),
+    ("command", "code", "advice"),
     [
-        ("snapshot save {directory}/snapshot", "quorate backup"),
-        ("endpoint hashkv", "quorate backup verify"),
-        ("member remove 1234", "quorate member"),
-        ("user list", "quorate user"),
-        ("role add reader", "quorate role"),
-        ("auth disable", "access.mode"),
+        ("member add n4 --peer-urls=http://127.0.0.1:1", "Unimplemented", "quorate member"),
+        ("auth disable", "Unimplemented", "access.mode"),
+        ("auth enable", "FailedPrecondition", "access.mode"),
+        ("role add reader", "FailedPrecondition", "access.mode"),
     ],
 )
-def test_an_unsupported_command_names_what_to_use_instead(ours: LocalCluster, tmp_path: Path, command: str, advice: str) -> None:
-    error = Etcdctl(ours.etcd_endpoints[0]).error(*command.format(directory=tmp_path).split())
+def test_an_unsupported_command_names_what_to_use_instead(ours: LocalCluster, command: str, code: str, advice: str) -> None:
+    error = Etcdctl(ours.etcd_endpoints[0]).error(*command.split())
 
-    assert "Unimplemented" in error and advice in error
+    assert code in error and advice in error

@@ -97,7 +97,7 @@ async def test_a_connection_may_arrive_one_byte_at_a_time(served: Served) -> Non
 
 
 BAD_CALLS = {
-    "unknown method": ("/etcdserverpb.Maintenance/Snapshot", framed(b""), {}, Code.UNIMPLEMENTED, "use `quorate backup`"),
+    "unknown method": ("/etcdserverpb.Cluster/MemberAdd", framed(b""), {}, Code.UNIMPLEMENTED, "use `quorate member`"),
     "not gRPC": ("Put", framed(PUT), {"content_type": "application/json"}, Code.INVALID_ARGUMENT, "use HTTP/1.1"),
     "timeout without a unit": ("Put", framed(PUT), {"grpc_timeout": "55"}, Code.INTERNAL, "malformed grpc-timeout"),
     "timeout of nine digits": ("Put", framed(PUT), {"grpc_timeout": "123456789S"}, Code.INTERNAL, "malformed grpc-timeout"),

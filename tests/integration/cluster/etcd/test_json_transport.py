@@ -72,7 +72,7 @@ async def test_an_error_has_the_body_and_the_http_status_of_etcd(served: Served)
 
 BAD_REQUESTS = {
     "unknown path": ("/v2/keys", {}, {}, 404, "does not implement /v2/keys"),
-    "unsupported method": ("/v3/auth/user/add", {}, {}, 501, "quorate user"),
+    "unsupported method": ("/v3/cluster/member/add", {}, {}, 501, "quorate member"),
     "GET of a method": (PUT, b"", {"verb": "GET"}, 405, "takes POST"),
     "POST of the version": ("/version", b"", {}, 405, "takes GET"),
     "origin": (PUT, HELD_KEY, {"Origin": "http://127.0.0.1"}, 403, "Origin"),

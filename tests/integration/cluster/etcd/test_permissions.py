@@ -4,7 +4,7 @@ import pytest
 
 from quorate.backoff import Backoff
 from quorate.cluster.etcd import group, status
-from quorate.cluster.etcd.messages import METHODS
+from quorate.cluster.etcd.messages import METHODS, USER_METHODS
 from quorate.cluster.etcd.status import RpcError
 from quorate.cluster.kv_api import commands
 from quorate.cluster.security.access.grants import Grant
@@ -19,7 +19,8 @@ ROLES = {
     "both": may("read,write", "app/"),
     "all-reader": may("read"),
     "operator": [Grant(Verb.OPERATE)],
-    "elsewhere": may("read,write", group="orders"),
+    "elsewhere": may("read,write", group="orders") + [Grant(Verb.COMPACT, "orders")],
+    "compactor": [Grant(Verb.COMPACT, "default")],
 }
 USERS, NONE, OPERATOR, BOTH, ALL_READER = set(ROLES), set(), {"operator"}, {"both"}, {"all-reader"}
 READERS, WRITERS, ANYBODY = {"reader", "both", "all-reader"}, {"writer", "both"}, {*ROLES, "nobody", "stranger"}
@@ -50,7 +51,7 @@ TABLE = [
     (NONE, "Txn", {"failure": [{"request_txn": {"failure": [{"request_delete_range": SECRET}]}}]}),
     (NONE, "Txn", {"success": [{"request_put": KEY}, {"request_range": SECRET}]}),
     (NONE, "Txn", {"success": [{"request_txn": {"success": [{"request_put": KEY | {"lease": FOREIGN}}]}}]}),
-    (OPERATOR, "Compact", {"revision": 1 << 40}),
+    (OPERATOR | {"compactor"}, "Compact", {"revision": 1 << 40}),
     (READERS, "Watch", {"create_request": APP}),
     (ALL_READER, "Watch", {"create_request": {"range_end": b"\0"}}),
     (WRITERS, "LeaseGrant", {"TTL": 600}),
@@ -67,6 +68,13 @@ TABLE = [
     (USERS, "Alarm", {}),
     (OPERATOR, "Defragment", {}),
     (OPERATOR, "MoveLeader", {"targetID": 1}),
+    (OPERATOR, "MemberRemove", {"ID": 1}),
+    (OPERATOR, "MemberPromote", {"ID": 1}),
+    (OPERATOR, "HashKV", {}),
+    *((NONE, method, {}) for method in ("Snapshot", *USER_METHODS)),
+    (BOTH, "UserGet", {"name": "both"}),
+    (BOTH, "RoleGet", {"role": "both"}),
+    (NONE, "UserDelete", {"name": "both"}),
     (ANYBODY, "Authenticate", {"name": "reader", "password": "x" * 2_000}),
     (ANYBODY, "AuthStatus", {}),
     (BOTH, "Lock", {"name": b"app/l"}),
