@@ -1,18 +1,20 @@
 """Checks what all calls of the etcd port have in common, and passes each call to the handler of its method."""
 
 import asyncio
+import json
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_address
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.access import Guard
-from quorate.cluster.etcd.calls import WAITING_METHODS, Call
+from quorate.cluster.etcd.calls import WAITING_METHODS, Call, Page
 from quorate.cluster.etcd.group import Group
 from quorate.cluster.etcd.keys import Keys
 from quorate.cluster.etcd.leases import Leases
 from quorate.cluster.etcd.locks import Locks
 from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Members
-from quorate.cluster.etcd.messages import METHODS, Message, pb
+from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, Message, pb
+from quorate.cluster.etcd.probes import Probes
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
 from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
@@ -63,6 +65,7 @@ class EtcdApi:
         guard = self._guard = Guard(node, lambda: self._usable_group().client) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
+        self._probes = Probes(node, self._tasks, self._problem)
         self._port = EtcdPort(self, node.budgets, is_known_host=self._is_known_host, observer=guard)
         self._group: Group | None = None
         self._watches: Watches | None = None
@@ -70,6 +73,7 @@ class EtcdApi:
         self._call_counts = dict.fromkeys(METHODS, 0)
         self._streams: dict[Call, None] = {}
         """The calls that can last indefinitely. Ended calls are removed at the next check."""
+        self._has_streams = asyncio.Event()
         self._tasks.start(self._keep_checking())
 
     def service_port(self) -> ServicePort:
@@ -77,6 +81,7 @@ class EtcdApi:
 
     def announce_stop(self) -> None:
         self._port.announce_stop()
+        self._probes.announce_stop()
 
     async def drain(self) -> None:
         """Ends the calls that would wait indefinitely, which clients resume on another node, and waits for all others."""
@@ -108,13 +113,10 @@ class EtcdApi:
         host = split_address(self._address)[0].lower()
         return header.lower().rsplit(":", 1)[0] == host or self._node.is_known_host(header, transport)
 
-    def version(self) -> Mapping[str, str]:
-        return {"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}
-
-    def health(self) -> tuple[bool, str]:
-        is_ready, reason = self._node.ready()
-        problem = self._problem() if is_ready else reason
-        return not problem, "" if self._requires_users else problem
+    def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
+        if path == "/version":
+            return Page(200, json.dumps({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}, separators=(",", ":")).encode())
+        return self._probes.page(path, query)
 
     def samples(self) -> Iterator[Sample]:
         counts = self._port.connection_count, len(self._watches.hub) if self._watches is not None else 0
@@ -124,10 +126,12 @@ class EtcdApi:
             yield Sample(CALLS, "counter", CALLS_HELP, {"method": name}, count)
 
     def serve(self, call: Call, request: Message) -> None:
+        if (name := call.method.name) in HEALTH_METHODS:
+            self._probes.serve(call, request)
+            return
         if self._node.is_restarting:
             self._tasks.serve(call, self._serve_after_restart(call, request))
             return
-        name = call.method.name
         self._call_counts[name] += 1
         try:
             if self._guard is not None and name not in _WITHOUT_USER:  # This comes first, so that a stranger learns nothing.
@@ -139,6 +143,7 @@ class EtcdApi:
                 raise RpcError(*status.NO_LEADER)
             if call.method.streams_responses or name in WAITING_METHODS:
                 self._streams[call] = None
+                self._has_streams.set()
             store = group.machine.store
             if store.revision == store.history.compacted and name not in _WITHOUT_REVISION:
                 self._tasks.serve(call, self._serve_after_first_revision(group, call, request))
@@ -233,7 +238,7 @@ class EtcdApi:
         call.finish(pb.AuthStatusResponse(header=header, enabled=self._guard is not None))
 
     async def _keep_notifying(self, watches: Watches) -> None:
-        while True:
+        while await self._has_streams.wait():
             await asyncio.sleep(self._progress_interval_s)
             await watches.notify_progress()
 
@@ -254,6 +259,10 @@ class EtcdApi:
             for call in list(self._streams) if problem or is_leaderless else ():
                 if problem or (call.method.streams_responses and call.headers.get(b"hasleader") == b"true"):
                     abort(call, RpcError(Code.UNAVAILABLE, problem) if problem else RpcError(*status.NO_LEADER))
+            if not (problem or self._streams):  # An idle port does not wake the loop.
+                self._has_streams.clear()
+                await self._has_streams.wait()
+                led_ms = clock.now_ms()
 
 
 def _is_wildcard(host: str) -> bool:

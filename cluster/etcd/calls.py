@@ -6,21 +6,20 @@ A transport decodes requests, encodes responses and enforces the bounds of a con
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from quorate.cluster.etcd.messages import Message, Method
 from quorate.cluster.etcd.status import RpcError
-from quorate.cluster.wire.budgets import SMALL_BYTES, Account
+from quorate.cluster.wire.budgets import Account
 
 if TYPE_CHECKING:
     from quorate.cluster.wire.permissions import Permission
 
 _MS_PER_UNIT = {b"H": 3_600_000, b"M": 60_000, b"S": 1_000, b"m": 1, b"u": 1e-3, b"n": 1e-6}
 _TIMEOUT_DIGITS_MAX = 8
+JSON, TEXT = "Content-Type: application/json", "Content-Type: text/plain; charset=utf-8"
 WAITING_METHODS = frozenset({"Lock", "Campaign"})
 """The methods that have a single response, but can wait for it indefinitely."""
-UNENCODED_BYTES = 3 << 20
-"""The memory that is reserved for a large response of a stream, whose size is unknown until it has been encoded."""
 
 
 def timeout_ms(value: bytes) -> float | None:
@@ -101,30 +100,12 @@ class Call(ABC):
         For a method with a single response, it promises room only for a small one. A large one needs `reserve`.
         """
 
-    @property
-    def _has_node_room(self) -> bool:
-        unsent = self.peer.unsent
-        may_be_small = not self.method.streams_responses or self.method.name == "LeaseKeepAlive"
-        return (may_be_small and unsent.used_bytes < SMALL_BYTES) or unsent.has_room()
-
     def reserve(self, size_bytes: int) -> bool:
         """Raises the memory that is set aside for building and encoding a large response to `size_bytes`, or returns False."""
         missing_bytes = max(0, size_bytes - self._reserved_bytes)
         if not self.is_open or (missing_bytes and not self.peer.unsent.take_spare(missing_bytes)):
             return False
         self._reserved_bytes += missing_bytes
-        return True
-
-    def _reserve_unencoded(self) -> None:
-        if self.method.streams_responses:  # If this fails, the call ends when its encoding does not fit.
-            self.reserve(UNENCODED_BYTES)
-
-    def _take_unsent(self, size_bytes: int) -> bool:
-        """Charges the connection for encoded bytes, as far as they are not reserved."""
-        reserved_bytes = min(size_bytes, self._reserved_bytes)
-        if not self.peer.unsent.take(size_bytes - reserved_bytes):
-            return False
-        self._reserved_bytes -= reserved_bytes
         return True
 
     def _end_reservation(self) -> None:
@@ -162,14 +143,19 @@ class PeerObserver(Protocol):
         """Is called when a JSON request is refused because of its Host or Origin header."""
 
 
+class Page(NamedTuple):
+    """A complete HTTP response."""
+
+    status: int
+    body: bytes
+    headers: str = JSON
+
+
 class Api(Protocol):
     """What the transports serve."""
 
     def serve(self, call: Call, request: Message) -> None:
         """Starts to serve a call, and never raises an exception. `request` is None if the method streams its requests."""
 
-    def version(self) -> Mapping[str, str]:
-        """Returns the body of GET /version."""
-
-    def health(self) -> tuple[bool, str]:
-        """Returns whether the node is ready, and otherwise the reason. It answers GET /health."""
+    def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
+        """Returns the response to a GET request, such as a probe, or None if there is no such path."""

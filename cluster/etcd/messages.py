@@ -20,6 +20,7 @@ _ENUMS = {
     "SortTarget": "KEY VERSION CREATE MOD VALUE",
     "CompareResult": "EQUAL GREATER LESS NOT_EQUAL",
     "CompareTarget": "VERSION CREATE MOD VALUE LEASE",
+    "ServingStatus": "UNKNOWN SERVING NOT_SERVING SERVICE_UNKNOWN",
     "FilterType": "NOPUT NODELETE",
     "AlarmAction": "GET ACTIVATE DEACTIVATE",
     "AlarmType": "NONE NOSPACE CORRUPT",
@@ -120,6 +121,9 @@ _MESSAGES = {
     "LeaderResponse": f"{_HEADER}, 2 kv KeyValue",
     "ResignRequest": "1 leader LeaderKey",
     "ResignResponse": _HEADER,
+    # gRPC's health service
+    "HealthCheckRequest": "1 service string",
+    "HealthCheckResponse": "1 status ServingStatus",
 }
 """The fields of each message, as "NUMBER NAME TYPE", optionally followed by "repeated" or "oneof"."""
 
@@ -217,3 +221,8 @@ METHODS = {
     )
 }
 """The supported methods, keyed by name."""
+HEALTH_METHODS = {
+    name: _method("grpc.health.v1.Health", verb, messages="HealthCheck", streams_responses=verb == "Watch")._replace(name=name)
+    for name, verb in (("HealthCheck", "Check"), ("HealthWatch", "Watch"))
+}
+"""The methods of gRPC's health service, which need neither a user nor a group."""

@@ -16,12 +16,12 @@ from quorate.cluster.wire.tcp import split_address
 if TYPE_CHECKING:
     from quorate.cluster.etcd.api import EtcdApi
 
-MISSING_EXTRA = "etcd's API needs the packages h2 and protobuf; run `pip install '.[etcd]'` in a checkout of Quorate"
+MISSING_EXTRA = "etcd's API needs the packages h11, h2, protobuf and wsproto; run `pip install '.[etcd]'` in a checkout of Quorate"
 
 
 def has_extra() -> bool:
     """Returns True if the packages of the `etcd` extra are installed, without importing them."""
-    return all(find_spec(name) is not None for name in ("h2", "google", "google.protobuf"))
+    return all(find_spec(name) is not None for name in ("h11", "h2", "wsproto", "google", "google.protobuf"))
 
 
 class EtcdSettings(BaseModel):

@@ -141,6 +141,10 @@ class HostingNode(ABC):
     is_restarting = False
     """True for the first few seconds after a restart, until the node is ready. A service's port should let requests wait meanwhile."""
 
+    def health(self) -> tuple[bool, str]:
+        """Returns False and the reason if the node needs a restart. `/health` reports the same."""
+        return True, ""
+
     def ready(self) -> tuple[bool, str]:
         """Returns whether the node is ready to serve clients, and otherwise the reason. `/ready` reports the same."""
         return True, ""

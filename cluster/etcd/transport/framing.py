@@ -1,288 +1,252 @@
-"""The server's side of an HTTP/2 connection (RFC 9113), on h2. This is the only module that relies on the internals of h2.
+"""The server's side of an HTTP/2 connection without I/O: frames, streams and flow control. See RFC 9113.
 
-h2, hyperframe and hpack parse and validate everything that a client sends. This module departs from plain h2 in three ways:
-
-- It handles one frame at a time, so that the caller can bound its work, and it adds the bounds that h2 lacks.
-- It decodes and validates a repeated header block only once, and takes a shorter path through h2 for the frames of a typical request.
-- It writes response frames itself, because they are nearly constant, and forgets a stream as soon as the stream is closed.
+hyperframe parses the frames, except for the frequent ones that have nothing to parse. h2's connection is not used, because it can neither
+bound its work nor continue after a GOAWAY, and costs several times as much as the rest of a call. The tests compare this module with it.
 """
 
-import re
 import struct
-from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Protocol
 
-from h2.config import H2Configuration
-from h2.connection import AllowedStreamIDs, ConnectionInputs, H2Connection, _decode_headers
 from h2.errors import ErrorCodes
-from h2.events import Event, WindowUpdated
-from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError, StreamClosedError
+from h2.exceptions import FlowControlError, FrameTooLargeError, ProtocolError
 from h2.settings import SettingCodes, Settings
-from h2.stream import H2Stream, StreamInputs
-from h2.utilities import HeaderValidationFlags, validate_headers
-from hpack import Decoder, HPACKError, OversizedHeaderListError
-from hpack.hpack import encode_integer
-from hpack.huffman_table import decode_huffman
-from hyperframe.exceptions import HyperframeError
-from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, SettingsFrame, WindowUpdateFrame
+from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PriorityFrame, PushPromiseFrame, RstStreamFrame, SettingsFrame
+
+from quorate.cluster.etcd.transport.headers import DECODED_BYTES_MAX, HEADER_BYTES_MAX, NO_DYNAMIC_TABLE, HeaderDecoder, RequestHeaders
 
 FRAME_BYTES_MAX = 16_384
 """The maximum payload of a frame in either direction. It is HTTP/2's default, which every client accepts."""
-HEADER_BYTES_MAX = 8_192
-"""The maximum size of a request's headers, both encoded and decoded. It is gRPC's default limit on metadata."""
-CACHED_BLOCKS_MAX = 32
-"""The number of header blocks that a connection remembers. A client needs about one for each method that it uses."""
 STREAM_WINDOW_BYTES = 65_535
 """The initial flow-control window of a stream, which is HTTP/2's default."""
 CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
 """The flow-control window of a connection. It is always replenished, because the windows of the streams bound the memory."""
+BLOCK_FRAMES_MAX = 64
+"""The maximum number of frames of one header block, which is enough for 1 MiB."""
+SETTINGS_WASTE = 100
+"""The weight of a SETTINGS frame among the frames that do no useful work. It can affect every stream."""
+NUMBER_MAX = 2**31 - 1
+"""The highest stream ID, and the largest window."""
 
+_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _FRAME_HEADER = struct.Struct(">IBI")
 """The length and type of a frame in one word, its flags and its stream."""
 _FRAME_HEADER_BYTES = _FRAME_HEADER.size
-_STREAM_ID_MAX = H2Connection.HIGHEST_ALLOWED_STREAM_ID
-_DATA, _HEADERS = 0, 1
-_END_STREAM, _END_HEADERS = 1, 4
-_NO_DYNAMIC_TABLE = b"\x20"
-"""The HPACK instruction that sets the size of the dynamic table to 0, which satisfies any limit that a client may set."""
-_TIMEOUT_FIELD = re.compile(rb"[\x00\x10\x40](?:\x0cgrpc-timeout|\x89\x9a\xca\xc8\xb2\x4d\x49\x4f\x6a\x7f)([\x01-\x10\x81-\x90])")
-"""Matches a literal HPACK field named grpc-timeout, with a plain or Huffman-coded name, up to the length of its value."""
-_HUFFMAN = 0x80
-_FIELD_OVERHEAD_BYTES = 32
-_KNOWN_SETTINGS = frozenset(SettingCodes)
-_REQUEST = HeaderValidationFlags(is_client=False, is_trailer=False, is_response_header=False, is_push_promise=False)
-_CONFIGURATION = H2Configuration(client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False)
-"""`HeaderDecoder` calls h2's validation instead, so that it can skip the blocks that have passed before."""
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 8, 9
+_ACK, _END_STREAM, _END_HEADERS, _PADDED = 1, 1, 4, 8
 
 
-def literal_field(name: bytes, value: bytes) -> bytes:
-    """Returns the HPACK encoding of a header field that does not use the dynamic table."""
-    return b"".join((b"\x00", encode_integer(len(name), 7), name, encode_integer(len(value), 7), value))
+class Receiver(Protocol):
+    """Handles the events of one stream."""
+
+    def on_data(self, data: bytes, has_ended: bool) -> None: ...
+
+    def resume_sending(self) -> None: ...
+
+    def cancel(self) -> None:
+        """Is called when the stream has been reset."""
 
 
-class RequestHeaders(NamedTuple):
-    """The validated headers of a request. Requests with the same headers share one instance."""
+class Stream:
+    """A stream that the server has not ended. The windows are the bytes that each side may still send."""
 
-    fields: dict[bytes, bytes]
-    """All fields except grpc-timeout."""
-    size_bytes: int
-    for_h2: list[tuple[bytes, bytes]]
-    """The fields that h2 still needs after validation, which is only content-length."""
+    __slots__ = ("has_client_ended", "id", "missing_bytes", "receive_window", "receiver", "send_window")
+    receiver: Receiver
 
-
-class HeaderDecoder(Decoder):
-    """Decodes and validates the header blocks of requests, and leaves the result in `headers` and `timeout`.
-
-    The server asks clients not to use HPACK's dynamic table. Without the table, the meaning of a block depends only on its bytes, and the
-    blocks of a client differ only in their method and in grpc-timeout. The bytes around grpc-timeout are therefore the key of a cache. A
-    client that keeps its table is served without the cache.
-    """
-
-    def __init__(self) -> None:
-        super().__init__(HEADER_BYTES_MAX)
-        self._cache: dict[tuple[bytes, bytes | None], RequestHeaders] = {}
-        self.headers = RequestHeaders({}, 0, [])
-        self.timeout: bytes | None = None
-
-    def decode(self, data: bytes, raw: bool = False) -> Any:
-        if len(data) > HEADER_BYTES_MAX:
-            raise OversizedHeaderListError(f"a header block can have at most {HEADER_BYTES_MAX} bytes, got {len(data)}")
-        if self.header_table.maxsize:
-            self._decode_all(data)
-            return self.headers.for_h2
-        key: tuple[bytes, bytes | None] = (data, None)
-        timeout = None
-        if found := _TIMEOUT_FIELD.search(data):
-            start = found.end()
-            end = start + (data[start - 1] & ~_HUFFMAN)
-            if end <= len(data):
-                key, timeout = (data[: found.start()], data[end:]), data[start:end]
-        if headers := self._cache.get(key):
-            self.headers = headers
-            self.timeout = decode_huffman(timeout) if timeout and data[start - 1] & _HUFFMAN else timeout
-            return headers.for_h2
-        timeout_count = self._decode_all(data)
-        if not self.header_table.maxsize and timeout_count == (timeout is not None) and (not timeout or self._ends_a_field(key[0])):
-            if len(self._cache) == CACHED_BLOCKS_MAX:
-                self._cache.clear()
-            self._cache[key] = self.headers
-        return self.headers.for_h2
-
-    def _decode_all(self, data: bytes) -> int:
-        """Decodes a block without the cache, and returns the number of its grpc-timeout fields."""
-        decoded: Iterable[Any] = super().decode(data, raw=True)
-        pairs: list[Any] = list(validate_headers(decoded, _REQUEST))
-        fields = dict(pairs)
-        self.timeout = fields.pop(b"grpc-timeout", None)
-        size_bytes = sum(len(name) + len(value) + _FIELD_OVERHEAD_BYTES for name, value in pairs)
-        self.headers = RequestHeaders(fields, size_bytes, [pair for pair in pairs if pair[0] == b"content-length"])
-        return sum(name == b"grpc-timeout" for name, _ in pairs)
-
-    def _ends_a_field(self, prefix: bytes) -> bool:
-        """Returns True if `prefix` consists of whole fields. Otherwise, what looked like grpc-timeout is part of another field's value."""
-        try:
-            Decoder().decode(prefix, raw=True)
-        except HPACKError:
-            return False
-        return True
+    def __init__(self, id: int, send_window: int, missing_bytes: int | None, has_client_ended: bool) -> None:
+        self.id = id
+        self.send_window, self.receive_window = send_window, STREAM_WINDOW_BYTES
+        self.missing_bytes = missing_bytes
+        """What is left of content-length."""
+        self.has_client_ended = has_client_ended
 
 
-class ServerConnection(H2Connection):
-    """An h2 connection that serves gRPC. `output` collects the bytes to send."""
+class Listener(Protocol):
+    """Handles the events of a connection."""
 
-    decoder: HeaderDecoder
+    def on_request(self, stream: Stream, headers: RequestHeaders, timeout: bytes | None) -> None:
+        """Refuses a new stream, or gives it a receiver and adds it to `Framer.streams`."""
 
-    def __init__(self, streams_max: int) -> None:
-        super().__init__(_CONFIGURATION)
-        self.decoder = HeaderDecoder()
-        self.local_settings = Settings(
-            client=False,
-            initial_values={
-                SettingCodes.HEADER_TABLE_SIZE: 0,
-                SettingCodes.MAX_CONCURRENT_STREAMS: streams_max,
-                SettingCodes.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
-            },
-        )
-        self.incoming_buffer.max_frame_size = FRAME_BYTES_MAX
-        self._reused_frames: dict[tuple[int, int], Frame] = {
-            (_HEADERS, _END_HEADERS): HeadersFrame(1, flags=["END_HEADERS"]),
-            (_DATA, _END_STREAM): DataFrame(1, flags=["END_STREAM"]),
-            (_DATA, 0): DataFrame(1),
+    def on_waste(self, count: int) -> None:
+        """Is called for a frame that does no useful work."""
+
+
+class Framer:
+    """Handles the frames of one connection, and appends the bytes to send to `output`."""
+
+    def __init__(self, output: bytearray, streams_max: int) -> None:
+        self.streams: dict[int, Stream] = {}
+        self.last_stream_id = 0
+        self.send_window = self._initial_send_window = STREAM_WINDOW_BYTES
+        self.required: tuple[int, int] | None = _SETTINGS, 0
+        """The type and the stream of the frame that must come next, at the start and within a header block."""
+        self._has_preface = False
+        self._output = output
+        self._unacknowledged_bytes = 0
+        self._decoder = HeaderDecoder()
+        self._block, self._block_flags, self._block_frame_count = b"", 0, 0
+        self._table_instruction = NO_DYNAMIC_TABLE
+        settings: dict[int, int] = {
+            SettingCodes.HEADER_TABLE_SIZE: 0,
+            SettingCodes.MAX_CONCURRENT_STREAMS: streams_max,
+            SettingCodes.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
         }
-        self._table_instruction = _NO_DYNAMIC_TABLE
-        self._has_announced_stop = False
-        self.output = self._data_to_send
-        self.initiate_connection()
-        self.replenish_window()
+        output += SettingsFrame(settings=settings).serialize()
+        self.write_window_update(0, CONNECTION_WINDOW_BYTES - STREAM_WINDOW_BYTES)
 
-    @property
-    def open_inbound_streams(self) -> int:
-        """Always 0. h2 would visit every stream for each request, and the caller has a stricter limit that includes reset streams."""
-        return 0
+    def handle(self, data: bytes, index: int, listener: Listener) -> int:
+        """Handles the frame at `index` and returns the index after it, or 0 if the frame is incomplete.
 
-    @property
-    def unparsed_bytes(self) -> int:
-        return len(self.incoming_buffer._data)
-
-    @property
-    def is_within_frame(self) -> bool:
-        """True if the client has begun a frame or a header block that has not been handled yet."""
-        return bool(self.incoming_buffer._data or self.incoming_buffer._headers_buffer)
-
-    def feed(self, data: bytes) -> None:
-        """Buffers received bytes. Raises ProtocolError if the connection's preface is wrong."""
-        self.incoming_buffer.add_data(data)
-
-    def next_events(self) -> list[Event] | None:
-        """Handles one frame and returns its events, or None if no frame is complete. Raises ProtocolError if the connection has to end."""
-        try:
-            frame = self._next_frame()
-        except HyperframeError as error:
-            raise ProtocolError(f"received an invalid frame: {error}") from None
-        if frame is None:
-            self._check_incomplete_frame()
-            return None
-        # h2's general path formats each frame for a log. These two cases need none of its error handling, and produce no frames.
-        if type(frame) is HeadersFrame and frame.stream_id > self.highest_inbound_stream_id:
-            return self._receive_request(frame)
-        if type(frame) is DataFrame:
-            frames, events = self._receive_data_frame(frame)
-            if frames:
-                self._prepare_for_sending(frames)
-            return events
-        return self._receive_other(frame)
-
-    def _next_frame(self) -> Frame | None:
-        """Parses the next frame. The two frames of a typical request are parsed into reused objects, which are expensive to construct."""
-        buffer = self.incoming_buffer
-        data = buffer._data
-        if len(data) >= _FRAME_HEADER_BYTES and not buffer._headers_buffer:
-            length_and_type, flags, stream_id = _FRAME_HEADER.unpack_from(data)
-            frame, end = self._reused_frames.get((length_and_type & 0xFF, flags)), _FRAME_HEADER_BYTES + (length_and_type >> 8)
-            if frame is not None and end <= len(data) and end <= _FRAME_HEADER_BYTES + FRAME_BYTES_MAX and 0 < stream_id <= _STREAM_ID_MAX:
-                frame.stream_id = stream_id
-                frame.parse_body(memoryview(data[_FRAME_HEADER_BYTES:end]))
-                del data[:end]
-                return frame
-        return next(buffer, None)
-
-    def _receive_request(self, frame: HeadersFrame) -> list[Event]:
-        """Opens a stream. For a typical request, it passes h2's state machines without the header processing that is turned off."""
-        if frame is not self._reused_frames[_HEADERS, _END_HEADERS]:
-            return self._receive_headers_frame(frame)[1]
-        for_h2: Any = _decode_headers(self.decoder, frame.data)
-        self.state_machine.process_input(ConnectionInputs.RECV_HEADERS)
-        stream = self._begin_new_stream(frame.stream_id, AllowedStreamIDs.ODD)
-        if for_h2:
-            return stream.receive_headers(for_h2, False, None)[1]
-        return stream.state_machine.process_input(StreamInputs.RECV_HEADERS)
-
-    def _receive_other(self, frame: Frame) -> list[Event]:
-        if type(frame) is SettingsFrame:  # h2 would store each of the 65,536 possible settings.
-            frame.settings = {code: value for code, value in frame.settings.items() if code in _KNOWN_SETTINGS}
-        elif type(frame) is HeadersFrame and frame.stream_id in self.streams:
-            raise ProtocolError("a gRPC request has no trailers")
-        elif type(frame) not in self._frame_dispatch_table:  # hyperframe can know more extensions than h2.
-            return []
-        if type(frame) is GoAwayFrame and self._has_announced_stop:  # A client can answer in kind, and still expect its responses.
-            return []
-        events = self._receive_frame(frame)
-        if type(frame) is WindowUpdateFrame and not events:  # It often arrives after the end of its stream, and h2 then reports nothing.
-            return [WindowUpdated(stream_id=frame.stream_id)]
-        return events
-
-    def _handle_data_on_closed_stream(
-        self, events: list[Event], exc: StreamClosedError, frame: DataFrame
-    ) -> tuple[list[Frame], list[Event]]:
-        exc.__traceback__ = None  # It refers to a frame of h2 that holds the exception, which is a reference cycle.
-        return super()._handle_data_on_closed_stream(events, exc, frame)
-
-    def _check_incomplete_frame(self) -> None:
-        """Rejects an oversized frame or header block at its start. h2 would first buffer up to 16 MiB."""
-        buffer = self.incoming_buffer
-        if len(buffer._data) >= _FRAME_HEADER_BYTES and (size_bytes := int.from_bytes(buffer._data[:3])) > FRAME_BYTES_MAX:
+        Raises ProtocolError, HyperframeError or HPACKError if the connection has to end.
+        """
+        if not self._has_preface:
+            if not _PREFACE.startswith(data[: len(_PREFACE)]):
+                raise ProtocolError("the connection does not begin with the preface of HTTP/2")
+            self._has_preface = len(data) >= len(_PREFACE)
+            return len(_PREFACE) if self._has_preface else 0
+        if (start := index + _FRAME_HEADER_BYTES) > len(data):
+            return 0
+        word, flags, stream_id = _FRAME_HEADER.unpack_from(data, index)
+        size_bytes: int = word >> 8
+        if size_bytes > FRAME_BYTES_MAX:
             raise FrameTooLargeError(f"a frame can have at most {FRAME_BYTES_MAX} bytes, got {size_bytes}")
-        if buffer._headers_buffer and sum(len(frame.data) for frame in buffer._headers_buffer) > HEADER_BYTES_MAX:
-            raise DenialOfServiceError(f"a header block can have at most {HEADER_BYTES_MAX} bytes")
+        if (end := start + size_bytes) > len(data):
+            return 0
+        kind, stream_id, payload = word & 0xFF, stream_id & NUMBER_MAX, data[start:end]
+        if self.required or kind == _CONTINUATION:
+            if (kind, stream_id) != self.required:
+                raise ProtocolError(f"a frame of type {kind} on stream {stream_id} is out of order")
+            self.required = None
+        if kind == _DATA and flags < _PADDED:
+            self._on_data(stream_id, flags, payload, size_bytes, listener)
+        elif kind == _HEADERS and flags < _PADDED:
+            self._on_headers(stream_id, flags, payload, listener)
+        elif kind == _WINDOW_UPDATE and size_bytes == 4:
+            self._on_window_update(stream_id, int.from_bytes(payload), listener)
+        elif kind == _PING and size_bytes == 8 and not stream_id and not flags & _ACK:
+            self._write(_PING, _ACK, 0, payload)
+        elif kind == _CONTINUATION:
+            self._on_headers(stream_id, self._block_flags | flags & _END_HEADERS, self._block + payload, listener)
+        else:
+            frame = Frame.parse_frame_header(memoryview(data)[index:start])[0]
+            frame.parse_body(memoryview(payload))
+            self._on_rare_frame(frame, flags, size_bytes, listener)
+        return end
 
-    def replenish_window(self) -> None:
-        """Restores the connection's inbound window once half of it is used."""
-        if (used_bytes := CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window) > CONNECTION_WINDOW_BYTES // 2:
-            self.increment_flow_control_window(used_bytes)
+    def _on_rare_frame(self, frame: Frame, flags: int, size_bytes: int, listener: Listener) -> None:
+        match frame:
+            case HeadersFrame() | PriorityFrame() if frame.depends_on == frame.stream_id:
+                raise ProtocolError("a stream cannot depend on itself")
+            case DataFrame():
+                self._on_data(frame.stream_id, flags, frame.data, size_bytes, listener)
+            case HeadersFrame():
+                self._on_headers(frame.stream_id, flags, frame.data, listener)
+            case SettingsFrame() if not flags & _ACK:
+                listener.on_waste(SETTINGS_WASTE)
+                self._on_settings(frame.settings)
+            case RstStreamFrame() if frame.stream_id in self.streams:
+                listener.on_waste(1)
+                self.streams[frame.stream_id].receiver.cancel()
+            case PushPromiseFrame():
+                raise ProtocolError("a client cannot push")
+            case GoAwayFrame() if frame.error_code:  # After a graceful one, the client awaits its calls and then closes the connection.
+                raise ProtocolError(f"the client has reported the error {frame.error_code}")
+            case _:
+                listener.on_waste(1)
 
-    def announce_stop(self) -> None:
-        """Writes the first GOAWAY of a graceful shutdown, which rejects no stream (RFC 9113, section 6.8). h2 would end the connection."""
-        self._has_announced_stop = True
-        self.output += GoAwayFrame(last_stream_id=_STREAM_ID_MAX).serialize()
+    def _on_headers(self, stream_id: int, flags: int, block: bytes, listener: Listener) -> None:
+        if self._block_frame_count == BLOCK_FRAMES_MAX:
+            raise ProtocolError(f"a header block can have at most {BLOCK_FRAMES_MAX} frames")
+        if not flags & _END_HEADERS and stream_id:
+            self.required, self._block, self._block_flags = (_CONTINUATION, stream_id), block[: DECODED_BYTES_MAX + 1], flags
+            self._block_frame_count += 1
+            return
+        if stream_id <= self.last_stream_id or not stream_id & 1:
+            raise ProtocolError(f"a request needs a new and odd stream ID, got {stream_id}")
+        self.last_stream_id, self._block, self._block_frame_count = stream_id, b"", 0
+        headers, timeout = self._decoder.decode(block)
+        listener.on_request(Stream(stream_id, self._initial_send_window, headers.content_bytes, flags & _END_STREAM != 0), headers, timeout)
 
-    def write_headers(self, stream_id: int, block: bytes, *, ends_stream: bool = False) -> None:
-        """Writes a header block that fits into one frame."""
-        if self._table_instruction:
-            block, self._table_instruction = self._table_instruction + block, b""
-        self.output += _FRAME_HEADER.pack(len(block) << 8 | _HEADERS, _END_HEADERS | ends_stream, stream_id) + block
+    def _on_data(self, stream_id: int, flags: int, data: bytes, size_bytes: int, listener: Listener) -> None:
+        self._unacknowledged_bytes += size_bytes
+        if self._unacknowledged_bytes > CONNECTION_WINDOW_BYTES // 2:
+            self.write_window_update(0, self._unacknowledged_bytes)
+            self._unacknowledged_bytes = 0
+        if (stream := self.streams.get(stream_id)) is None:
+            self._require_closed(stream_id)
+            listener.on_waste(1)
+            return
+        if stream.has_client_ended:
+            self._reset(stream, ErrorCodes.STREAM_CLOSED, listener)
+            return
+        has_ended = stream.has_client_ended = flags & _END_STREAM != 0
+        stream.receive_window -= size_bytes
+        if stream.receive_window < 0:
+            raise FlowControlError(f"the data exceeds the window of stream {stream_id}")
+        if stream.missing_bytes is not None:
+            stream.missing_bytes -= len(data)
+            if stream.missing_bytes < 0 or (has_ended and stream.missing_bytes):
+                raise ProtocolError(f"the data of stream {stream_id} does not match its content-length")
+        if not data and not has_ended:
+            listener.on_waste(1)
+        stream.receiver.on_data(data, has_ended)
 
-    def write_data(self, stream: H2Stream, data: bytes | memoryview) -> None:
+    def _on_window_update(self, stream_id: int, increment: int, listener: Listener) -> None:
+        if not 0 < increment <= NUMBER_MAX:
+            raise ProtocolError(f"a window cannot grow by {increment} bytes")
+        if not stream_id:
+            self.send_window += increment
+            if self.send_window > NUMBER_MAX:
+                raise FlowControlError("the window of the connection overflows")
+        elif (stream := self.streams.get(stream_id)) is None:
+            self._require_closed(stream_id)
+        elif stream.send_window + increment > NUMBER_MAX:
+            self._reset(stream, ErrorCodes.FLOW_CONTROL_ERROR, listener)
+        else:
+            stream.send_window += increment
+            stream.receiver.resume_sending()
+
+    def _on_settings(self, settings: dict[int, int]) -> None:
+        Settings().update({code: settings[code] for code in SettingCodes if code in settings})  # This validates the values.
+        self._write(_SETTINGS, _ACK, 0, b"")
+        if change := settings.get(SettingCodes.INITIAL_WINDOW_SIZE, self._initial_send_window) - self._initial_send_window:
+            self._initial_send_window += change
+            for stream in self.streams.values():
+                stream.send_window += change
+                if stream.send_window > NUMBER_MAX:
+                    raise FlowControlError(f"the window of stream {stream.id} overflows")
+                stream.receiver.resume_sending()
+
+    def _require_closed(self, stream_id: int) -> None:
+        """Accepts a frame that was on its way when its stream ended."""
+        if stream_id > self.last_stream_id or not stream_id & 1:
+            raise ProtocolError(f"stream {stream_id} has not been opened")
+
+    def _reset(self, stream: Stream, code: ErrorCodes, listener: Listener) -> None:
+        listener.on_waste(1)
+        self.write_reset(stream, code)
+        stream.receiver.cancel()
+
+    def _write(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        self._output += _FRAME_HEADER.pack(len(payload) << 8 | kind, flags, stream_id) + payload
+
+    def write_headers(self, stream: Stream, block: bytes, *, ends_stream: bool = False) -> None:
+        """Writes a header block that fits into one frame. The last block also tells a client that is still sending to stop."""
+        self._write(_HEADERS, _END_HEADERS | ends_stream, stream.id, self._table_instruction + block)
+        self._table_instruction = b""
+        if ends_stream and not stream.has_client_ended:
+            self.write_reset(stream, ErrorCodes.NO_ERROR)
+
+    def write_data(self, stream: Stream, data: bytes) -> None:
         """Writes data that fits into one frame and into both flow-control windows."""
-        size_bytes = len(data)
-        stream.outbound_flow_control_window -= size_bytes
-        self.outbound_flow_control_window -= size_bytes
-        self.output += _FRAME_HEADER.pack(size_bytes << 8 | _DATA, 0, stream.stream_id) + data
+        stream.send_window -= len(data)
+        self.send_window -= len(data)
+        self._write(_DATA, 0, stream.id, data)
 
-    def forget(self, stream: H2Stream, reset: ErrorCodes | None = None) -> None:
-        """Closes a stream, and resets it if `reset` is given. h2 treats later frames for the stream as frames for any closed stream."""
-        if reset is not None and not stream.closed:
-            self._prepare_for_sending(stream.reset_stream(reset))
-        del self.streams[stream.stream_id]
+    def write_window_update(self, stream_id: int, increment: int) -> None:
+        self._write(_WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4))
 
-    def take_output(self) -> bytes:
-        data = bytes(self.output)
-        self.output.clear()
-        return data
+    def write_reset(self, stream: Stream, code: ErrorCodes) -> None:
+        self._write(_RST_STREAM, 0, stream.id, code.to_bytes(4))
 
-    def clear_outbound_data_buffer(self) -> None:
-        """Keeps the output when the client sends GOAWAY. h2 would replace the buffer."""
-
-    def dispose(self) -> None:
-        """Frees the buffers, and breaks the reference cycle between h2's connection and its table of bound methods."""
-        self._frame_dispatch_table.clear()
-        self.incoming_buffer._data.clear()
+    def write_goaway(self, last_stream_id: int, code: int, reason: str) -> None:
+        self._output += GoAwayFrame(0, last_stream_id, code, reason.encode(errors="replace")).serialize()

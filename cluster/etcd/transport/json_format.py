@@ -33,6 +33,7 @@ _DECODER = json.JSONDecoder(parse_int=lambda digits: int(digits[:32]))
 """The time to convert an integer grows with the square of its length. One that is cut here is out of range anyway."""
 _INTEGER = re.compile(r"-?[0-9]{1,20}")
 _TOKEN = re.compile(rb'[{}"\\]')
+_FROM_URL_SAFE = bytes.maketrans(b"-_", b"+/")
 _WHITE_SPACE = " \t\r\n"
 _NUMBERS = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 
@@ -90,7 +91,8 @@ def _argument(field: Any, value: Any, depth_left: int) -> Steps[object]:
         return (yield from _arguments(field.message_type, value, depth_left - 1))
     if kind == field.TYPE_BYTES and given is str:
         try:
-            return a2b_base64(value.replace("\n", "").replace("\r", ""), strict_mode=True)
+            digits = value.encode().translate(_FROM_URL_SAFE, b"\r\n")
+            return a2b_base64(digits if digits.endswith(b"=") else digits + b"=" * (-len(digits) % 4), strict_mode=True)
         except ValueError as error:
             raise ValueError(f"{field.name} must be base64: {error}") from None
     if kind in _NUMBERS and (given is int or (given is str and _INTEGER.fullmatch(value))):
@@ -113,11 +115,15 @@ class Splitter:
         self._token_count = 0
         self._is_in_string = False
 
+    @property
+    def unscanned_bytes(self) -> int:
+        return max(0, len(self.buffer) - self._scanned_index)
+
     def take(self) -> bytes | None:
         """Removes and returns the first object, or returns None if it is incomplete. Raises RpcError if the body is invalid."""
         if not self._depth:
             if self.buffer[:1].isspace():
-                self.buffer = self.buffer.lstrip()
+                self.buffer[:] = self.buffer.lstrip()
             if self.buffer and not self.buffer.startswith(b"{"):
                 raise RpcError(Code.INVALID_ARGUMENT, f"a request must be a JSON object, got {bytes(self.buffer[:20])!r}")
         while found := _TOKEN.search(self.buffer, self._scanned_index):

@@ -8,12 +8,11 @@ from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.wire.budgets import DROPPED, Account, Budgets
 
 MIB = 1024 * 1024
+NEVER = float("inf")
 MESSAGE_BYTES_MAX = 2 * MIB
 """The maximum size of a request, before and after decompression. It is etcd's bound: 1.5 MiB of data, and room for the encoding."""
 MESSAGES_PER_RECEIVE_MAX = 16
 """The maximum number of requests that one `Call.receive` returns."""
-RECEIVE_S, LARGE_RECEIVE_S = 0.0002, 0.005
-"""The time that is charged for serving them, and the same if one can be large."""
 CONNECTION_RECEIVED_BYTES_MAX = 64 * MIB
 """The bound on the memory for open calls and their requests, whether complete or partial."""
 CONNECTION_UNSENT_BYTES_MAX = 640 * MIB
@@ -28,10 +27,6 @@ CLOSE_TIMEOUT_MS = 500
 """The time that a client has to read the last bytes of a connection that is closing."""
 UNPARSED_BYTES_MAX = 128 * 1024
 """A connection stops reading from its socket while it has more unparsed bytes than this."""
-
-
-def deadline_exceeded() -> RpcError:
-    return RpcError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
 def message_too_large(size_bytes: int) -> RpcError:

@@ -16,7 +16,7 @@ import pytest
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFrame, RstStreamFrame, SettingsFrame, WindowUpdateFrame
 
 from quorate.clock import ManualClock
-from quorate.cluster.etcd.calls import Call
+from quorate.cluster.etcd.calls import Call, Page
 from quorate.cluster.etcd.messages import METHODS, Message, pb
 from quorate.cluster.etcd.transport.port import EtcdPort
 from quorate.cluster.scheduler import Scheduler
@@ -39,18 +39,14 @@ class Served:
         self.budgets = Budgets(Scheduler())
         self.port = EtcdPort(self, self.budgets, is_known_host=lambda host, transport: host.startswith("127.0.0.1"), timing=self.clock)
         self.address = ""
-        self.problem = ""
         self.calls: list[Call] = []
         self.requests: list[Message] = []
         self.cancelled_count = 0
         self.closers: list[Callable[[], None]] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def version(self) -> Mapping[str, str]:
-        return {"etcdserver": "3.5.21"}
-
-    def health(self) -> tuple[bool, str]:
-        return not self.problem, self.problem
+    def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
+        return Page(200, json.dumps(query).encode()) if path in ("/version", "/health") else None
 
     def serve(self, call: Call, request: Message) -> None:
         if call.method.name == "Put" and request.key != HELD:
@@ -133,10 +129,9 @@ async def serving() -> AsyncIterator[Served]:
 
 
 @pytest.fixture
-async def served(caplog: pytest.LogCaptureFixture) -> AsyncIterator[Served]:
+async def served() -> AsyncIterator[Served]:
     async with serving() as made:
         yield made
-    assert [] == [record.getMessage() for record in caplog.get_records("call") if record.name.startswith("aiohttp")]
 
 
 @contextmanager
@@ -148,7 +143,7 @@ def no_reference_cycles() -> Iterator[None]:
         yield
         gc.set_debug(gc.DEBUG_SAVEALL)
         gc.collect()
-        owners = ("quorate", "h2", "hpack", "hyperframe", "aiohttp")
+        owners = ("quorate", "h2", "hpack", "hyperframe", "h11", "wsproto")
         leaked = {type(found).__qualname__ for found in gc.garbage if str(type(found).__module__).startswith(owners)}
         assert set() == leaked, leaked
     finally:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from quorate.cluster.etcd.api import EtcdApi
 from quorate.cluster.etcd.calls import Call
-from quorate.cluster.etcd.messages import METHODS, pb
+from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, pb
 from quorate.cluster.etcd.transport.encoding import protobuf_slices
 from quorate.cluster.kv_api import commands
 from quorate.cluster.node.services import HostingNode
@@ -32,7 +32,7 @@ class RecordedCall(Call):
     """A call whose client has room for `room_count` more responses."""
 
     def __init__(self, method: str, headers=None, budgets=None) -> None:
-        super().__init__(RecordedPeer(budgets or Budgets(Scheduler())), METHODS[method], headers or {})
+        super().__init__(RecordedPeer(budgets or Budgets(Scheduler())), (METHODS | HEALTH_METHODS)[method], headers or {})
         self.responses, self.large_count = [], 0
         self.error = None
         self.is_ended = False

@@ -54,6 +54,11 @@ def test_json_without_known_fields_is_an_empty_request_as_in_etcd(text: bytes) -
     assert pb.RangeRequest() == from_json(pb.RangeRequest, text)
 
 
+@pytest.mark.parametrize("digits", [b"+/8=", b"+/8", b"-_8=", b"-_8"])
+def test_base64_may_be_url_safe_and_unpadded(digits: bytes) -> None:
+    assert b"\xfb\xff" == from_json(pb.RangeRequest, b'{"key":"%b"}' % digits).key
+
+
 def test_json_may_have_plain_numbers_and_line_breaks_in_base64() -> None:
     assert pb.RangeRequest(key=b"a", limit=2) == from_json(pb.RangeRequest, b'{"key":"YQ==\\n","limit":2}')
 
@@ -62,7 +67,8 @@ def test_json_may_have_plain_numbers_and_line_breaks_in_base64() -> None:
     "member",
     [
         '"range_end":"!!!!"',
-        '"key":"YQ"',
+        '"key":"Y"',
+        '"key":"YQ="',
         '"key":"é"',
         '"key":5',
         '"limit":1.5',

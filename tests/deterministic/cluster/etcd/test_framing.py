@@ -1,7 +1,8 @@
-"""The shortcuts through h2 give the same results as plain h2 and hpack. These tests fail if a new version changes what they rely on."""
+"""The framing and the cache of headers give the same results as plain h2 and hpack."""
 
 from collections import defaultdict
 from random import Random
+from types import SimpleNamespace
 
 import hpack
 import pytest
@@ -11,13 +12,8 @@ from h2.connection import H2Connection
 from h2.exceptions import ProtocolError
 from hyperframe.exceptions import HyperframeError
 
-from quorate.cluster.etcd.transport.framing import (
-    CACHED_BLOCKS_MAX,
-    CONNECTION_WINDOW_BYTES,
-    HeaderDecoder,
-    ServerConnection,
-    literal_field,
-)
+from quorate.cluster.etcd.transport.framing import CONNECTION_WINDOW_BYTES, Framer
+from quorate.cluster.etcd.transport.headers import CACHED_BLOCKS_MAX, OVERSIZED, HeaderDecoder, literal_field
 from tests.support.etcd.fuzzing import damaged
 from tests.support.etcd.transports import PREFACE, raw_frame, request_headers
 
@@ -35,9 +31,9 @@ def encoder_without_table() -> hpack.Encoder:
 def test_requests_that_differ_only_in_their_timeout_share_their_headers(huffman: bool) -> None:
     encoder, decoder, found = encoder_without_table(), HeaderDecoder(), []
     for timeout in ("1S", "2S", "4999871u", "3m"):
-        decoder.decode(encoder.encode(request_headers("Put", grpc_timeout=timeout, token="a"), huffman))
-        assert (timeout.encode(), b"a") == (decoder.timeout, decoder.headers.fields[b"token"])
-        found.append(decoder.headers)
+        headers, found_timeout = decoder.decode(encoder.encode(request_headers("Put", grpc_timeout=timeout, token="a"), huffman))
+        assert (timeout.encode(), b"a") == (found_timeout, headers.fields[b"token"])
+        found.append(headers)
 
     assert found[1] is found[2] is found[3]
 
@@ -46,53 +42,84 @@ def test_a_value_that_looks_like_a_timeout_is_not_taken_for_one() -> None:
     encoder, decoder = encoder_without_table(), HeaderDecoder()
     for secret in ("1S", "2S", "3S"):
         token = f"@\x0cgrpc-timeout\x02{secret}"
-        decoder.decode(encoder.encode(request_headers("Put", token=token, grpc_timeout="9S"), huffman=False))
-        assert (b"9S", token.encode()) == (decoder.timeout, decoder.headers.fields[b"token"])
+        headers, found_timeout = decoder.decode(encoder.encode(request_headers("Put", token=token, grpc_timeout="9S"), huffman=False))
+        assert (b"9S", token.encode()) == (found_timeout, headers.fields[b"token"])
 
 
 def test_a_client_that_keeps_its_header_table_is_not_served_from_the_cache() -> None:
     encoder, decoder = hpack.Encoder(), HeaderDecoder()
     for token in "aabbcc":  # The second block of each pair consists of indexes, which mean something else each time.
-        decoder.decode(encoder.encode([*request_headers("Put"), ("token", token)]))
-        assert token.encode() == decoder.headers.fields[b"token"]
+        headers, _ = decoder.decode(encoder.encode([*request_headers("Put"), ("token", token)]))
+        assert token.encode() == headers.fields[b"token"]
 
 
 def test_a_cached_block_still_fills_the_table_of_a_client_that_has_turned_it_on_again() -> None:
     decoder, request = HeaderDecoder(), b"\x83\x86\x84\x01\x01a"
     no_table, table, indexed_token, newest_entry = b"\x20", b"\x3f\x70", b"\x40\x05token\x01b", b"\xbe"
     for block in (no_table + request, request + indexed_token, table + request, request + indexed_token, request + newest_entry):
-        decoder.decode(block)
+        headers, _ = decoder.decode(block)
 
-    assert b"b" == decoder.headers.fields[b"token"]
+    assert b"b" == headers.fields[b"token"]
 
 
-def test_a_connection_remembers_a_bounded_number_of_blocks_and_settings() -> None:
-    server, encoder = ServerConnection(100), encoder_without_table()
+def test_a_connection_remembers_a_bounded_number_of_blocks() -> None:
+    decoder, encoder = HeaderDecoder(), encoder_without_table()
     for number in range(2 * CACHED_BLOCKS_MAX):
-        server.decoder.decode(encoder.encode(request_headers("Put", token=str(number))))
-    server.feed(PREFACE + raw_frame(4, 0, 0, b"".join(code.to_bytes(2) + bytes(4) for code in range(100, 200))))
-    server.next_events()
+        decoder.decode(encoder.encode(request_headers("Put", token=str(number))))
 
-    assert len(server.decoder._cache) <= CACHED_BLOCKS_MAX and len(server.remote_settings) < 10
+    assert len(decoder._cache) <= CACHED_BLOCKS_MAX
 
 
-def test_a_client_of_plain_h2_accepts_the_frames_that_the_server_writes_itself() -> None:
-    client, server = H2Connection(), ServerConnection(100)
+def test_an_entry_of_a_block_that_expands_too_far_is_never_mistaken_for_an_older_one() -> None:
+    decoder, request = HeaderDecoder(), b"\x83\x86\x84\x01\x01a"
+    decoder.decode(request + b"\x40\x05token\x01a")
+    assert (OVERSIZED, None) == decoder.decode(request + b"\x90" * 1_000 + b"\x40\x05token\x01b")
+    with pytest.raises(hpack.InvalidTableIndex):
+        decoder.decode(request + b"\xbe")
+
+
+class Server:
+    """Passes bytes to a framer, and records its events in the form of `summary`."""
+
+    def __init__(self, data: bytes) -> None:
+        self.output, self.found, index = bytearray(), [], 0
+        self.framer = Framer(self.output, 100)
+        try:
+            while index := self.framer.handle(data, index, self):
+                pass
+        except (ProtocolError, HyperframeError, hpack.HPACKError):
+            self.found.append("error")
+
+    def on_request(self, stream, headers, timeout) -> None:
+        self.found.append(
+            (stream.id, headers.fields | ({} if timeout is None else {b"grpc-timeout": timeout}), not stream.has_client_ended)
+        )
+        self.framer.streams[stream.id] = stream
+        stream.receiver = SimpleNamespace(
+            on_data=lambda data, has_ended: self.found.append((stream.id, data, not has_ended)),
+            cancel=lambda: self.found.append(self.framer.streams.pop(stream.id).id),
+            resume_sending=lambda: None,
+        )
+
+    def on_waste(self, count: int) -> None:
+        pass
+
+
+def test_a_client_of_plain_h2_accepts_the_frames_of_the_server() -> None:
+    client = H2Connection()
     client.initiate_connection()
     client.update_settings({1: 0})
     client.send_headers(1, request_headers("Put"), end_stream=True)
-    server.feed(client.data_to_send())
-    list(iter(server.next_events, None))
-    stream = server.streams[1]
-    server.write_headers(1, literal_field(b":status", b"200"))
-    server.write_data(stream, b"data")
-    server.write_headers(1, literal_field(b"long", b"x" * 300), ends_stream=True)
-    server.forget(stream)
-    response, data, trailers, ended = client.receive_data(server.take_output())[-4:]
+    server = Server(client.data_to_send())
+    framer, stream = server.framer, server.framer.streams[1]
+    framer.write_headers(stream, literal_field(b":status", b"200"))
+    framer.write_data(stream, b"data")
+    framer.write_headers(stream, literal_field(b"long", b"x" * 300), ends_stream=True)
+    response, data, trailers, ended = client.receive_data(bytes(server.output))[-4:]
 
     assert ([(b":status", b"200")], b"data", [(b"long", b"x" * 300)]) == (response.headers, data.data, trailers.headers)
     assert (events.StreamEnded, CONNECTION_WINDOW_BYTES) == (type(ended), client.outbound_flow_control_window)
-    assert (65_531, 65_531, {}) == (server.outbound_flow_control_window, stream.outbound_flow_control_window, server.streams)
+    assert 65_531 == framer.send_window == stream.send_window
 
 
 def random_frames(random: Random) -> list[bytes]:
@@ -136,18 +163,6 @@ def requests_seen_by_plain_h2(data: bytes) -> list[object]:
     return list(filter(None, found))
 
 
-def requests_seen_by_the_server(data: bytes) -> list[object]:
-    server, found = ServerConnection(100), []
-    server.feed(START + data)
-    try:
-        for batch in iter(server.next_events, None):
-            timeout = {} if server.decoder.timeout is None else {b"grpc-timeout": server.decoder.timeout}
-            found += [summary(event, server.decoder.headers.fields | timeout) for event in batch]
-    except ProtocolError:
-        found.append("error")
-    return list(filter(None, found))
-
-
 @pytest.mark.parametrize(("seed", "count"), SEEDS)
 def test_damaged_frames_are_accepted_or_rejected_exactly_as_by_plain_h2(seed: int, count: int) -> None:
     random = Random(seed)
@@ -158,4 +173,4 @@ def test_damaged_frames_are_accepted_or_rejected_exactly_as_by_plain_h2(seed: in
         frames[index] = random.choice([(len(changed) - 6).to_bytes(3) + changed] * 4 + [b"", frame * 2, random.choice(frames)])
         data = b"".join(frames)
 
-        assert requests_seen_by_plain_h2(data) == requests_seen_by_the_server(data), data.hex()
+        assert requests_seen_by_plain_h2(data) == Server(START + data).found, data.hex()

@@ -1,6 +1,7 @@
 """Reads and writes while leaders change: what is retried, what is waited for, and what the client is told."""
 
 import asyncio
+import json
 from itertools import pairwise
 
 import msgpack
@@ -244,7 +245,8 @@ async def test_calls_are_refused_until_the_upgrade_is_finished(tmp_path):
     node = await ScriptedNode(tmp_path).open()
     node.api._group, node.machine.version = None, 2
     call = await node.call("Put", key=b"a")
-    is_healthy, reason = node.api.health()
+    page = node.api.page("/health", {})
+    is_healthy, reason = page.status == 200, json.loads(page.body)["reason"]
     await node.close()
 
     assert status.Code.UNAVAILABLE == call.error[0]

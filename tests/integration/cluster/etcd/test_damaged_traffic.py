@@ -56,7 +56,18 @@ def json_traffic(random: Random) -> list[bytes]:
     return [sometimes_damaged(random, part, 0.1) for part in parts]
 
 
-@pytest.mark.parametrize("traffic", [grpc_traffic, json_traffic])
+def websocket_traffic(random: Random) -> list[bytes]:
+    method = METHODS[random.choice(NAMES)]
+    head = b"GET /v3/%b HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nSec-WebSocket-Key: a\r\nSec-WebSocket-Version: 13\r\n\r\n"
+    parts = [head % method.json_paths[0].encode()]
+    for _ in range(5):
+        text = sometimes_damaged(random, to_json(random_message(random, method.request)), 0.2)[:60_000]
+        size = bytes([0x80 | len(text)]) if len(text) < 126 else b"\xfe" + len(text).to_bytes(2)
+        parts.append(bytes([random.choice(b"\x81\x81\x81\x82\x01\x80\x88\x89\x8a")]) + size + bytes(4) + text)
+    return [sometimes_damaged(random, part, 0.1) for part in parts]
+
+
+@pytest.mark.parametrize("traffic", [grpc_traffic, json_traffic, websocket_traffic])
 @pytest.mark.parametrize(("seed", "count"), [(0, 15), *(pytest.param(seed, 700, marks=pytest.mark.full) for seed in (1, 2))])
 async def test_damaged_traffic_does_no_harm(served: Served, traffic, seed: int, count: int) -> None:
     random = Random(seed)

@@ -12,8 +12,8 @@ from hyperframe.frame import DataFrame, GoAwayFrame, PingFrame, RstStreamFrame, 
 
 from quorate.cluster.etcd.messages import METHODS, pb
 from quorate.cluster.etcd.status import TOO_MANY_REQUESTS, Code, RpcError
-from quorate.cluster.etcd.transport import http2, resources
-from quorate.cluster.etcd.transport.framing import HEADER_BYTES_MAX
+from quorate.cluster.etcd.transport import connection, http2, life_cycle, resources
+from quorate.cluster.etcd.transport.headers import HEADER_BYTES_MAX
 from quorate.cluster.etcd.transport.resources import MESSAGE_BYTES_MAX, ROOM_BYTES
 from quorate.cluster.scheduler import TURN_S_MAX
 from tests.support.etcd.transports import (
@@ -137,13 +137,11 @@ PUT_HEADERS = request_headers("Put")
 BAD_FRAMES = {
     "the start of an oversized frame": (lambda client: b"\x00\x40\x01\x00\x00\x00\x00\x00\x01", ErrorCodes.FRAME_SIZE_ERROR),
     "oversized data": (lambda c: headers_frame(c, PUT_HEADERS) + raw_frame(0, 1, 1, bytes(16_385)), ErrorCodes.FRAME_SIZE_ERROR),
-    "an oversized header block": (
+    "a block of table sizes": (
         lambda client: raw_frame(1, END_HEADERS, 1, b"\x20" * (HEADER_BYTES_MAX + 1)),
         ErrorCodes.ENHANCE_YOUR_CALM,
     ),
-    "an unfinished oversized block": (lambda c: raw_frame(1, 0, 1) + raw_frame(9, 0, 1, bytes(5_000)) * 2, ErrorCodes.ENHANCE_YOUR_CALM),
     "empty continuations": (lambda client: raw_frame(1, 0, 1) + raw_frame(9, 0, 1) * 100, ErrorCodes.PROTOCOL_ERROR),
-    "a block that expands": (lambda client: raw_frame(1, END_HEADERS, 1, b"\x90" * 200), ErrorCodes.ENHANCE_YOUR_CALM),
     "a larger header table": (lambda client: raw_frame(1, END_HEADERS, 1, b"\x3f\xe2\x1f"), ErrorCodes.PROTOCOL_ERROR),
     "a request within a block": (lambda c: raw_frame(1, 0, 1) + headers_frame(c, PUT_HEADERS, 3), ErrorCodes.PROTOCOL_ERROR),
     "no path": (lambda client: headers_frame(client, PUT_HEADERS[:2] + PUT_HEADERS[3:]), ErrorCodes.PROTOCOL_ERROR),
@@ -163,7 +161,9 @@ BAD_FRAMES = {
         ErrorCodes.FLOW_CONTROL_ERROR,
     ),
     "a window that overflows": (lambda client: WindowUpdateFrame(0, 1).serialize(), ErrorCodes.FLOW_CONTROL_ERROR),
-    "goaway": (lambda client: GoAwayFrame().serialize(), ErrorCodes.NO_ERROR),
+    "goaway with an error": (lambda client: GoAwayFrame(error_code=2).serialize(), ErrorCodes.PROTOCOL_ERROR),
+    "an invalid setting": (lambda client: raw_frame(4, 0, 0, b"\0\2\0\0\0\2"), ErrorCodes.PROTOCOL_ERROR),
+    "a push": (lambda client: raw_frame(5, END_HEADERS, 1, (2).to_bytes(4)), ErrorCodes.PROTOCOL_ERROR),
 }
 
 
@@ -184,6 +184,40 @@ async def test_a_wrong_preface_closes_the_connection(served: Served, start: byte
     client.send(start)
 
     assert ErrorCodes.PROTOCOL_ERROR == await client.closing_code()
+
+
+async def test_open_calls_continue_after_a_graceful_goaway(served: Served) -> None:
+    client = await served.grpc()
+    unary, stream = client.start("Put", HELD_PUT), client.open("LeaseKeepAlive")
+    client.send(GoAwayFrame())
+    await client.sync()
+    served.finish_all()
+    await client.upload(stream, framed(b""), ends=True)
+
+    assert OK == (await client.end_of(unary)).status == (await client.end_of(stream)).status
+
+
+@pytest.mark.parametrize("table_bytes", [0, 4_096])
+@pytest.mark.parametrize("size_bytes", [HEADER_BYTES_MAX, 20_000, 500_000])
+async def test_oversized_metadata_fails_only_its_call(served: Served, table_bytes: int, size_bytes: int) -> None:
+    client = await served.grpc()
+    client.encoder.header_table_size = table_bytes
+    watch, stream_id = client.open("Watch"), client.new_stream_id()
+    block = client.encoder.encode(request_headers("Put", token="x" * size_bytes), huffman=False)
+    client.send(*(raw_frame(9 if start else 1, 0, stream_id, block[start : start + 16_384]) for start in range(0, len(block), 16_384)))
+    client.send(raw_frame(9, END_HEADERS, stream_id), DataFrame(stream_id, framed(PUT), flags=["END_STREAM"]))
+
+    assert Code.RESOURCE_EXHAUSTED == (await client.end_of(stream_id)).status[0]
+    assert (OK, False) == ((await client.call("Put", PUT)).status, client.streams[watch].has_ended)
+
+
+async def test_an_idle_connection_with_a_watch_has_no_timer(served: Served) -> None:
+    client = await served.grpc()
+    client.open("Watch")
+    await client.call("Put", PUT, grpc_timeout="5S")
+    await served.pass_time(6)
+
+    assert not any(timer.callback for _, _, timer in served.clock._timers)
 
 
 FLOODS = {
@@ -282,6 +316,15 @@ async def test_a_request_that_is_never_finished_fails_but_a_silent_stream_stays(
     assert OK == (await client.end_of(silent)).status
 
 
+async def test_a_finished_request_does_not_time_out_while_the_server_is_behind(served: Served) -> None:
+    client = await served.grpc()
+    client.send(DataFrame(stream_id := client.open("Watch"), bytes(2)), DataFrame(stream_id, bytes(3)))
+    await client.sync()
+    await served.pass_time(31)
+
+    assert [pb.WatchRequest()] == await (await served.next_call()).receive()
+
+
 async def test_a_client_cannot_get_more_than_a_window_ahead_of_the_server(served: Served) -> None:
     client = await served.grpc()
     stream_id = client.open("Watch")
@@ -310,7 +353,7 @@ async def test_the_window_of_the_connection_is_replenished(served: Served) -> No
 
 
 async def test_large_requests_wait_by_flow_control_until_earlier_ones_have_ended(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http2, "LARGE_REQUEST_BYTES_MAX", 150_000)
+    monkeypatch.setattr(connection, "LARGE_REQUEST_BYTES_MAX", 150_000)
     client, data = await served.grpc(), framed(pb.PutRequest(key=HELD, value=bytes(100_000)))
     first, second = client.open("Put"), client.open("Put")
     await client.upload(first, data, ends=True)
@@ -401,7 +444,7 @@ async def test_a_slow_stream_is_paused_for_any_time_and_does_not_delay_other_cal
 async def test_a_full_connection_leaves_room_only_for_streams_that_have_sent_everything(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http2, "CONNECTION_ROOM_BYTES", 500)
+    monkeypatch.setattr(life_cycle, "CONNECTION_ROOM_BYTES", 500)
     client = await served.grpc(window_bytes=0)
     client.open("Watch"), client.open("Watch")
     behind, current = await served.next_call(), await served.next_call()
@@ -413,7 +456,7 @@ async def test_a_full_connection_leaves_room_only_for_streams_that_have_sent_eve
 async def test_a_unary_call_has_room_once_the_client_has_read_the_earlier_responses(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http2, "LARGE_RESPONSE_ROOM_BYTES", 500)
+    monkeypatch.setattr(connection, "LARGE_RESPONSE_ROOM_BYTES", 500)
     client = await served.grpc(window_bytes=0)
     stream_id, _ = client.start("Put", HELD_PUT), client.start("Put", HELD_PUT)
     first, second, has_room = await served.next_call(), await served.next_call(), asyncio.Event()

@@ -18,6 +18,8 @@ __all__ = ["served"]
 
 PUT, KEEP_ALIVE, WATCH = "/v3/kv/put", "/v3/lease/keepalive", "/v3/watch"
 KEY, ECHO = {"key": "YQ=="}, (200, {"prev_kv": {"key": "YQ=="}})
+UPGRADE = {"verb": "GET", "Connection": "Upgrade", "Upgrade": "websocket", "Sec_WebSocket_Key": "a", "Sec_WebSocket_Version": 13}
+REBOUND = {"Host": "rebound.example", "Origin": "http://rebound.example"}
 HELD_KEY = {"key": b64encode(HELD).decode()}
 
 
@@ -50,16 +52,67 @@ async def test_pipelined_requests_upgrade_offers_and_expect_are_handled(served: 
     assert 100 == await client.status()
     client.send_chunk(b'{"key":"YQ=="}'), client.send_chunk(b"")
     assert ECHO == await client.response()
-    if not aiohttp.__version__.startswith(("3.9.", "3.10.")):  # Early versions mistake this body for another protocol.
-        assert ECHO == await client.call(PUT, KEY, Connection="Upgrade, HTTP2-Settings", Upgrade="h2c", HTTP2_Settings="")
+    assert ECHO == await client.call(PUT, KEY, Connection="Upgrade, HTTP2-Settings", Upgrade="h2c", HTTP2_Settings="")
 
 
-async def test_version_and_health_report_what_the_api_says(served: Served) -> None:
+async def test_a_page_is_what_the_api_says(served: Served) -> None:
     client = await served.http()
-    assert (200, {"etcdserver": "3.5.21"}) == await client.call("/version", b"", verb="GET")
-    assert (200, {"health": "true"}) == await client.call("/health", b"", verb="GET", Host="load-balancer")
-    served.problem = "no leader"
-    assert (503, {"health": "false", "reason": "no leader"}) == await client.call("/health", b"", verb="GET")
+    client.start("/version", b"", verb="HEAD")
+    assert 200 == await client.status()
+    found = await client.call("/health?verbose&exclude=a&exclude=b", b"", verb="GET", Host="load-balancer", User_Agent="Mozilla/5.0")
+    assert (200, {"verbose": [""], "exclude": ["a", "b"]}) == found
+
+
+async def test_a_client_that_is_no_browser_can_use_any_host_name(served: Served) -> None:
+    client = await served.http()
+    for host in ("etcd:2379", "etcd.example.com", "10.96.0.7"):
+        assert ECHO == await client.call(PUT, KEY, Host=host)
+
+
+async def test_a_stream_of_http_1_0_has_no_chunks_and_ends_with_its_connection(served: Served) -> None:
+    client = await served.http()
+    client.send(b'POST /v3/lease/keepalive HTTP/1.0\r\nContent-Length: 8\r\n\r\n{"ID":1}')
+
+    assert (200, b'{"result":{"ID":"1"}}\n') == (await client.status(), await client.rest())
+
+
+async def test_a_websocket_carries_the_requests_the_responses_and_the_error_of_a_stream(served: Served) -> None:
+    url = f"http://{served.address}"
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(url + WATCH, origin=url, protocols=["Bearer", "a"], autoping=False) as socket,
+    ):
+        await socket.send_json({"create_request": {"key": "A" * 40_000}})
+        call = await served.next_call()
+        assert (b"a", [pb.WatchRequest(create_request={"key": bytes(30_000)})]) == (call.headers[b"authorization"], await call.receive())
+        await served.pass_time(3_600)
+        for count in (1, 10, 10_000):
+            call.send(event(30, count), is_large=count > 1)
+        await socket.ping(b"ping")
+        assert [1, 10, 10_000] == [len((await socket.receive_json())["result"]["events"]) for _ in range(3)]
+        assert b"ping" == (await socket.receive()).data
+        call.fail(RpcError(*status.NO_LEADER))
+
+        assert (14, aiohttp.WSMsgType.CLOSE) == ((await socket.receive_json())["error"]["grpc_code"], (await socket.receive()).type)
+
+
+async def test_a_websocket_serves_a_unary_call_and_closing_one_cancels_its_call(served: Served) -> None:
+    async with aiohttp.ClientSession(f"http://{served.address}") as session:
+        async with session.ws_connect(PUT) as unary, session.ws_connect(WATCH) as watch:
+            await unary.send_json(KEY)
+            assert ECHO[1] == await unary.receive_json()
+
+        assert (1_000, 1) == (watch.close_code, await until(lambda: served.cancelled_count))
+
+
+async def test_an_invalid_websocket_frame_ends_the_call_with_a_reason(served: Served) -> None:
+    with no_reference_cycles():
+        client = await served.http()
+        client.start(KEEP_ALIVE, b"", **UPGRADE)
+        client.send(b"\x81\x02{}")  # The frame is not masked.
+
+        assert 101 == await client.status() and b"frame is invalid" in await client.rest()
+        await served.pass_time(100)
 
 
 async def test_an_error_has_the_body_and_the_http_status_of_etcd(served: Served) -> None:
@@ -76,13 +129,18 @@ BAD_REQUESTS = {
     "GET of a method": (PUT, b"", {"verb": "GET"}, 405, "takes POST"),
     "POST of the version": ("/version", b"", {}, 405, "takes GET"),
     "origin": (PUT, HELD_KEY, {"Origin": "http://127.0.0.1"}, 403, "Origin"),
-    "unknown host": (PUT, HELD_KEY, {"Host": "rebound.example"}, 403, "http.hosts"),
+    "DNS rebinding": (PUT, HELD_KEY, REBOUND, 403, "Origin"),
+    "browser at an unknown host": (PUT, HELD_KEY, {"Host": "rebound.example", "User_Agent": "Mozilla/5.0"}, 403, "http.hosts"),
+    "WebSocket of a page": (WATCH, b"", UPGRADE | {"Origin": "http://127.0.0.1:8000"}, 403, "Origin"),
+    "WebSocket after DNS rebinding": (WATCH, b"", UPGRADE | REBOUND, 403, "http.hosts"),
+    "old WebSocket": (WATCH, b"", UPGRADE | {"Sec_WebSocket_Version": 8}, 400, "Version: 13"),
     "invalid JSON": (PUT, b"{", {}, 400, "not a valid PutRequest"),
     "invalid timeout": (PUT, HELD_KEY, {"Grpc_Timeout": "soon"}, 400, "invalid grpc-timeout"),
     "announced as too large": (PUT, b"", {"Content_Length": TEXT_BYTES_MAX + 1}, 429, "larger than max"),
     "invalid JSON in a stream": (KEEP_ALIVE, b"x", {}, 400, "must be a JSON object"),
     "half a request in a stream": (KEEP_ALIVE, b'{"ID', {}, 400, "ended within a request"),
-    "oversized header": (PUT, HELD_KEY, {"Padding": "x" * 9_000}, 400, "neither HTTP/1.1 nor gRPC"),
+    "oversized header": (PUT, HELD_KEY, {"Padding": "x" * 25_000}, 400, "neither HTTP/1.1 nor gRPC"),
+    "two lengths": (PUT, HELD_KEY, {"Transfer_Encoding": "chunked"}, 400, "both"),
     "not HTTP": (PUT, HELD_KEY, {"verb": "\x01"}, 400, "neither HTTP/1.1 nor gRPC"),
 }
 
@@ -217,7 +275,7 @@ async def test_a_stream_that_the_server_does_not_read_stops_the_socket(served: S
     client.send_chunk(b"{}" * 2_000_000)
     call = await served.next_call()
 
-    await until(lambda: not call.peer.transport.is_reading() and not call.peer._is_feed_scheduled, "the server stops reading")
+    await until(lambda: not call.peer.transport.is_reading() and not call.peer._is_scheduled, "the server stops reading")
     assert served.received_bytes < 1_000_000
     assert resources.MESSAGES_PER_RECEIVE_MAX == len(await call.receive())
     call.peer.transport.abort()

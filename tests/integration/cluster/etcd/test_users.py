@@ -69,7 +69,7 @@ async def test_a_token_of_quorate_works_as_a_header_and_as_a_password_but_not_wi
         assert pb.AuthStatusResponse(header={}, enabled=True) == await cluster.caller()("AuthStatus")
 
         audit_lines(capsys)
-        assert 403 == (await cluster.json("/v3/kv/put", JSON_KEY, Authorization=token, Host="other.example"))[0]
+        assert 403 == (await cluster.json("/v3/kv/put", JSON_KEY, Authorization=token, Host="other.example", Referer="/"))[0]
         assert [("", "etcd HTTP", "refused")] == [line[:3] for line in audit_lines(capsys)]
 
 
