@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_address
 
@@ -12,17 +13,22 @@ from quorate.cluster.etcd.group import Group
 from quorate.cluster.etcd.keys import Keys
 from quorate.cluster.etcd.leases import Leases
 from quorate.cluster.etcd.locks import Locks
+from quorate.cluster.etcd.maintenance import Maintenance
 from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Members
-from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, Message, pb
+from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, USER_METHODS, Message, pb
+from quorate.cluster.etcd.metrics import call_samples, node_samples
 from quorate.cluster.etcd.probes import Probes
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
 from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
+from quorate.cluster.etcd.users import Users, refuse_without_access_control
 from quorate.cluster.etcd.watches import Watches
+from quorate.cluster.http.exposition import METRICS_TYPE, exposition
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.services import HostingNode, ServicePort
+from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.tcp import split_address
@@ -49,20 +55,29 @@ CALLS, CALLS_HELP = "quorate_etcd_calls", "number of calls that the etcd port ha
 
 _COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
 _WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
-_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader"}
+_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader", "HashKV"}
 """The methods that must work without a quorum, and therefore do not wait for the store's first revision."""
 
 
 class EtcdApi:
     """Serves one key-value group through etcd's API. `address` is the address to advertise, and its host may be a wildcard."""
 
-    def __init__(self, node: HostingNode, group: str, address: str, progress_interval_s: float, routes: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        node: HostingNode,
+        group: str,
+        address: str,
+        progress_interval_s: float,
+        routes: Mapping[str, str],
+        *,
+        uses_common_names: bool = False,
+    ) -> None:
         self._node = node
         self._group_name = group
         self._address = address
         self._progress_interval_s = progress_interval_s
         self._routes = routes
-        guard = self._guard = Guard(node, lambda: self._usable_group().client) if node.access is not None else None
+        guard = self._guard = Guard(node, lambda: self._usable_group().client, uses_common_names) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
         self._probes = Probes(node, self._tasks, self._problem)
@@ -70,7 +85,8 @@ class EtcdApi:
         self._group: Group | None = None
         self._watches: Watches | None = None
         self._handlers: Mapping[str, Handler] = {}
-        self._call_counts = dict.fromkeys(METHODS, 0)
+        self._call_counts = dict.fromkeys(METHODS | HEALTH_METHODS, 0)
+        self.handled_counts: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._streams: dict[Call, None] = {}
         """The calls that can last indefinitely. Ended calls are removed at the next check."""
         self._has_streams = asyncio.Event()
@@ -116,6 +132,10 @@ class EtcdApi:
     def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
         if path == "/version":
             return Page(200, json.dumps({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}, separators=(",", ":")).encode())
+        if path == "/metrics":
+            assert isinstance(self._node, WiredNode), self._node
+            samples = [*node_samples(self._node, self._group_name), *call_samples(self._call_counts, self.handled_counts)]
+            return Page(200, exposition(samples), f"Content-Type: {METRICS_TYPE}")
         return self._probes.page(path, query)
 
     def samples(self) -> Iterator[Sample]:
@@ -127,6 +147,7 @@ class EtcdApi:
 
     def serve(self, call: Call, request: Message) -> None:
         if (name := call.method.name) in HEALTH_METHODS:
+            self._call_counts[name] += 1
             self._probes.serve(call, request)
             return
         if self._node.is_restarting:
@@ -197,6 +218,8 @@ class EtcdApi:
         keys, watches, members = Keys(group), Watches(group), Members(group, self.url)
         leases = Leases(group)
         locks = Locks(group, watches, leases)
+        maintenance = Maintenance(group)
+        serve_users: Handler = refuse_without_access_control if self._guard is None else Users(group, self._guard).serve
         self._handlers = {
             "Range": keys.range,
             "Put": keys.put,
@@ -214,6 +237,11 @@ class EtcdApi:
             "Alarm": members.alarm,
             "Defragment": members.defragment,
             "MoveLeader": members.move_leader,
+            "MemberRemove": members.change,
+            "MemberPromote": members.change,
+            "Snapshot": maintenance.snapshot,
+            "HashKV": maintenance.hash_kv,
+            **dict.fromkeys(USER_METHODS, serve_users),
             "Authenticate": self._authenticate,
             "AuthStatus": self._auth_status,
             "Lock": locks.lock,

@@ -81,7 +81,6 @@ _RECOGNIZED: dict[type[errors.QuorateError], tuple[Code, str]] = {
     results.FutureRevision: FUTURE_REVISION,
     results.KeyNotFound: KEY_NOT_FOUND,
     results.LeaseExists: LEASE_EXISTS,
-    results.LimitReached: TOO_MANY_REQUESTS,
 }
 
 
@@ -95,15 +94,14 @@ def from_error(error: errors.QuorateError) -> RpcError:
         if isinstance(error, kind):
             return RpcError(*status)
     # A limit that etcd does not have keeps its own message, which names the limit.
+    if isinstance(error, results.LimitReached):
+        return RpcError(Code.FAILED_PRECONDITION, error.message)
     return RpcError(Code.ABORTED if isinstance(error, errors.Refused) else Code.INVALID_ARGUMENT, error.message)
 
 
 _ALTERNATIVES = {
-    "snapshot": "use `quorate backup`",
-    "hash": "use `quorate backup create` and `quorate backup verify`",
+    "hash": "use HashKV, or `quorate replicas check`",
     "member": "use `quorate member`",
-    "user": "use `quorate user`",
-    "role": "use `quorate role`",
     "auth": "set access.mode in the configuration of the nodes",
 }
 """What to use instead of an unsupported method, keyed by a word in the method's path. The first match applies."""

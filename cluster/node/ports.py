@@ -23,7 +23,7 @@ from quorate.cluster.security.tls.node import Listening, handshake_count, listen
 from quorate.cluster.wire.draining import GRACE_S, HANDSHAKES_S, STOPPING, wait_while
 from quorate.cluster.wire.meters import RequestMeters
 from quorate.cluster.wire.rpc import UNEXPECTED_TLS, Method, Outbox, ServerConnection, closing_frame
-from quorate.cluster.wire.tcp import descriptor, hosts_to_listen_on, join_address, split_address
+from quorate.cluster.wire.tcp import Address, AnyProtocol, descriptor, hosts_to_listen_on, join_address, split_address
 from quorate.errors import BadRequest, Forbidden, Unavailable
 
 if TYPE_CHECKING:
@@ -89,6 +89,7 @@ class Ports:
             await network.listen(config.peer.listen, backlog=self.limit.backlog)
         with _reporting_setting("client.listen", config.client.listen):
             self._clients = await self._listen_to_clients()
+        network.serve_tunnel = self._new_tunnel
         listeners = listeners_of_services(config)
         for service in self._services:
             if address := listeners.get(listen_setting(service.name)):
@@ -203,7 +204,14 @@ class Ports:
         self._service_ports.append(opened)
         # A TLS listener applies the limits itself, before it spends time on a handshake.
         make_protocol = opened.make_protocol if self._security.tls else lambda: _Admission(self._refusal_of_client, opened.make_protocol)
-        served = Port(make_protocol, self._refusal_of_client, opened.plaintext_response, name=setting, alpn=opened.alpn)
+        served = Port(
+            make_protocol,
+            self._refusal_of_client,
+            opened.plaintext_response,
+            name=setting,
+            alpn=opened.alpn,
+            allows_tls_1_2=opened.allows_tls_1_2,
+        )
         host, port = split_address(address)
         with _reporting_setting(setting, address):
             hosts = await hosts_to_listen_on(host, self._resolve)
@@ -216,10 +224,28 @@ class Ports:
         """Serves the client at the other end of this socket."""
         await asyncio.get_running_loop().connect_accepted_socket(partial(self._new_connection, self._on_attached), connected)
 
+    async def connect_in_process(
+        self, make_protocol: Callable[[], AnyProtocol], _: Sequence[Address]
+    ) -> tuple[asyncio.Transport, AnyProtocol]:
+        """Connects a client in the node's own process, which has all permissions. Such a client uses `resolve_in_process`."""
+        client_end, node_end = socket.socketpair()
+        try:
+            await self.attach(node_end)
+        except BaseException:
+            client_end.close()
+            node_end.close()
+            raise
+        return await asyncio.get_running_loop().create_unix_connection(make_protocol, sock=client_end)
+
     def _new_connection(self, on_open: Callable[[ServerConnection], None], meters: RequestMeters | None = None) -> ServerConnection:
         return ServerConnection(
             self.methods, outbox=self._outbox, on_open=on_open, on_closed=self._on_closed, meters=meters, budgets=self._node.budgets
         )
+
+    def _new_tunnel(self, member: str) -> ServerConnection:
+        connection = self._new_connection(self._on_open, self.meters)
+        connection.member = member
+        return connection
 
     def _on_attached(self, connection: ServerConnection) -> None:
         self.connections[connection] = None
@@ -231,7 +257,10 @@ class Ports:
         return self.limit.refusal("client", descriptor)
 
     def _on_open(self, connection: ServerConnection) -> None:
-        refusal = self._refusal_of_client(connection.descriptor)
+        if connection.member:  # The limit of the peer port has been applied, so that clients cannot lock the other nodes out.
+            refusal = STOPPING if self._clients is None else ""
+        else:
+            refusal = self._refusal_of_client(connection.descriptor)
         self.connections[connection] = None
         if self._security.access is not None:
             self._security.access.guard(connection)
@@ -242,6 +271,10 @@ class Ports:
         self.connections.pop(connection, None)
         if connection.closed_because == UNEXPECTED_TLS:
             self._security.failed_handshakes.note("a client", UNEXPECTED_TLS)
+
+
+async def resolve_in_process(host: str, port: int) -> Sequence[Address]:
+    return [(socket.AF_UNIX, socket.SOCK_STREAM, 0, "", (host, port))]
 
 
 class _Admission(asyncio.Protocol):

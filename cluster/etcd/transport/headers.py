@@ -77,12 +77,11 @@ class HeaderDecoder:
         if pairs is None or (size_bytes := sum(len(name) + len(value) + _FIELD_OVERHEAD_BYTES for name, value in pairs)) > HEADER_BYTES_MAX:
             return OVERSIZED, None
         fields: dict[Any, Any] = dict(validate_headers(pairs, _REQUEST))
-        if (length := fields.get(b"content-length")) is not None and not re.fullmatch(rb"\d{1,18}", length):
-            raise ProtocolError(f"content-length must be a number, got {length!r:.40}")
-        headers, timeout_count = (
-            RequestHeaders(fields, size_bytes, length and int(length)),
-            sum(name == b"grpc-timeout" for name, _ in pairs),
-        )
+        lengths = {value for name, value in pairs if name == b"content-length"}
+        if lengths and not re.fullmatch(rb"\d{1,18}", length := b",".join(lengths)):
+            raise ProtocolError(f"content-length must be one number, got {length!r:.40}")
+        headers = RequestHeaders(fields, size_bytes, int(length) if lengths else None)
+        timeout_count = sum(name == b"grpc-timeout" for name, _ in pairs)
         if not has_table and len(data) <= HEADER_BYTES_MAX and timeout_count == (timeout is not None) and _ends_a_field(key[0]):
             self._cache[key] = headers
         return headers, fields.pop(b"grpc-timeout", None)

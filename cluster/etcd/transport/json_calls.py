@@ -73,8 +73,8 @@ class JsonCall(TransportCall):
         self._buffer = self._splitter.buffer
         connection.gateway.call_count += 1
 
-    def _become(self, state: State) -> None:
-        super()._become(state)
+    def _become(self, state: State, code: Code) -> None:
+        super()._become(state, code)
         self._connection.gateway.call_count -= state is ENDED
 
     @property

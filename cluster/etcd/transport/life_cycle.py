@@ -35,6 +35,8 @@ CONNECTION_ROOM_BYTES = 16 * MIB
 """While a connection has this many unsent bytes, only its calls that have none have room."""
 RECEIVE_S, LARGE_RECEIVE_S = 0.0002, 0.005
 """The time that is charged for serving the requests of one `receive`, and the same if one can be large."""
+KEEP_ALIVE_BYTES = 16
+"""The size of a single keep-alive in gRPC, which is charged only for waking its task."""
 
 Encoder = Generator[int, None, list[bytes]]
 """Returns the pieces of an encoded response. After each slice of work, it yields the number of bytes that it has added."""
@@ -55,6 +57,7 @@ RECEIVING, SERVING, FLUSHING, CANCELLED, ENDED = State
 _AFTER_WORK = {SERVING: FLUSHING, CANCELLED: ENDED}
 _AFTER_STREAM = {RECEIVING: ENDED, SERVING: CANCELLED, FLUSHING: ENDED}
 """The transitions at the end of the work and of the stream. The only other one is from RECEIVING to SERVING."""
+_OK = Code.OK
 
 
 class TransportCall(Call):
@@ -213,7 +216,10 @@ class TransportCall(Call):
 
     def _wake_receiver(self) -> None:
         if self._receiver is not None:
-            self._connection.resources.scheduler.wake(self._receiver, LARGE_RECEIVE_S if self._may_be_large() else RECEIVE_S)
+            is_cheap = len(self._buffer) <= KEEP_ALIVE_BYTES and self.method.name == "LeaseKeepAlive"
+            self._connection.resources.scheduler.wake(
+                self._receiver, LARGE_RECEIVE_S if self._may_be_large() else 0 if is_cheap else RECEIVE_S
+            )
             self._receiver = None
 
     async def receive(self) -> list[Message]:
@@ -385,7 +391,7 @@ class TransportCall(Call):
     def _end_work(self, error: RpcError | None) -> None:
         self.on_cancel = None
         if self._state in _AFTER_WORK:
-            self._become(_AFTER_WORK[self._state])
+            self._become(_AFTER_WORK[self._state], _OK if error is None else error.code)
             if self._state is FLUSHING:
                 self._error = error
                 self._end_if_flushed()
@@ -395,7 +401,7 @@ class TransportCall(Call):
             self._stall_after(STALL_TIMEOUT_MS)
         else:
             self._write_status(self._error)
-            self._end_stream()
+            self._end_stream(_OK)
 
     def write_last_status(self, error: RpcError) -> None:
         """Writes a status just before the connection closes, unless a response may be partly written."""
@@ -417,18 +423,18 @@ class TransportCall(Call):
         """Ends the stream at once, and drops the unsent responses. The server is notified later, because it may be the caller."""
         if self._state in _AFTER_STREAM:
             (self._write_reset if self.pieces else self._write_status)(error)
-            self._end_stream()
+            self._end_stream(error.code)
             self._connection.defer(self.cancel)
 
     def cancel(self) -> None:
         """Ends the stream without writing anything, and notifies the server."""
         if self._state in _AFTER_STREAM:
-            self._end_stream()
+            self._end_stream(Code.CANCELLED)
         callback, self.on_cancel = self.on_cancel, None
         if callback is not None:
             callback()
 
-    def _end_stream(self) -> None:
+    def _end_stream(self, code: Code) -> None:
         connection = self._connection
         self._forget_stream()
         self.deadline_ms = self.stalled_at_ms = NEVER
@@ -442,10 +448,12 @@ class TransportCall(Call):
             connection.sending.pop(self, None)
             connection.encoding.pop(self, None)
         connection.schedule()
-        self._become(_AFTER_STREAM[self._state])
+        self._become(_AFTER_STREAM[self._state], code)
 
-    def _become(self, state: State) -> None:
-        """Enters one of the states in which the call is no longer open."""
+    def _become(self, state: State, code: Code) -> None:
+        """Enters one of the states in which the call is no longer open. The status of the first such step is counted."""
+        if self._state <= SERVING:
+            self._connection.resources.api.handled_counts[self.method.name, code] += 1
         self._state, self.is_open = state, False
         if self._receiver is not None:
             self._connection.defer(self._wake_receiver)

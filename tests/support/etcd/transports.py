@@ -39,6 +39,7 @@ class Served:
         self.budgets = Budgets(Scheduler())
         self.port = EtcdPort(self, self.budgets, is_known_host=lambda host, transport: host.startswith("127.0.0.1"), timing=self.clock)
         self.address = ""
+        self.handled_counts = defaultdict(int)
         self.calls: list[Call] = []
         self.requests: list[Message] = []
         self.cancelled_count = 0

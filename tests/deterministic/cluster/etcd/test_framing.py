@@ -156,6 +156,8 @@ def requests_seen_by_plain_h2(data: bytes) -> list[object]:
             if data[3] == 1 and data[4] & 4 and int.from_bytes(data[5:9]) % 2**31 in server.streams:
                 raise ProtocolError("gRPC has no trailers in a request")
             end = 9 + int.from_bytes(data[:3])
+            if data[3] == 7 and data[5:9] == data[13:end][:4] == bytes(4):  # h2 would stop at a graceful GOAWAY.
+                data = data[:3] + b"\x63" + data[4:]
             found += [summary(event, dict(getattr(event, "headers", ()))) for event in server.receive_data(data[:end])]
             data = data[end:]
     except (ProtocolError, HyperframeError):

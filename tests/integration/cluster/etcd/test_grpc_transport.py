@@ -97,7 +97,7 @@ async def test_a_connection_may_arrive_one_byte_at_a_time(served: Served) -> Non
 
 
 BAD_CALLS = {
-    "unknown method": ("/etcdserverpb.Maintenance/Snapshot", framed(b""), {}, Code.UNIMPLEMENTED, "use `quorate backup`"),
+    "unknown method": ("/etcdserverpb.Cluster/MemberAdd", framed(b""), {}, Code.UNIMPLEMENTED, "use `quorate member`"),
     "not gRPC": ("Put", framed(PUT), {"content_type": "application/json"}, Code.INVALID_ARGUMENT, "use HTTP/1.1"),
     "timeout without a unit": ("Put", framed(PUT), {"grpc_timeout": "55"}, Code.INTERNAL, "malformed grpc-timeout"),
     "timeout of nine digits": ("Put", framed(PUT), {"grpc_timeout": "123456789S"}, Code.INTERNAL, "malformed grpc-timeout"),
@@ -271,6 +271,7 @@ async def test_a_reset_call_counts_until_the_server_ends_it(served: Served, monk
     (await served.next_call()).finish(pb.PutResponse())
     assert OK == (await client.call("Put", PUT)).status
     assert not client.streams[1].data
+    assert {("Put", Code.CANCELLED): 3, ("Put", Code.OK): 1} == served.handled_counts
 
 
 async def test_one_timer_ends_each_call_at_its_deadline(served: Served) -> None:
