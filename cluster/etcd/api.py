@@ -1,27 +1,29 @@
 """Checks what all calls of the etcd port have in common, and passes each call to the handler of its method."""
 
 import asyncio
+import json
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_address
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.access import Guard
-from quorate.cluster.etcd.calls import WAITING_METHODS, Call
+from quorate.cluster.etcd.calls import WAITING_METHODS, Call, Page
 from quorate.cluster.etcd.group import Group
 from quorate.cluster.etcd.keys import Keys
 from quorate.cluster.etcd.leases import Leases
 from quorate.cluster.etcd.locks import Locks
 from quorate.cluster.etcd.maintenance import Maintenance
 from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Members
-from quorate.cluster.etcd.messages import METHODS, USER_METHODS, Message, pb
+from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, USER_METHODS, Message, pb
 from quorate.cluster.etcd.metrics import call_samples, node_samples
+from quorate.cluster.etcd.probes import Probes
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
 from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
 from quorate.cluster.etcd.users import Users, refuse_without_access_control
 from quorate.cluster.etcd.watches import Watches
-from quorate.cluster.http.exposition import exposition
+from quorate.cluster.http.exposition import METRICS_TYPE, exposition
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import codes
@@ -42,8 +44,6 @@ LEADERLESS_TIMEOUTS = 3
 """The number of election timeouts without a leader after which the streams that require a leader are ended, as in etcd."""
 START_S = 10.0
 """How long a starting node may be unable to serve the port before it logs the reason."""
-SCRAPE_S = 0.005
-"""An upper estimate of the time to render the metrics. All scrapes have one share of the event loop, because they need no user."""
 ALPN = "http/1.1", "h2"
 """gRPC clients offer only h2. Clients that offer both, such as curl, want the JSON gateway, which needs HTTP/1.1."""
 PLAINTEXT_RESPONSE = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nthis port requires TLS; use an https:// URL\n"
@@ -80,14 +80,16 @@ class EtcdApi:
         guard = self._guard = Guard(node, lambda: self._usable_group().client, uses_common_names) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
+        self._probes = Probes(node, self._tasks, self._problem)
         self._port = EtcdPort(self, node.budgets, is_known_host=self._is_known_host, observer=guard)
         self._group: Group | None = None
         self._watches: Watches | None = None
         self._handlers: Mapping[str, Handler] = {}
-        self._call_counts = dict.fromkeys(METHODS, 0)
+        self._call_counts = dict.fromkeys(METHODS | HEALTH_METHODS, 0)
         self.handled_counts: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._streams: dict[Call, None] = {}
         """The calls that can last indefinitely. Ended calls are removed at the next check."""
+        self._has_streams = asyncio.Event()
         self._tasks.start(self._keep_checking())
 
     def service_port(self) -> ServicePort:
@@ -95,6 +97,7 @@ class EtcdApi:
 
     def announce_stop(self) -> None:
         self._port.announce_stop()
+        self._probes.announce_stop()
 
     async def drain(self) -> None:
         """Ends the calls that would wait indefinitely, which clients resume on another node, and waits for all others."""
@@ -126,19 +129,14 @@ class EtcdApi:
         host = split_address(self._address)[0].lower()
         return header.lower().rsplit(":", 1)[0] == host or self._node.is_known_host(header, transport)
 
-    def version(self) -> Mapping[str, str]:
-        return {"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}
-
-    def health(self) -> tuple[bool, str]:
-        is_ready, reason = self._node.ready()
-        problem = self._problem() if is_ready else reason
-        return not problem, "" if self._requires_users else problem
-
-    async def metrics(self) -> bytes:
-        node = self._node
-        assert isinstance(node, WiredNode), node
-        await node.budgets.scheduler.turn(self, SCRAPE_S)
-        return exposition([*node_samples(node, self._group_name), *call_samples(self._call_counts, self.handled_counts)])
+    def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
+        if path == "/version":
+            return Page(200, json.dumps({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}, separators=(",", ":")).encode())
+        if path == "/metrics":
+            assert isinstance(self._node, WiredNode), self._node
+            samples = [*node_samples(self._node, self._group_name), *call_samples(self._call_counts, self.handled_counts)]
+            return Page(200, exposition(samples), f"Content-Type: {METRICS_TYPE}")
+        return self._probes.page(path, query)
 
     def samples(self) -> Iterator[Sample]:
         counts = self._port.connection_count, len(self._watches.hub) if self._watches is not None else 0
@@ -148,10 +146,13 @@ class EtcdApi:
             yield Sample(CALLS, "counter", CALLS_HELP, {"method": name}, count)
 
     def serve(self, call: Call, request: Message) -> None:
+        if (name := call.method.name) in HEALTH_METHODS:
+            self._call_counts[name] += 1
+            self._probes.serve(call, request)
+            return
         if self._node.is_restarting:
             self._tasks.serve(call, self._serve_after_restart(call, request))
             return
-        name = call.method.name
         self._call_counts[name] += 1
         try:
             if self._guard is not None and name not in _WITHOUT_USER:  # This comes first, so that a stranger learns nothing.
@@ -163,6 +164,7 @@ class EtcdApi:
                 raise RpcError(*status.NO_LEADER)
             if call.method.streams_responses or name in WAITING_METHODS:
                 self._streams[call] = None
+                self._has_streams.set()
             store = group.machine.store
             if store.revision == store.history.compacted and name not in _WITHOUT_REVISION:
                 self._tasks.serve(call, self._serve_after_first_revision(group, call, request))
@@ -264,7 +266,7 @@ class EtcdApi:
         call.finish(pb.AuthStatusResponse(header=header, enabled=self._guard is not None))
 
     async def _keep_notifying(self, watches: Watches) -> None:
-        while True:
+        while await self._has_streams.wait():
             await asyncio.sleep(self._progress_interval_s)
             await watches.notify_progress()
 
@@ -285,6 +287,10 @@ class EtcdApi:
             for call in list(self._streams) if problem or is_leaderless else ():
                 if problem or (call.method.streams_responses and call.headers.get(b"hasleader") == b"true"):
                     abort(call, RpcError(Code.UNAVAILABLE, problem) if problem else RpcError(*status.NO_LEADER))
+            if not (problem or self._streams):  # An idle port does not wake the loop.
+                self._has_streams.clear()
+                await self._has_streams.wait()
+                led_ms = clock.now_ms()
 
 
 def _is_wildcard(host: str) -> bool:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 from quorate.cluster.etcd.group import numeric_id
-from quorate.cluster.etcd.messages import METHODS
+from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS
 from quorate.cluster.etcd.status import Code
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.node.monitoring.metrics import METRICS, group_readings, log_readings
@@ -51,6 +51,7 @@ def call_samples(started: Mapping[str, int], handled: Mapping[tuple[str, Code], 
 
 
 def _labels(name: str) -> dict[str, str]:
-    method = METHODS[name]
+    method = METHODS.get(name) or HEALTH_METHODS[name]
     kind = "bidi_stream" if method.streams_requests else "server_stream" if method.streams_responses else "unary"
-    return {"grpc_method": name, "grpc_service": method.path.decode().split("/")[1], "grpc_type": kind}
+    _, service, name = method.path.decode().split("/")
+    return {"grpc_method": name, "grpc_service": service, "grpc_type": kind}
