@@ -71,12 +71,14 @@ class EtcdApi:
         routes: Mapping[str, str],
         *,
         uses_common_names: bool = False,
+        uses_leader_lease: bool = False,
     ) -> None:
         self._node = node
         self._group_name = group
         self._address = address
         self._progress_interval_s = progress_interval_s
         self._routes = routes
+        self._uses_leader_lease = uses_leader_lease
         guard = self._guard = Guard(node, lambda: self._usable_group().client, uses_common_names) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
@@ -203,7 +205,7 @@ class EtcdApi:
         if version < _COMMANDS_VERSION:
             raise RpcError(Code.UNAVAILABLE, f"etcd's API cannot be used yet, because {UNFINISHED_UPGRADE}")
         if self._group is None:
-            self._group = Group(self._node, replica, self._tasks, self._routes)
+            self._group = Group(self._node, replica, self._tasks, self._routes, uses_leader_lease=self._uses_leader_lease)
             self._set_up_handlers(self._group)
         return self._group
 

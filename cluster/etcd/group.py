@@ -85,12 +85,12 @@ def require(call: Call, needs: Iterable[Permission]) -> None:
 class Group:
     """The key-value group that the etcd port serves."""
 
-    def __init__(self, node: HostingNode, replica: Replica, tasks: Tasks, routes: Mapping[str, str]) -> None:
+    def __init__(self, node: HostingNode, replica: Replica, tasks: Tasks, routes: Mapping[str, str], *, uses_leader_lease: bool) -> None:
         self.node = node
         self.replica = replica
         self.machine = machine_of(replica)
         self.tasks = tasks
-        self.uses_leader_lease = False
+        self._uses_leader_lease = uses_leader_lease
         """True if the leader answers reads without asking the other nodes while its lease is valid."""
         self._routes = routes
         self._client: Client | None = None
@@ -190,7 +190,7 @@ class Group:
         if is_serializable:
             _Read(self, call, work).run()
         else:
-            consistency = _LEADER if self.uses_leader_lease and self.replica.is_leader else _LINEARIZABLE
+            consistency = _LEADER if self._uses_leader_lease and self.replica.is_leader else _LINEARIZABLE
             self.replica.read_for(_Read(self, call, work), 0, _nothing, consistency)
 
     async def barrier(self) -> None:

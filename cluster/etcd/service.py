@@ -33,6 +33,7 @@ class EtcdSettings(BaseModel):
     advertise: str = Field(default="", description="the host:port at which etcd clients reach this node")
     group: str = Field(default=DEFAULT_GROUP, min_length=1, description="the key-value group that etcd clients use")
     progress_interval_s: float = Field(default=5.0, ge=0.1, le=3_600, description="the interval of watch progress notifications")
+    leader_lease_reads: bool = Field(default=False, description="whether the leader answers reads from its lease, which relies on clocks")
     user_from_common_name: bool = Field(default=False, description="whether the common name of a client certificate names a user")
     allow_tls_1_2: bool = Field(default=False, description="whether the port accepts TLS 1.2 as well as 1.3")
     routes: dict[str, str] = Field(default={}, description="the host:port at which this node reaches the client port of each member")
@@ -97,6 +98,7 @@ class EtcdService(Service):
             settings.progress_interval_s,
             settings.routes,
             uses_common_names=settings.user_from_common_name,
+            uses_leader_lease=settings.leader_lease_reads,
         )
         return self._api.service_port()._replace(allows_tls_1_2=settings.allow_tls_1_2)
 
