@@ -6,8 +6,6 @@ version: "3.8"
 
 x-environment: &environment
   QUORATE_SERVICES__ETCD__LISTEN: 0.0.0.0:2379
-  # A follower forwards writes to the leader's client port. The members' client addresses work only outside the containers.
-  QUORATE_SERVICES__ETCD__ROUTES: '{"n1": "n1:7001", "n2": "n2:7001", "n3": "n3:7001"}'
 
 # Clients such as Patroni connect to the addresses in the member list, so each node advertises its published port.
 services:

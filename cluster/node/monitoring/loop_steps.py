@@ -2,6 +2,7 @@
 
 Neither asyncio nor uvloop reports its iterations, so the meter reads the thread's CPU time on each tick of the node's timer. A step always
 lies between two ticks. The result is therefore never too low, and it is too high by at most one tick of other work.
+The timer of an idle node skips ticks, but not while consensus or the scheduler has work (replica/turns.py).
 """
 
 from collections import deque
