@@ -267,7 +267,11 @@ class TransportCall(Call):
             return self._connection.has_room_for_large_response()
         if self._unencoded:
             return False
-        return not self._unsent_bytes or (self._unsent_bytes < ROOM_BYTES and self.peer.unsent.used_bytes < CONNECTION_ROOM_BYTES)
+        if not self._unsent_bytes:
+            return True
+        unsent = self.peer.unsent  # Streams that are behind leave half of the node's room to those that keep up.
+        is_plentiful = 2 * unsent.budget.used_bytes < unsent.budget.room_bytes
+        return is_plentiful and self._unsent_bytes < ROOM_BYTES and unsent.used_bytes < CONNECTION_ROOM_BYTES
 
     def when_room(self, callback: Callable[[], None]) -> None:
         self._room_callbacks += (callback,)

@@ -454,6 +454,22 @@ async def test_a_full_connection_leaves_room_only_for_streams_that_have_sent_eve
     assert (False, True) == (behind.has_room, current.has_room)
 
 
+async def test_paused_streams_leave_room_in_the_node_for_a_stream_that_keeps_up(served: Served) -> None:
+    (await served.grpc()).open("Watch")
+    healthy = await served.next_call()
+    healthy.peer.unsent.budget.room_bytes = 2 * ROOM_BYTES
+    client = await served.grpc(window_bytes=0)
+    for _ in range(5):
+        stream_id, paused = client.open("Watch"), await served.next_call()
+        while paused.has_room:
+            paused.send(event(10_000))
+    assert healthy.has_room
+
+    paused.when_room((has_room := asyncio.Event()).set)
+    client.send(WindowUpdateFrame(stream_id, 20_000))
+    await until(has_room.is_set)
+
+
 async def test_a_unary_call_has_room_once_the_client_has_read_the_earlier_responses(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
