@@ -5,7 +5,6 @@ from copy import copy
 
 import pytest
 
-from quorate.cluster.local.ports import free_ports
 from quorate.cluster.peers.dialing import say_hello
 from quorate.errors import BadRequest
 from tests.support.etcd.secured import secured_etcd
@@ -48,8 +47,7 @@ async def test_a_follower_needs_no_client_port_applies_writes_once_and_lets_chea
 
 @pytest.mark.parametrize("setting", [{}, {"leader_lease_reads": True}])
 async def test_the_leader_reads_from_its_lease_only_if_that_is_configured(tmp_path, setting):
-    etcd = {"listen": f"127.0.0.1:{free_ports(1, tmp_path)[0]}"} | setting
-    async with secured_etcd(tmp_path, services={"etcd": etcd}) as cluster:
+    async with secured_etcd(tmp_path, etcd=setting) as cluster:
         await cluster.caller(certificate="ada")("Range", key=b"a")
 
         assert bool(setting) == (cluster.node.replica("default").core.state.serving.lease_read_at is not None)
