@@ -8,6 +8,8 @@ from quorate.cluster.wire.permissions import Verb
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 """The pattern for a user or role name."""
+ALL_VERBS = b"all"
+"""The query whose result includes grants of `compact`. Clients of earlier releases cannot decode those, and send an empty query."""
 
 
 class Change(StrEnum):
@@ -28,6 +30,13 @@ class Change(StrEnum):
     ADD_SIGNING_KEY = (
         "signing key add"  # The name is empty. The key, its end in Unix seconds, and the end of the key that it replaces or 0.
     )
+    # The changes of etcd's Auth service. Composing them of the others would lose concurrent changes.
+    CREATE_USER = "etcd user add"  # The password's digest, or empty bytes.
+    ASSIGN_ROLE = "etcd user grant-role"  # A role, and the grants with which to create it if it is missing. Without any, it must exist.
+    UNASSIGN_ROLE = "etcd user revoke-role"  # A role.
+    CREATE_ROLE = "etcd role add"  # A list of grants.
+    DELETE_ROLE = "etcd role delete"  # Unlike REMOVE_ROLE, it unassigns the role first.
+    SET_RANGE = "etcd role permission"  # The verbs that replace the role's read and write grants on a range, and the group, start and end.
 
 
 def grant_of(row: object) -> Grant:
@@ -35,9 +44,11 @@ def grant_of(row: object) -> Grant:
     match row:
         case [Verb.READ | Verb.WRITE as verb, str(group), bytes(start), bytes(end)] if group and (not end or start < end):
             return Grant(Verb(str(verb)), group, start, end)
+        case [Verb.COMPACT, str(group), b"", b""] if group:
+            return Grant(Verb.COMPACT, group)
         case [Verb.OPERATE | Verb.ADMINISTER as verb, "", b"", b""]:
             return Grant(Verb(str(verb)))
     raise ValueError(
-        'a grant must have the form [verb, group, start, end]; "read" and "write" require a group and a valid key range, and '
-        "the other verbs allow neither"
+        'a grant must have the form [verb, group, start, end]; "read" and "write" require a group and a valid key range, '
+        '"compact" requires only a group, and the other verbs allow neither'
     )
