@@ -112,6 +112,7 @@ def test_members_are_promoted_compared_and_removed_in_every_group(tmp_path, engi
 
         etcdctl("put", "k", "v")
         cluster.start(new := cluster.add_node())
+        wait_until(lambda: cluster.statuses()[new], "the new node responds")
         assert 0 == shell(cluster, f"{QUORATE} member add {new} --learner --client {cluster.client_address(new)}").returncode
         cluster.wait_ready()
         ids = {member["name"]: f"{member['ID']:x}" for member in etcdctl.json("member", "list")["members"]}
