@@ -6,7 +6,8 @@ from contextlib import suppress
 from functools import partial
 from itertools import chain
 
-from quorate.cluster.backup.taking import report_done, take
+from quorate.cluster.backup.taking import take
+from quorate.cluster.client.access import call_all_nodes
 from quorate.cluster.client.client import Client
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.calls import Call
@@ -59,7 +60,7 @@ class Maintenance:
         call.finish()
         if is_complete:
             with suppress(QuorateError):
-                await report_done(self._group.client, None)
+                await call_all_nodes(self._group.client, "backup_done")
 
     async def _send_backup(self, call: Call) -> None:
         node, trailer = self._group.node, Trailer()
