@@ -24,7 +24,7 @@ from quorate.cluster.storage.errors import DamagedBackup
 from quorate.cluster.wire.permissions import Verb
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import Forbidden
-from tests.support.etcd.secured import PASSWORD, secured_etcd
+from tests.support.etcd.secured import secured_etcd
 from tests.support.secured import may
 from tests.support.waiting import PATIENCE_S, until
 
