@@ -99,7 +99,7 @@ def _argument(field: Any, value: Any, depth_left: int) -> Steps[object]:
         return int(value)
     if kind == field.TYPE_ENUM and given is str and value.isascii() and value.isidentifier() and value in field.enum_type.values_by_name:
         return field.enum_type.values_by_name[value].number
-    if (kind, given) in ((field.TYPE_ENUM, int), (field.TYPE_BOOL, bool), (field.TYPE_STRING, str)):
+    if (kind, given) in ((field.TYPE_ENUM, int), (field.TYPE_UINT32, int), (field.TYPE_BOOL, bool), (field.TYPE_STRING, str)):
         return value
     raise ValueError(f"{field.name} cannot be {value!r:.40}")
 

@@ -33,6 +33,8 @@ def _value(random: Random, field, depth_left: int) -> object:
             return random.random() < 0.5
         case field.TYPE_ENUM:
             return random.randrange(len(field.enum_type.values))
+        case field.TYPE_UINT32:
+            return random.choice([0, 1, 2**32 - 1])
         case field.TYPE_UINT64:
             return random.choice([0, 1, 2**64 - 1])
         case _:
