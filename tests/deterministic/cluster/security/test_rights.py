@@ -54,12 +54,17 @@ def test_a_range_is_allowed_exactly_if_each_of_its_keys_is():
 
 def test_no_command_breaks_the_accounts_a_refused_one_changes_nothing_and_a_snapshot_keeps_all():
     rng, accounts, done = Random(2), Accounts(), set()
+    accounts.version = accounts.newest_version
     grants = [[["read", "g", b"a", b"b"]], [["operate", "", b"", b""]], [["read", "g", b"b", b"a"]]]
     values = [*grants, [], ["a"], ["b"], [1], [[]], [b"a"], None, 3, -1, b"", b"x" * 32, b"y" * 32, b"z" * 32, b"p" * 48, {}, "a"]
-    for _ in range(8_000):
+    for _ in range(12_000):
         command = [rng.choice(list(Change)), rng.choice(["a", "b", "node:n1", 1]), *rng.sample(values, rng.choice([0, 1, 1, 1, 1, 2]))]
         if command[0] == Change.ADD_SIGNING_KEY and rng.random() < 0.5:
             command[1:] = "", rng.choice([b"x" * 32, b"x", None]), rng.choice([1, 2, None]), rng.choice([0, 1, 2, "a"])
+        elif command[0] in (Change.ASSIGN_ROLE, Change.UNASSIGN_ROLE) and rng.random() < 0.5:
+            command[2:] = rng.choice(["a", "b", "node:n1"]), *rng.sample([*grants, []], rng.choice([0, 1]))
+        elif command[0] == Change.SET_RANGE and rng.random() < 0.5:
+            command[2:] = rng.sample(["read", "write", "administer", 1], rng.randrange(3)), *rng.choice(grants)[0][1:]
         before, copy = image(accounts), Accounts()
         assert "xxxx" not in describe(packb(command))
         if apply(accounts, command):

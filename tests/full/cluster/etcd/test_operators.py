@@ -84,7 +84,7 @@ def test_a_provisioning_script_runs_as_on_etcd_and_a_snapshot_restores_its_resul
         assert "Role app may compact group default.\n" == shell(cluster, allow).stdout
         assert 2 == shell(cluster, f"{allow} --prefix /app/").returncode
         anybody(f"--user={SHOP}", "compaction", "1")
-        cluster.stop(cluster.wait_leader())
+        cluster.stop(next(each for each in cluster.names if each != name))
         admin("role", "add", "while-a-node-is-down")
 
         admin("snapshot", "save", str(snapshot))
