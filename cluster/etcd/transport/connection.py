@@ -9,7 +9,7 @@ from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 from quorate.clock import Cancellable
 from quorate.cluster.etcd.calls import Peer
@@ -24,9 +24,6 @@ from quorate.cluster.etcd.transport.resources import (
     Resources,
 )
 
-if TYPE_CHECKING:
-    from quorate.cluster.etcd.transport.life_cycle import TransportCall
-
 LARGE_REQUEST_BYTES_MAX = 16 * MIB
 """The total size of the large requests of a connection. Further ones wait by flow control."""
 OUTPUT_BYTES_MAX = 256 * 1024
@@ -37,6 +34,25 @@ SWEEP_MS_MIN = 25
 """The shortest interval at which a connection checks its deadlines and timeouts."""
 
 
+class _Call(Protocol):
+    """What a connection needs of its calls. See life_cycle.py."""
+
+    is_open: bool
+    deadline_ms: float
+    stalled_at_ms: float
+    pieces: deque[bytes | memoryview] | None
+
+    @property
+    def is_uploading(self) -> bool: ...
+    def admit(self, size_bytes: int) -> None: ...
+    def encode_slice(self) -> None: ...
+    def write_slice(self) -> None: ...
+    def write_last_status(self, error: RpcError) -> None: ...
+    def report_room(self) -> None: ...
+    def expire(self) -> None: ...
+    def cancel(self) -> None: ...
+
+
 class Connection(asyncio.Protocol, Peer):
     """One client connection. A subclass parses `_input` into calls, which use the members that have no underscore."""
 
@@ -45,14 +61,14 @@ class Connection(asyncio.Protocol, Peer):
         self.resources = resources
         self.unsent, self.received, self.uploads = resources.accounts(self, self._is_unread, self._is_uploading)
         self.output = bytearray()
-        self.calls: dict[TransportCall, None] = {}
-        self.sending: dict[TransportCall, None] = {}
+        self.calls: dict[_Call, None] = {}
+        self.sending: dict[_Call, None] = {}
         """The calls that have encoded responses to write, in round-robin order."""
-        self.encoding: dict[TransportCall, None] = {}
+        self.encoding: dict[_Call, None] = {}
         """The calls that have a large response to encode."""
-        self.awaiting_admission: dict[TransportCall, int] = {}
+        self.awaiting_admission: dict[_Call, int] = {}
         """The calls that wait for permission to send a large request, and the request's size."""
-        self.awaiting_room: dict[TransportCall, None] = {}
+        self.awaiting_room: dict[_Call, None] = {}
         """The unary calls that wait until the connection has room for a large response."""
         self.now_ms = resources.timing.now_ms()
         """The time at which the last turn began."""

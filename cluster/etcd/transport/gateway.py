@@ -4,10 +4,8 @@ h11 parses the requests, and wsproto the frames after an upgrade to WebSocket. T
 clients need a large response to be one chunk.
 """
 
-import asyncio
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
 from enum import Enum, auto
 from http import HTTPStatus
 from urllib.parse import parse_qs
@@ -17,18 +15,16 @@ from wsproto.frame_protocol import FrameDecoder, Opcode, ParseFailed
 from wsproto.utilities import generate_accept_token
 
 from quorate.cluster.etcd import status
-from quorate.cluster.etcd.calls import JSON, Page, PeerObserver, timeout_ms
+from quorate.cluster.etcd.calls import JSON, Page, timeout_ms
 from quorate.cluster.etcd.messages import METHODS, Method
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.etcd.transport.connection import Connection
-from quorate.cluster.etcd.transport.json_calls import STEP_BYTES, JsonCall, WebSocketCall, error_page
+from quorate.cluster.etcd.transport.json_calls import STEP_BYTES, Gateway, JsonCall, Responder, WebSocketCall, error_page
 from quorate.cluster.etcd.transport.json_format import TEXT_BYTES_MAX
 from quorate.cluster.etcd.transport.resources import (
     NEVER,
     REQUEST_TIMEOUT_MS,
     STALL_TIMEOUT_MS,
     UNPARSED_BYTES_MAX,
-    Resources,
     message_too_large,
 )
 
@@ -40,8 +36,6 @@ IDLE_TIMEOUT_MS = 75_000
 HEAD_BYTES_MAX = 16_384
 """The size above which the unfinished head of a request is refused."""
 
-HostCheck = Callable[[str, asyncio.BaseTransport], bool]
-"""Takes a Host header and the connection on which it arrived, and returns True if the header names this node or its cluster."""
 
 _METHODS = {prefix + path: method for method in METHODS.values() for path in method.json_paths for prefix in PREFIXES}
 _PARTLY_SERVED = tuple(prefix + service for prefix in PREFIXES for service in ("auth/", "cluster/", "maintenance/"))
@@ -49,16 +43,6 @@ _PARTLY_SERVED = tuple(prefix + service for prefix in PREFIXES for service in ("
 _METADATA = b"grpc-metadata-"
 _AUTHORITY = re.compile(r"^https?://[^/]*")
 _PROBES = "/health", "/livez", "/readyz"
-
-
-@dataclass
-class Gateway:
-    """What the JSON connections of one port share."""
-
-    resources: Resources
-    is_known_host: HostCheck
-    observer: PeerObserver | None
-    call_count: int = 0
 
 
 class _Phase(Enum):
@@ -71,16 +55,11 @@ class _Phase(Enum):
     WEBSOCKET = auto()
 
 
-class JsonConnection(Connection):
+class JsonConnection(Responder):
     """One HTTP/1.1 client connection, which handles one request at a time."""
 
     def __init__(self, gateway: Gateway) -> None:
-        super().__init__(gateway.resources)
-        self.gateway = gateway
-        self.has_chunks = True
-        """False for a client of HTTP/1.0."""
-        self._keeps_alive = True
-        self._is_draining = False
+        super().__init__(gateway)
         self._call: JsonCall | None = None
         """The call whose stream has not ended."""
         self._begin_request()
@@ -88,9 +67,6 @@ class JsonConnection(Connection):
     def _begin_request(self) -> None:
         self._phase, self._verb, self._head_bytes = _Phase.HEAD, "", 0
         self._parser = h11.Connection(h11.SERVER, HEAD_BYTES_MAX)
-
-    def announce_stop(self) -> None:
-        self._is_draining = True
 
     def _input_bytes(self) -> int:
         return max(0, len(self._input) + self._head_bytes - self.uploads.used_bytes)
@@ -248,20 +224,6 @@ class JsonConnection(Connection):
         self.output += b"Sec-WebSocket-Accept: %b\r\n\r\n" % generate_accept_token(key)
         self._frames = FrameDecoder(client=False)  # wsproto's connection would add a reference cycle, and a conversion to text.
         self._leave_parser(_Phase.WEBSOCKET)
-
-    def write_head(self, http_status: int, size_bytes: int | None, headers: str = JSON) -> None:
-        """Begins a response. The size is None for a stream."""
-        self._keeps_alive &= not self._is_draining
-        if size_bytes is not None or self.has_chunks:
-            headers += "\r\nTransfer-Encoding: chunked" if size_bytes is None else f"\r\nContent-Length: {size_bytes}"
-        if not self._keeps_alive:
-            headers += "\r\nConnection: close"
-        self.output += f"HTTP/1.1 {http_status} {HTTPStatus(http_status).phrase}\r\n{headers}\r\n\r\n".encode()
-
-    def write_page(self, page: Page) -> None:
-        self.write_head(page.status, len(page.body), page.headers)
-        if self._verb != "HEAD":
-            self.output += page.body
 
     def end_response(self, *, has_stalled: bool = False) -> None:
         """Moves on to the next request, provided that the client finishes this one in time."""

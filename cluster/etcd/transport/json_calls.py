@@ -1,30 +1,33 @@
 """The calls of etcd's JSON gateway. Each response of a stream is one chunk and one line, or one WebSocket message."""
 
+import asyncio
 import json
-from collections.abc import Mapping
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from wsproto.frame_protocol import CloseReason, Opcode
 
-from quorate.cluster.etcd.calls import Page
+from quorate.cluster.etcd.calls import JSON, Page, PeerObserver
 from quorate.cluster.etcd.messages import Message, Method
 from quorate.cluster.etcd.status import Code, RpcError
+from quorate.cluster.etcd.transport.connection import Connection
 from quorate.cluster.etcd.transport.encoding import in_slices
 from quorate.cluster.etcd.transport.json_format import TEXT_BYTES_MAX, Splitter, from_json, from_json_in_steps, json_parts, to_json
 from quorate.cluster.etcd.transport.life_cycle import ENDED, FLUSHING, Encoder, State, TransportCall
-from quorate.cluster.etcd.transport.resources import NEVER, message_too_large
+from quorate.cluster.etcd.transport.resources import NEVER, Resources, message_too_large
 from quorate.steps import Steps
-
-if TYPE_CHECKING:
-    from quorate.cluster.etcd.transport.gateway import JsonConnection
 
 STEP_BYTES = 8_192
 """The bytes that a connection parses or writes at a time."""
 DECODED_AT_ONCE_BYTES = 2_048
 """The size above which a request is decoded in steps."""
+
+HostCheck = Callable[[str, asyncio.BaseTransport], bool]
+"""Takes a Host header and the connection on which it arrived, and returns True if the header names this node or its cluster."""
 
 _HTTP_STATUSES = {
     Code.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
@@ -61,13 +64,57 @@ def _stream_error(error: RpcError) -> bytes:
     return _dumps({"error": {"grpc_code": error.code, "http_code": http, "message": error.message, "http_status": http.phrase}})
 
 
+@dataclass
+class Gateway:
+    """What the JSON connections of one port share."""
+
+    resources: Resources
+    is_known_host: HostCheck
+    observer: PeerObserver | None
+    call_count: int = 0
+
+
+class Responder(Connection):
+    """The half of an HTTP/1.1 connection that writes responses."""
+
+    _verb: str
+
+    def __init__(self, gateway: Gateway) -> None:
+        super().__init__(gateway.resources)
+        self.gateway = gateway
+        self.has_chunks = True
+        """False for a client of HTTP/1.0."""
+        self._keeps_alive = True
+        self._is_draining = False
+
+    def announce_stop(self) -> None:
+        self._is_draining = True
+
+    def write_head(self, http_status: int, size_bytes: int | None, headers: str = JSON) -> None:
+        """Begins a response. The size is None for a stream."""
+        self._keeps_alive &= not self._is_draining
+        if size_bytes is not None or self.has_chunks:
+            headers += "\r\nTransfer-Encoding: chunked" if size_bytes is None else f"\r\nContent-Length: {size_bytes}"
+        if not self._keeps_alive:
+            headers += "\r\nConnection: close"
+        self.output += f"HTTP/1.1 {http_status} {HTTPStatus(http_status).phrase}\r\n{headers}\r\n\r\n".encode()
+
+    def write_page(self, page: Page) -> None:
+        self.write_head(page.status, len(page.body), page.headers)
+        if self._verb != "HEAD":
+            self.output += page.body
+
+    @abstractmethod
+    def end_response(self, *, has_stalled: bool = False) -> None: ...
+
+
 class JsonCall(TransportCall):
     """One POST request."""
 
     MALFORMED = Code.INVALID_ARGUMENT
-    _connection: "JsonConnection"
+    _connection: Responder
 
-    def __init__(self, connection: "JsonConnection", method: Method, headers: Mapping[bytes, bytes]) -> None:
+    def __init__(self, connection: Responder, method: Method, headers: Mapping[bytes, bytes]) -> None:
         super().__init__(connection, method, headers)
         self._splitter = Splitter()
         self._buffer = self._splitter.buffer

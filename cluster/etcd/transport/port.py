@@ -8,8 +8,9 @@ from typing import cast
 
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.etcd.calls import Api, Peer, PeerObserver
-from quorate.cluster.etcd.transport.gateway import Gateway, HostCheck, JsonConnection
+from quorate.cluster.etcd.transport.gateway import JsonConnection
 from quorate.cluster.etcd.transport.http2 import Http2Connection
+from quorate.cluster.etcd.transport.json_calls import Gateway, HostCheck
 from quorate.cluster.etcd.transport.resources import REQUEST_TIMEOUT_MS, Resources
 from quorate.cluster.wire.budgets import Budgets
 from quorate.cluster.wire.tcp import limit_unsent
