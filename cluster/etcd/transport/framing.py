@@ -121,7 +121,7 @@ class Framer:
         elif kind == _HEADERS and flags < _PADDED:
             self._on_headers(stream_id, flags, payload, listener)
         elif kind == _WINDOW_UPDATE and size_bytes == 4:
-            self._on_window_update(stream_id, int.from_bytes(payload), listener)
+            self._on_window_update(stream_id, int.from_bytes(payload) & NUMBER_MAX, listener)
         elif kind == _PING and size_bytes == 8 and not stream_id and not flags & _ACK:
             self._write(_PING, _ACK, 0, payload)
         elif kind == _CONTINUATION:
@@ -191,8 +191,8 @@ class Framer:
         stream.receiver.on_data(data, has_ended)
 
     def _on_window_update(self, stream_id: int, increment: int, listener: Listener) -> None:
-        if not 0 < increment <= NUMBER_MAX:
-            raise ProtocolError(f"a window cannot grow by {increment} bytes")
+        if not increment:
+            raise ProtocolError("a window cannot grow by 0 bytes")
         if not stream_id:
             self.send_window += increment
             if self.send_window > NUMBER_MAX:
