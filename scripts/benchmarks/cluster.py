@@ -176,7 +176,7 @@ def cell(system: System, op: str, in_flight: int, durations: Durations) -> Row:
         elif line == "@end":
             took = time.monotonic() - started_at
             cores = {role: round((cpu_seconds(pid) - at_start[role]) / took, 3) for role, pid in pids.items()}
-            if syncs is not None:
+            if syncs:
                 took = time.monotonic() - synced_at
                 after = cluster.fsync_counts() or syncs
                 row["fsyncs_per_s"] = {role: round((after[number] - syncs[number]) / took, 1) for role, number in roles.items()}

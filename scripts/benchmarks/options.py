@@ -60,6 +60,7 @@ examples:
   scripts/bench --transactions --workloads saga,dbos --in-flight 1,16      compare a two-step saga with a DBOS workflow
   scripts/bench --locks --against etcd,zookeeper,redis --in-flight 1,16,64,128    measure lock throughput and handover latency
   scripts/bench --expensive --against etcd               measure a light client beside expensive requests, on both ports
+  scripts/bench --production --quick --rounds 3          compare the etcd port with etcd under Kubernetes' load, with TLS and a user
   scripts/bench --local                                  compare in-process primitives with libraries from PyPI; takes 30 seconds
   scripts/bench --state --soak 600                       measure memory, restarts and snapshots of a million keys; count elections
 
@@ -90,6 +91,7 @@ class Options:
     workloads: list[str]
     local: bool
     expensive: bool
+    production: bool
     loads: list[str]
     load_scale: float
     json: Path | None
@@ -202,6 +204,7 @@ def parse(words: list[str]) -> Options:
     )
     add("--expensive", action="store_true", help="measure only the latency of a light client beside each load of expensive requests")
     add("--loads", metavar="LIST", help="the loads of --expensive, such as ranges,million-deletion (default: all)")
+    add("--production", action="store_true", help="compare only the etcd port and etcd, with mutual TLS, a user and Kubernetes' requests")
     add("--locks", action="store_true", help="measure writes and all lock operations; skips clients that do not support locks")
     add("--json", type=Path, metavar="FILE", help="write the results to this file, one JSON row per line")
     add("--data", type=Path, metavar="DIR", help="an existing directory for the data of all systems (default: a temporary one)")
@@ -217,6 +220,9 @@ def parse(words: list[str]) -> Options:
         parser.error("--baseline cannot be combined with --only-peers, --transactions, --local, --state or --soak")
     if given.etcd_api and (given.transactions or given.local):
         parser.error("--etcd-api cannot be combined with --transactions or --local")
+    changed = {name for name, value in vars(given).items() if value != parser.get_default(name)}
+    if given.production and changed - {"production", "quick", "secs", "rounds", "json", "data"}:
+        parser.error("--production can be combined only with --quick, --secs, --rounds, --json and --data")
     if given.loads and not given.expensive:
         parser.error("--loads requires --expensive")
     others = given.transactions or given.local or given.locks or given.ops or given.only_peers or given.rounds or given.engines != ["raft"]
@@ -261,6 +267,7 @@ def parse(words: list[str]) -> Options:
         workloads=given.workloads or list(WORKLOADS),
         local=given.local,
         expensive=given.expensive,
+        production=given.production,
         loads=given.loads.split(",") if given.loads else [],
         load_scale=0.05 if quick else 1.0,
         json=given.json,

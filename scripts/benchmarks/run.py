@@ -230,6 +230,13 @@ def main(options: Options) -> int:
                 intact = latency.measure(options, data, children, run.emit, progress)
             finally:
                 run.rows.clear()
+        elif options.production:
+            from benchmarks import production  # Only this benchmark creates certificates.
+
+            try:
+                intact = production.measure(options, data, children, run.emit, progress)
+            finally:
+                run.rows.clear()
         elif options.local:
             local.measure(options.rounds, run.emit)
             local.report(run.rows[1:])

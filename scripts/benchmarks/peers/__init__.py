@@ -22,7 +22,7 @@ from benchmarks.quorate_cluster import ETCD_API, QuorateAsEtcd
 
 LOAD = Path(__file__).parents[1] / "load"
 PACKAGES = {
-    "etcd": ("etcd-server", "golang-go", "golang-etcd-server-dev"),
+    "etcd": ("etcd-client", "etcd-server", "golang-go", "golang-etcd-server-dev"),
     "zookeeper": ("libzookeeper-java", "libslf4j-java", "default-jdk-headless"),
     "redis": ("redis-server", "golang-go"),
 }
@@ -120,11 +120,15 @@ def prepare(names: list[str], kinds: list[str]) -> tuple[list[Peer], list[str]]:
     return peers, notes
 
 
-def etcd_api() -> Peer:
-    """Builds etcd's Go load generator for Quorate's etcd port. Raises `BenchError` if the build tools are missing."""
+def etcd_client() -> Command:
+    """Builds the load generator that uses etcd's Go client. Raises `BenchError` if the build tools are missing."""
     if (command := _native("etcd")) is None:
-        raise BenchError("--etcd-api needs etcd's Go client; run apt-get install golang-go golang-etcd-server-dev")
-    return Peer(QuorateAsEtcd, [(ETCD_API, command, True)])
+        raise BenchError("measuring the etcd port needs etcd's Go client; run apt-get install golang-go golang-etcd-server-dev")
+    return command
+
+
+def etcd_api() -> Peer:
+    return Peer(QuorateAsEtcd, [(ETCD_API, etcd_client(), True)])
 
 
 def check_server(name: str) -> None:
@@ -150,10 +154,11 @@ def _native(name: str) -> Command | None:
 
 
 def _built(name: str, source: Path, build: Callable[[Path, Path], None]) -> Path:
-    """Returns the directory that contains the result of building `source`. Calls `build` only if this version of the source is
-    not cached.
+    """Returns the directory that contains the result of building `source` and the files beside it. Calls `build` only if this version
+    of them is not cached.
     """
-    folder = cache() / f"{name}-{hashlib.sha256(source.read_bytes()).hexdigest()[:12]}"
+    text = b"".join(path.read_bytes() for path in sorted(source.parent.glob(f"*{source.suffix}")))
+    folder = cache() / f"{name}-{hashlib.sha256(text).hexdigest()[:12]}"
     if not (folder / "done").exists():
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
@@ -178,7 +183,7 @@ def _run(words: Command, cwd: Path, environment: dict[str, str] | None = None) -
 
 
 def _compile_go(source: Path, folder: Path) -> None:
-    shutil.copy(source, folder)
+    shutil.copytree(source.parent, folder, dirs_exist_ok=True)
     # Debian installs Go libraries in a GOPATH.
     environment = os.environ | {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "GOCACHE": str(cache() / "go")}
     _run(["go", "build", "-o", folder / "load", "."], folder, environment)

@@ -14,26 +14,31 @@ SYNC_COUNTERS = ("etcd_disk_wal_fsync_duration_seconds_count", "etcd_disk_backen
 
 class Etcd(Cluster):
     name = "etcd"
+    scheme = "http"
 
     def __init__(self, children: Children, data: Path, flags: Sequence[str] = ()) -> None:
         super().__init__(children, data)
         self._flags = flags
         ports = free_ports(2 * MEMBERS, data)
         self._clients = [f"127.0.0.1:{port}" for port in ports[:MEMBERS]]
-        self._peers = [f"http://127.0.0.1:{port}" for port in ports[MEMBERS:]]
+        self._peers = [f"{self.scheme}://127.0.0.1:{port}" for port in ports[MEMBERS:]]
 
     @property
     def endpoints(self) -> list[str]:
         return self._clients
 
     def start_member(self, number: int, *, restart: bool) -> subprocess.Popen[bytes]:
-        client, peer = f"http://{self._clients[number]}", self._peers[number]
+        client, peer = f"{self.scheme}://{self._clients[number]}", self._peers[number]
         members = ",".join(f"m{n}={url}" for n, url in enumerate(self._peers))
         command = ["etcd", "--name", f"m{number}", "--data-dir", str(self.data / f"m{number}")]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
         command += ["--initial-cluster", members, "--initial-cluster-state", "existing" if restart else "new"]
-        return self.children.spawn([*command, *self._flags], self.log)
+        return self.children.spawn([*command, *self.flags(number)], self.log)
+
+    def flags(self, number: int) -> Sequence[str]:
+        """Returns the flags by which a member differs from etcd's defaults."""
+        return self._flags
 
     def _leaders(self) -> list[tuple[str, str]]:
         """Returns a (member ID, leader ID) pair for each member. The leader ID is "0" if the member does not know the leader."""

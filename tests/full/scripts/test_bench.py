@@ -79,3 +79,14 @@ def test_sagas_take_turns_with_dbos_workflows_and_lose_no_money(tmp_path: Path) 
     assert [*systems, *systems[1:], systems[0]] == [row["system"] for row in cells]
     assert min(row["ops_per_s"] for row in cells) > 0
     assert (0, 0) == (check["money_made_or_lost"], check["still_prepared"])
+
+
+@pytest.mark.skipif(not (which("go") and GO_CLIENT.exists()), reason="apt-get install golang-go golang-etcd-server-dev")
+def test_the_production_load_runs_without_errors_on_etcd_and_on_the_etcd_port(tmp_path: Path) -> None:
+    require("etcd")
+    done = bench("--production", "--quick", "--secs", "1", "--rounds", "1", "--json", tmp_path / "rows.json")
+    assert done.returncode == 0, done.stdout + done.stderr
+    rows = [json.loads(line) for line in (tmp_path / "rows.json").read_text().splitlines()[1:]]
+
+    ops, systems = ("cas", "get", "mix", "keep-alive", "follower-write", "idle"), ("etcd", "etcd-api", "etcd-api-lease")
+    assert [(op, system) for op in ops for system in systems] == [(row["op"], row["system"]) for row in rows]

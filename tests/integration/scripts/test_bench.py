@@ -186,3 +186,19 @@ def test_the_chart_omits_a_round_in_which_a_system_was_stuck() -> None:
     rows = [{"op": "read", "system": "zookeeper", "in_flight": 1, "ops_per_s": rate} for rate in (0.0, 3_000.0, 0.0)]
 
     assert [{"zookeeper": 3_000.0}] == [bars.rates for bars in chart.groups(results.Results(rows))]
+
+
+def test_the_production_table_compares_within_rounds_and_omits_the_cpu_time_of_the_client() -> None:
+    shared = {"op": "get", "in_flight": 64, "p99_ms": 5, "errors": 1, "cpu_cores": {"leader": 0.4, "follower1": 0.2, "client": 1}}
+    rates = {"etcd": (1000, 2000, 3000), "etcd-api": (2000, 1000, 6000)}
+    rows = [shared | {"system": system, "ops_per_s": rate} for system in rates for rate in rates[system]]
+
+    table = importlib.import_module("benchmarks.production").table(rows)
+
+    assert "| get, 64 in flight | etcd-api | 2,000 | 2.00 | 300 | 0.50 | 5.0 | 3 |" == table.splitlines()[-1]
+
+
+def test_the_production_load_refuses_options_that_it_would_ignore(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        options.parse(["--production", "--in-flight", "8"])
+    assert "--production can be combined only with" in capsys.readouterr().err

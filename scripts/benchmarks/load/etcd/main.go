@@ -1,6 +1,6 @@
 // Load generator for etcd that runs closed loops on the official client, clientv3 (Debian's golang-etcd-server-dev).
 //
-//	etcdload ENDPOINTS     reads one request per line from standard input:
+//	etcdload ENDPOINTS [AUTHORITY CERTIFICATE KEY]   reads one request per line from standard input (see also production.go):
 //	  fill                                           write every key once
 //	  write|read IN_FLIGHT WARM_S SECONDS            prints @start, @end and one JSON row
 //	  separate-write IN_FLIGHT WARM_S SECONDS        like write, but each loop has its own client and connection
@@ -15,6 +15,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"fmt"
 	"io/ioutil"
@@ -29,6 +30,7 @@ import (
 
 	"go.etcd.io/etcd/clientv3"
 	"go.etcd.io/etcd/clientv3/concurrency"
+	"go.etcd.io/etcd/pkg/transport"
 	"google.golang.org/grpc/grpclog"
 )
 
@@ -44,6 +46,7 @@ const (
 )
 
 var value = strings.Repeat("v", 100)
+var tlsConfig *tls.Config
 
 func key(i int) string { return fmt.Sprintf("key-%08d", i) }
 
@@ -67,7 +70,7 @@ func dial(endpoints []string, count int, every bool) []*clientv3.Client {
 		if every {
 			known = endpoints
 		}
-		client, err := clientv3.New(clientv3.Config{Endpoints: known, DialTimeout: 5 * time.Second})
+		client, err := clientv3.New(clientv3.Config{Endpoints: known, DialTimeout: 5 * time.Second, TLS: tlsConfig})
 		if err != nil {
 			fail(err)
 		}
@@ -319,8 +322,10 @@ func failover(endpoints []string, writers int, killAt, seconds float64, path str
 }
 
 func main() {
-	if len(os.Args) != 2 {
-		fail(fmt.Errorf("usage: etcdload ENDPOINTS, requests on standard input"))
+	if len(os.Args) == 5 {
+		tlsConfig = must(transport.TLSInfo{TrustedCAFile: os.Args[2], CertFile: os.Args[3], KeyFile: os.Args[4]}.ClientConfig())
+	} else if len(os.Args) != 2 {
+		fail(fmt.Errorf("usage: etcdload ENDPOINTS [AUTHORITY CERTIFICATE KEY], requests on standard input"))
 	}
 	grpclog.SetLoggerV2(grpclog.NewLoggerV2(ioutil.Discard, ioutil.Discard, ioutil.Discard))
 	endpoints := strings.Split(os.Args[1], ",")
@@ -337,6 +342,10 @@ func main() {
 			measureWatches(endpoints, int(number(words[1])), number(words[2]), number(words[3]))
 		case len(words) == 5 && words[0] == "failover":
 			failover(endpoints, int(number(words[1])), number(words[2]), number(words[3]), words[4])
+		case len(words) == 1 && words[0] == "fill-objects":
+			fillObjects(endpoints)
+		case len(words) == 4:
+			measureProduction(endpoints, words[0], int(number(words[1])), number(words[2]), number(words[3]))
 		default:
 			fail(fmt.Errorf("invalid request: %q", lines.Text()))
 		}
