@@ -1,26 +1,34 @@
 """Checks what all calls of the etcd port have in common, and passes each call to the handler of its method."""
 
 import asyncio
+import json
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import ip_address
 
 from quorate.cluster.etcd import status
 from quorate.cluster.etcd.access import Guard
-from quorate.cluster.etcd.calls import WAITING_METHODS, Call
+from quorate.cluster.etcd.calls import WAITING_METHODS, Call, Page
 from quorate.cluster.etcd.group import Group
 from quorate.cluster.etcd.keys import Keys
 from quorate.cluster.etcd.leases import Leases
 from quorate.cluster.etcd.locks import Locks
+from quorate.cluster.etcd.maintenance import Maintenance
 from quorate.cluster.etcd.members import CLUSTER_VERSION, SERVER_VERSION, Members
-from quorate.cluster.etcd.messages import METHODS, Message, pb
+from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, USER_METHODS, Message, pb
+from quorate.cluster.etcd.metrics import call_samples, node_samples
+from quorate.cluster.etcd.probes import Probes
 from quorate.cluster.etcd.status import Code, RpcError
 from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
 from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
+from quorate.cluster.etcd.users import Users, refuse_without_access_control
 from quorate.cluster.etcd.watches import Watches
+from quorate.cluster.http.exposition import METRICS_TYPE, exposition
 from quorate.cluster.http.samples import Sample
 from quorate.cluster.kv.watch_rpc import machine_of
 from quorate.cluster.kv_api import codes
 from quorate.cluster.node.services import HostingNode, ServicePort
+from quorate.cluster.node.wiring import WiredNode
 from quorate.cluster.replica.group_machine import UNFINISHED_UPGRADE
 from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.tcp import split_address
@@ -47,29 +55,41 @@ CALLS, CALLS_HELP = "quorate_etcd_calls", "number of calls that the etcd port ha
 
 _COMMANDS_VERSION = codes.VERSIONS[codes.EXTENDED_TXN]
 _WITHOUT_USER = frozenset({"Authenticate", "AuthStatus"})
-_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader"}
+_WITHOUT_REVISION = _WITHOUT_USER | {"MemberList", "Status", "Alarm", "Defragment", "MoveLeader", "HashKV"}
 """The methods that must work without a quorum, and therefore do not wait for the store's first revision."""
 
 
 class EtcdApi:
     """Serves one key-value group through etcd's API. `address` is the address to advertise, and its host may be a wildcard."""
 
-    def __init__(self, node: HostingNode, group: str, address: str, progress_interval_s: float, routes: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        node: HostingNode,
+        group: str,
+        address: str,
+        progress_interval_s: float,
+        routes: Mapping[str, str],
+        *,
+        uses_common_names: bool = False,
+    ) -> None:
         self._node = node
         self._group_name = group
         self._address = address
         self._progress_interval_s = progress_interval_s
         self._routes = routes
-        guard = self._guard = Guard(node, lambda: self._usable_group().client) if node.access is not None else None
+        guard = self._guard = Guard(node, lambda: self._usable_group().client, uses_common_names) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
         self._tasks = Tasks()
+        self._probes = Probes(node, self._tasks, self._problem)
         self._port = EtcdPort(self, node.budgets, is_known_host=self._is_known_host, observer=guard)
         self._group: Group | None = None
         self._watches: Watches | None = None
         self._handlers: Mapping[str, Handler] = {}
-        self._call_counts = dict.fromkeys(METHODS, 0)
+        self._call_counts = dict.fromkeys(METHODS | HEALTH_METHODS, 0)
+        self.handled_counts: defaultdict[tuple[str, Code], int] = defaultdict(int)
         self._streams: dict[Call, None] = {}
         """The calls that can last indefinitely. Ended calls are removed at the next check."""
+        self._has_streams = asyncio.Event()
         self._tasks.start(self._keep_checking())
 
     def service_port(self) -> ServicePort:
@@ -77,6 +97,7 @@ class EtcdApi:
 
     def announce_stop(self) -> None:
         self._port.announce_stop()
+        self._probes.announce_stop()
 
     async def drain(self) -> None:
         """Ends the calls that would wait indefinitely, which clients resume on another node, and waits for all others."""
@@ -108,13 +129,14 @@ class EtcdApi:
         host = split_address(self._address)[0].lower()
         return header.lower().rsplit(":", 1)[0] == host or self._node.is_known_host(header, transport)
 
-    def version(self) -> Mapping[str, str]:
-        return {"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}
-
-    def health(self) -> tuple[bool, str]:
-        is_ready, reason = self._node.ready()
-        problem = self._problem() if is_ready else reason
-        return not problem, "" if self._requires_users else problem
+    def page(self, path: str, query: Mapping[str, list[str]]) -> Page | None:
+        if path == "/version":
+            return Page(200, json.dumps({"etcdserver": SERVER_VERSION, "etcdcluster": CLUSTER_VERSION}, separators=(",", ":")).encode())
+        if path == "/metrics":
+            assert isinstance(self._node, WiredNode), self._node
+            samples = [*node_samples(self._node, self._group_name), *call_samples(self._call_counts, self.handled_counts)]
+            return Page(200, exposition(samples), f"Content-Type: {METRICS_TYPE}")
+        return self._probes.page(path, query)
 
     def samples(self) -> Iterator[Sample]:
         counts = self._port.connection_count, len(self._watches.hub) if self._watches is not None else 0
@@ -124,10 +146,13 @@ class EtcdApi:
             yield Sample(CALLS, "counter", CALLS_HELP, {"method": name}, count)
 
     def serve(self, call: Call, request: Message) -> None:
+        if (name := call.method.name) in HEALTH_METHODS:
+            self._call_counts[name] += 1
+            self._probes.serve(call, request)
+            return
         if self._node.is_restarting:
             self._tasks.serve(call, self._serve_after_restart(call, request))
             return
-        name = call.method.name
         self._call_counts[name] += 1
         try:
             if self._guard is not None and name not in _WITHOUT_USER:  # This comes first, so that a stranger learns nothing.
@@ -139,6 +164,7 @@ class EtcdApi:
                 raise RpcError(*status.NO_LEADER)
             if call.method.streams_responses or name in WAITING_METHODS:
                 self._streams[call] = None
+                self._has_streams.set()
             store = group.machine.store
             if store.revision == store.history.compacted and name not in _WITHOUT_REVISION:
                 self._tasks.serve(call, self._serve_after_first_revision(group, call, request))
@@ -192,6 +218,8 @@ class EtcdApi:
         keys, watches, members = Keys(group), Watches(group), Members(group, self.url)
         leases = Leases(group)
         locks = Locks(group, watches, leases)
+        maintenance = Maintenance(group)
+        serve_users: Handler = refuse_without_access_control if self._guard is None else Users(group, self._guard).serve
         self._handlers = {
             "Range": keys.range,
             "Put": keys.put,
@@ -209,6 +237,11 @@ class EtcdApi:
             "Alarm": members.alarm,
             "Defragment": members.defragment,
             "MoveLeader": members.move_leader,
+            "MemberRemove": members.change,
+            "MemberPromote": members.change,
+            "Snapshot": maintenance.snapshot,
+            "HashKV": maintenance.hash_kv,
+            **dict.fromkeys(USER_METHODS, serve_users),
             "Authenticate": self._authenticate,
             "AuthStatus": self._auth_status,
             "Lock": locks.lock,
@@ -233,7 +266,7 @@ class EtcdApi:
         call.finish(pb.AuthStatusResponse(header=header, enabled=self._guard is not None))
 
     async def _keep_notifying(self, watches: Watches) -> None:
-        while True:
+        while await self._has_streams.wait():
             await asyncio.sleep(self._progress_interval_s)
             await watches.notify_progress()
 
@@ -254,6 +287,10 @@ class EtcdApi:
             for call in list(self._streams) if problem or is_leaderless else ():
                 if problem or (call.method.streams_responses and call.headers.get(b"hasleader") == b"true"):
                     abort(call, RpcError(Code.UNAVAILABLE, problem) if problem else RpcError(*status.NO_LEADER))
+            if not (problem or self._streams):  # An idle port does not wake the loop.
+                self._has_streams.clear()
+                await self._has_streams.wait()
+                led_ms = clock.now_ms()
 
 
 def _is_wildcard(host: str) -> bool:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:  # The `quorate` command imports this module, and these import
     from typer import Typer
 
     from quorate.cluster.config.settings import NodeConfig
+    from quorate.cluster.peers.peers import PeerNetwork
     from quorate.cluster.replica.replica import Replica
     from quorate.cluster.security.access.control import AccessControl
     from quorate.cluster.wire.budgets import Budgets
@@ -138,8 +139,18 @@ class HostingNode(ABC):
     :meta private:
     """
 
+    peers: "PeerNetwork"
+    """The connections to the other nodes.
+
+    :meta private:
+    """
+
     is_restarting = False
     """True for the first few seconds after a restart, until the node is ready. A service's port should let requests wait meanwhile."""
+
+    def health(self) -> tuple[bool, str]:
+        """Returns False and the reason if the node needs a restart. `/health` reports the same."""
+        return True, ""
 
     def ready(self) -> tuple[bool, str]:
         """Returns whether the node is ready to serve clients, and otherwise the reason. `/ready` reports the same."""
@@ -198,6 +209,8 @@ class ServicePort(NamedTuple):
     """The protocols that TLS offers by ALPN, the preferred one first."""
     plaintext_response: bytes = b""
     """The response to a client that does not use TLS although `tls.mode` is "required". The connection is then closed."""
+    allows_tls_1_2: bool = False
+    """True if the port accepts TLS 1.2 as well as 1.3."""
 
 
 class NoSettings(BaseModel):
