@@ -137,7 +137,10 @@ class EtcdApi:
         if path == "/metrics":
             assert isinstance(self._node, WiredNode), self._node
             samples = [*node_samples(self._node, self._group_name), *call_samples(self._call_counts, self.handled_counts)]
-            return Page(200, exposition(samples), f"Content-Type: {METRICS_TYPE}")
+            watch_count = len(self._watches.hub) if self._watches is not None else 0
+            samples.append(Sample("etcd_debugging_mvcc_watcher_total", "gauge", "open watches", {}, watch_count))
+            # Scripts that were written for etcd compare a value with "1", not with "1.0".
+            return Page(200, exposition(samples).replace(b".0\n", b"\n"), f"Content-Type: {METRICS_TYPE}")
         return self._probes.page(path, query)
 
     def samples(self) -> Iterator[Sample]:
