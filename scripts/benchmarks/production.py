@@ -102,7 +102,7 @@ def measure(options: Options, data: Path, children: Children, emit: Callable[[Ro
     for cluster in (
         SecuredEtcd(children, data / "etcd"),
         SecuredQuorate(children, data / ETCD_API),
-        SecuredQuorate(children, data / LEASE_READS, 'reads = "leader"'),
+        SecuredQuorate(children, data / LEASE_READS, "leader_lease_reads = true"),
     ):
         progress(f"starting {cluster.name}")
         cluster.start()
