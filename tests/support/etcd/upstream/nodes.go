@@ -22,6 +22,7 @@ import (
 	"go.etcd.io/etcd/pkg/types"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 )
 
 const pollInterval = 25 * time.Millisecond
@@ -38,9 +39,10 @@ var (
 	identities     = map[string]*identity{} // by the name of the member
 	identitiesLock sync.Mutex
 	// Outgoing connections take their ports from 127.0.0.1, so a port on this address stays free while its node is stopped.
-	loopback = fmt.Sprintf("127.1.%d.%d:0", os.Getpid()>>8&255, os.Getpid()&255)
-	assigned sync.Map // the addresses that listen has returned
-	nodeIDs  sync.Map // from *identity to types.ID
+	loopback  = fmt.Sprintf("127.1.%d.%d:0", os.Getpid()>>8&255, os.Getpid()&255)
+	assigned  sync.Map // the addresses that listen has returned
+	nodeIDs   sync.Map // from *identity to types.ID
+	pausedIDs sync.Map
 )
 
 // The tests derive most of their waits from electionTicks.
@@ -131,8 +133,6 @@ type node struct {
 	cutPeers sync.Map
 }
 
-var pausedIDs sync.Map
-
 func contains(set *sync.Map, key interface{}) bool {
 	_, found := set.Load(key)
 	return found
@@ -175,6 +175,11 @@ func (n *node) status() *pb.StatusResponse {
 	return response
 }
 
+func (n *node) health() healthpb.HealthCheckResponse_ServingStatus {
+	response, _ := healthpb.NewHealthClient(n.api).Check(context.Background(), &healthpb.HealthCheckRequest{})
+	return response.GetStatus()
+}
+
 func (n *node) servesReads() bool {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
@@ -197,7 +202,7 @@ func (m *member) settings(own *identity, members, routes table) table {
 		"http":     table{"enabled": false},
 		"log":      table{"segment_mib": 4},
 		"timing":   table{"election_timeout_ms": timeoutMs, "heartbeat_ms": timeoutMs / 10, "lease_ms": timeoutMs / 5},
-		"services": table{"etcd": table{"listen": own.etcd, "progress_interval_s": progress.Seconds()}},
+		"services": table{"etcd": table{"listen": own.etcd, "progress_interval_s": progress.Seconds(), "allow_tls_1_2": true}},
 	}
 	if m.QuotaBackendBytes > 0 {
 		settings["store"] = table{"quota_mib": (m.QuotaBackendBytes-1)>>20 + 1}
@@ -248,13 +253,16 @@ func (m *member) Launch() error {
 	n.api = must(grpc.Dial(own.etcd, security, grpc.WithBackoffMaxDelay(pollInterval)))
 	poll(func() bool {
 		n.api.ResetConnectBackoff()
-		n.id = types.ID(n.status().GetHeader().GetMemberId())
-		return n.id != 0 || n.hasExited()
+		if id := n.status().GetHeader().GetMemberId(); id != 0 {
+			nodeIDs.Store(own, types.ID(id))
+		}
+		return n.hasExited() || contains(&nodeIDs, own) && n.health() != healthpb.HealthCheckResponse_UNKNOWN
 	})
 	if n.hasExited() {
 		panic("the node exited; see nodes.log")
 	}
-	nodeIDs.Store(own, n.id)
+	id, _ := nodeIDs.Load(own)
+	n.id = id.(types.ID)
 	for _, listener := range append(m.ClientListeners, m.grpcListener) {
 		if listener != nil {
 			serve(listener, own.etcd, func() bool { return true })
@@ -268,7 +276,12 @@ func (m *member) Launch() error {
 func (m *member) WaitStarted(testing.TB) {}
 func (c *cluster) waitVersion()          {}
 
-func (c *cluster) waitMembersMatch(t testing.TB, _ []client.Member) { c.WaitLeader(t) }
+func (c *cluster) waitMembersMatch(t testing.TB, _ []client.Member) {
+	for _, m := range c.Members {
+		poll(func() bool { return m.s.health() == healthpb.HealthCheckResponse_SERVING })
+	}
+	c.WaitLeader(t)
+}
 
 // waitLeader waits until the running members serve reads and follow one of them, and returns the index of that member.
 func (c *cluster) waitLeader(_ testing.TB, members []*member) (index int) {
