@@ -10,5 +10,5 @@ BENCH = ROOT / "scripts" / "bench"
 RUN_WITHIN_S = 120.0
 
 
-def bench(*words: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, str(BENCH), *map(str, words)], capture_output=True, text=True, timeout=RUN_WITHIN_S)
+def bench(*words: str | Path, timeout_s: float = RUN_WITHIN_S) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([sys.executable, str(BENCH), *map(str, words)], capture_output=True, text=True, timeout=timeout_s)

@@ -82,9 +82,10 @@ def test_sagas_take_turns_with_dbos_workflows_and_lose_no_money(tmp_path: Path) 
 
 
 @pytest.mark.skipif(not (which("go") and GO_CLIENT.exists()), reason="apt-get install golang-go golang-etcd-server-dev")
+@pytest.mark.timeout(660)  # The first run on a machine compiles etcd's client.
 def test_the_production_load_runs_without_errors_on_etcd_and_on_the_etcd_port(tmp_path: Path) -> None:
     require("etcd")
-    done = bench("--production", "--quick", "--secs", "1", "--rounds", "1", "--json", tmp_path / "rows.json")
+    done = bench("--production", "--quick", "--secs", "1", "--rounds", "1", "--json", tmp_path / "rows.json", timeout_s=600)
     assert done.returncode == 0, done.stdout + done.stderr
     rows = [json.loads(line) for line in (tmp_path / "rows.json").read_text().splitlines()[1:]]
 

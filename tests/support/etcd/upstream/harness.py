@@ -89,7 +89,9 @@ class Harness:
     @contextmanager
     def forking_nodes(self) -> Iterator[None]:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-        with subprocess.Popen([sys.executable, "-P", HERE / "fork_server.py", self._socket], env=environment, start_new_session=True) as server:
+        with subprocess.Popen(
+            [sys.executable, "-P", HERE / "fork_server.py", self._socket], env=environment, start_new_session=True
+        ) as server:
             try:
                 wait_until(self._socket.exists, "the fork server listens")
                 yield
