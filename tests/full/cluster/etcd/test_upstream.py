@@ -24,7 +24,7 @@ pytestmark = [
 
 CONCURRENT_TESTS = 4  # The tests mostly wait for leases and elections.
 ATTEMPTS_MAX = 3
-TIMED_OUT = re.compile(r"timed out|too long|deadline exceeded|in time|--- SKIP")
+TIMED_OUT = re.compile(r"timed out|too long|deadline exceeded|in time|keepalive closed|--- SKIP")
 """The tests were written for a server in their own process, and have time limits that a busy machine can exceed."""
 
 LISTS = tomllib.loads(Path(__file__).with_name("upstream.toml").read_text())

@@ -48,7 +48,7 @@ def installed_tests() -> list[GoTest]:
 
 def _reduced_cluster_go() -> str:
     text = (SOURCE / "integration/cluster.go").read_text().replace("*etcdserver.EtcdServer", "*node")
-    for head in re.findall(r"^func \(\w \*(?:member|cluster)\) \w+\(", (HERE / "nodes.go").read_text(), re.MULTILINE):
+    for head in re.findall(r"^func (?:\(\w \*\w+\) )?\w+\(", (HERE / "nodes.go").read_text(), re.MULTILINE):
         text = re.sub(rf"^{re.escape(head)}.*?^}}\n", "", text, flags=re.MULTILINE | re.DOTALL)
     code = re.sub(r"\s//.*", "", text)
 

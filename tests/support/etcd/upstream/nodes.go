@@ -283,6 +283,14 @@ func (c *cluster) waitMembersMatch(t testing.TB, _ []client.Member) {
 	c.WaitLeader(t)
 }
 
+func checkLeaderTransition(m *member, old uint64) (leader uint64) {
+	poll(func() bool {
+		leader = m.s.Lead()
+		return leader != 0 && leader != old
+	})
+	return leader
+}
+
 // waitLeader waits until the running members serve reads and follow one of them, and returns the index of that member.
 func (c *cluster) waitLeader(_ testing.TB, members []*member) (index int) {
 	poll(func() bool {
