@@ -158,7 +158,7 @@ async def test_the_metrics_have_the_names_and_labels_of_etcds_alerts(cluster):
     assert 0 < values["etcd_mvcc_db_total_size_in_bytes"] < values["etcd_server_quota_backend_bytes"]
     assert values["etcd_disk_wal_fsync_duration_seconds_bucket"] > 0
     for code in ("OK", "NotFound", "InvalidArgument"):
-        assert f'handled_total{{grpc_code="{code}",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}} 1.0' in text
+        assert f'handled_total{{grpc_code="{code}",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}} 1\n' in text
 
 
 def reissue_for_eve(directory, *common_names, uri=None):
