@@ -35,7 +35,7 @@ from quorate.errors import LeaseNotFound, Overloaded, QuorateError
 from quorate.protocols.shared.sessions import plain
 
 if TYPE_CHECKING:  # See quorate.cluster.node.services.
-    from quorate.cluster.replica.applying import Responder
+    from quorate.cluster.replica.reading import Responder
     from quorate.cluster.replica.replica import Replica
 
 PENDING_MAX = 10_000
