@@ -12,10 +12,10 @@ import sys
 from importlib import import_module
 from pathlib import Path
 from socketserver import ForkingMixIn, StreamRequestHandler, UnixStreamServer
+from threading import Thread
 
 from quorate.cluster.config.loading import load
 from quorate.cluster.node.process.main import run
-from quorate.cluster.node.process.termination import exit_when_stdin_closes
 from quorate.cluster.node.services import settings_of_services
 
 PRELOADED = ("cluster.config", "cluster.etcd", "cluster.kv", "cluster.node", "protocols", "transactions.coordinator", "transactions.topics")
@@ -27,12 +27,17 @@ class NodeHandler(StreamRequestHandler):
     def handle(self) -> None:
         os.setsid()  # As in a local cluster, each node has its own session.
         request = json.loads(self.rfile.readline())
-        os.dup2(self.connection.fileno(), sys.stdin.fileno())
         with Path(request["directory"], "nodes.log").open("a") as log:
             os.dup2(log.fileno(), sys.stderr.fileno())
         self.wfile.write(b"%d\n" % os.getpid())
-        exit_when_stdin_closes()
+        Thread(target=self._exit_with_connection, daemon=True).start()
         run(Config(**request["settings"]))
+
+    def _exit_with_connection(self) -> None:
+        try:
+            self.connection.recv(1)
+        finally:  # A client that is killed can also reset the connection.
+            os._exit(0)
 
 
 class ForkServer(ForkingMixIn, UnixStreamServer):
