@@ -164,12 +164,12 @@ ROWS: tuple[Row, ...] = (
     _row(CountsEpochTwice, 99, DISCOVERY, "an epoch is acknowledged to only one leader", *TWO_LEADERS),
     _row(CountsAnyone, 25, DISCOVERY, "only voters count towards a quorum", *TWO_LEADERS),
     # Synchronization
-    _row(NeverTruncates, 2, SYNCHRONIZATION, "entries that the leader does not hold are truncated first (TRUNC)", *WRONG_LOG),
+    _row(NeverTruncates, 10, SYNCHRONIZATION, "entries that the leader does not hold are truncated first (TRUNC)", *WRONG_LOG),
     _row(CurrentAtDiscovery, 0, SYNCHRONIZATION, "an epoch becomes current only after its history has been received", *WRONG_LOG),
     _row(ServesBeforeTheQuorum, 0, SYNCHRONIZATION, "a leader serves only after a quorum has acknowledged NEWLEADER", *WRONG_LOG),
     _row(
         LeadsWithoutQuorum,
-        19,
+        24,
         "ZooKeeper: syncLimit",
         "a leader that cannot reach a quorum steps down",
         *LIVENESS_INVARIANTS,
@@ -178,14 +178,14 @@ ROWS: tuple[Row, ...] = (
     # Channels
     _row(NoFifo, 4, "DSN 2011, III", "channels are FIFO", *WRONG_LOG),
     # Leases
-    _row(LeaseForEver, 2, "thesis 6.4.1", "a lease expires", *STALE_LEASE),
+    _row(LeaseForEver, 11, "thesis 6.4.1", "a lease expires", *STALE_LEASE),
     _row(LeaseFromTheAnswer, 241, "thesis 6.4.1", "a lease starts when the ping is sent, not when the response arrives", *STALE_LEASE),
     _row(BreaksLeasePromises, 4, "thesis 6.4.1", "no later epoch is accepted while a lease may be in use", *STALE_LEASE),
     # Membership
-    _row(TwoChangesAtOnce, 19, "thesis 4.1", "only one membership change is in progress at a time", consensus.ONE_CHANGE, *WRONG_LOG),
+    _row(TwoChangesAtOnce, 6, "thesis 4.1", "only one membership change is in progress at a time", consensus.ONE_CHANGE, *WRONG_LOG),
     _row(
         GovernedByTheCommitted,
-        2,
+        6,
         "thesis 4.1",
         "a configuration takes effect as soon as it is appended",
         consensus.ONE_CHANGE,
