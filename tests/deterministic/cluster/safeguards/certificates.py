@@ -42,4 +42,5 @@ class _SimulatedTls(NodeTls):
 
 
 def _fields(uri: str) -> dict[str, object]:
-    return {"subjectAltName": [("URI", uri)], "subject": uri, "issuer": "authority", "notAfter": "Jan  1 00:00:00 2100 GMT"}
+    subject = ((("commonName", uri),),)
+    return {"subjectAltName": [("URI", uri)], "subject": subject, "issuer": "authority", "notAfter": "Jan  1 00:00:00 2100 GMT"}
