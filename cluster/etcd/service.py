@@ -84,6 +84,7 @@ class EtcdService(Service):
         super().__init__(node, settings)
         assert isinstance(settings, EtcdSettings), settings
         self._settings = settings
+        self.allows_tls_1_2 = settings.allow_tls_1_2
         self._api: EtcdApi | None = None
 
     def open_port(self) -> ServicePort:
@@ -100,7 +101,7 @@ class EtcdService(Service):
             uses_common_names=settings.user_from_common_name,
             uses_leader_lease=settings.leader_lease_reads,
         )
-        return self._api.service_port()._replace(allows_tls_1_2=settings.allow_tls_1_2)
+        return self._api.service_port()
 
     def announce_stop(self) -> None:
         if self._api is not None:

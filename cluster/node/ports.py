@@ -210,7 +210,7 @@ class Ports:
             opened.plaintext_response,
             name=setting,
             alpn=opened.alpn,
-            allows_tls_1_2=opened.allows_tls_1_2,
+            allows_tls_1_2=service.allows_tls_1_2,
         )
         host, port = split_address(address)
         with _reporting_setting(setting, address):

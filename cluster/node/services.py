@@ -209,8 +209,6 @@ class ServicePort(NamedTuple):
     """The protocols that TLS offers by ALPN, the preferred one first."""
     plaintext_response: bytes = b""
     """The response to a client that does not use TLS although `tls.mode` is "required". The connection is then closed."""
-    allows_tls_1_2: bool = False
-    """True if the port accepts TLS 1.2 as well as 1.3."""
 
 
 class NoSettings(BaseModel):
@@ -271,6 +269,9 @@ class Service:
     A thread imports these modules when the first HTTP request other than `/health` or `/ready` arrives, and `routes` is called afterwards.
     If a service has routes but lists no modules, the routes are built when the node starts.
     """
+
+    allows_tls_1_2 = False
+    """True if the service's own port accepts TLS 1.2 as well as 1.3."""
 
     @classmethod
     def machine(cls) -> StateMachine | None:
