@@ -85,6 +85,7 @@ class EtcdApi:
         self._probes = Probes(node, self._tasks, self._problem)
         self._port = EtcdPort(self, node.budgets, is_known_host=self._is_known_host, observer=guard)
         self._group: Group | None = None
+        self._is_member = True
         self._watches: Watches | None = None
         self._handlers: Mapping[str, Handler] = {}
         self._call_counts = dict.fromkeys(METHODS | HEALTH_METHODS, 0)
@@ -163,7 +164,7 @@ class EtcdApi:
             if self._guard is not None and name not in _WITHOUT_USER:  # This comes first, so that a stranger learns nothing.
                 self._guard.identify(call)
             group = self._group
-            if group is None or group.replica.failure:
+            if group is None or group.replica.failure or not self._is_member:
                 group = self._usable_group()
             if call.headers.get(b"hasleader") == b"true" and group.replica.core.leader is None:
                 raise RpcError(*status.NO_LEADER)
@@ -210,7 +211,17 @@ class EtcdApi:
         if self._group is None:
             self._group = Group(self._node, replica, self._tasks, self._routes, uses_leader_lease=self._uses_leader_lease)
             self._set_up_handlers(self._group)
+            replica.on_configuration.append(self._on_configuration)
+            self._on_configuration()
+        if not self._is_member:  # Its keys and its users are no longer updated.
+            raise RpcError(Code.UNAVAILABLE, f"{self._node.name} is not a member of the cluster; use another endpoint")
         return self._group
+
+    def _on_configuration(self) -> None:
+        is_member = self._node.replica(self._group_name).core.configuration.get(self._node.name) is not None
+        if is_member != self._is_member:
+            self._is_member = is_member
+            self._port.refuse_grpc(not is_member)
 
     def _problem(self) -> str:
         try:

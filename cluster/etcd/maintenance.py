@@ -52,8 +52,9 @@ class Maintenance:
         try:
             async with self._snapshots:
                 await self._send_backup(call)
-        except QuorateError as error:
-            raise RpcError(Code.UNAVAILABLE, error.message) from None
+        except QuorateError as error:  # Go's client would retry Unavailable a hundred times, and the backup job would seem to hang.
+            advice = "try another node, or back up the disks if there is no quorum (docs/operations/backup.md)"
+            raise RpcError(Code.FAILED_PRECONDITION, f"the snapshot failed: {error.message}; {advice}") from None
         except TimeoutError:
             raise RpcError(Code.DEADLINE_EXCEEDED, f"the client has not read the snapshot for {STALL_S:g} s") from None
         is_complete = call.is_open

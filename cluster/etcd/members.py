@@ -47,11 +47,13 @@ class Members:
         await asyncio.gather(*(self._ask(member) for member in members if member.name != group.node.name))
         response, scheme = call.method.response(header=group.header()), self._own_url().partition(":")[0]
         for member in members:
+            # Without a URL, `etcdctl endpoint health --cluster` would skip a member that is down. A guess could name a healthy node.
+            unknown = f"{scheme}://{member.name}.unreachable.invalid:2379" if member.voter else ""
             response.members.add(
                 ID=group.member_id(member.name),
                 name=member.name,
                 peerURLs=[f"{scheme}://{member.peer_address}"],
-                clientURLs=filter(None, [self._urls.get(member.name)]),
+                clientURLs=filter(None, [self._urls.get(member.name, unknown)]),
                 isLearner=not member.voter,
             )
         call.finish(response)

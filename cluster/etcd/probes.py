@@ -46,7 +46,7 @@ class Probes:
         """Answers /health, /livez, /readyz and the paths of single checks, in the formats of etcd 3.5."""
         if path == "/health":
             reason = self._liveness() if query.get("serializable") == ["true"] else self._readiness()
-            body = {"health": "false", "reason": "" if self._hides_reasons else reason} if reason else {"health": "true"}
+            body = {"health": "false", "reason": "reason withheld" if self._hides_reasons else reason} if reason else {"health": "true"}
             return Page(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, json.dumps(body, separators=(",", ":")).encode())
         probe, _, single = path[1:].partition("/")
         checks = {

@@ -173,7 +173,7 @@ class BackupReader:
             yield self._value(GroupHeader, body)
         trailer = self._trailer.encode()
         if self._read(len(trailer) + 1) not in (b"", trailer):
-            raise self.damaged("there is trailing data after the end of the backup")
+            raise self.damaged("there is trailing data after the end of the backup, or etcdctl's checksum is wrong or truncated")
 
     def state(self) -> Iterator[bytes]:
         """Yields the state of the current group in chunks, and then sets `ended`."""

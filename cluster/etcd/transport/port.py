@@ -30,6 +30,7 @@ class EtcdPort:
         self._observer = observer
         self._peers: set[Peer] = set()
         self._is_draining = False
+        self._refuses_grpc = False
         self._is_closed = False
         self._is_empty = asyncio.Event()
 
@@ -51,6 +52,13 @@ class EtcdPort:
         for peer in self._peers:
             peer.announce_stop()
 
+    def refuse_grpc(self, refuses: bool) -> None:
+        """Starts or stops turning gRPC connections away. A client's load balancer uses every endpoint to which it can connect."""
+        self._refuses_grpc = refuses
+        for peer in self._peers if refuses else ():
+            if isinstance(peer, Http2Connection):
+                peer.announce_stop()
+
     async def close(self) -> None:
         """Ends all calls with Unavailable and closes all connections, without waiting for clients that do not read."""
         self._is_closed = True
@@ -70,6 +78,9 @@ class EtcdPort:
             self._is_empty.set()
 
     def _hand_over(self, transport: asyncio.Transport, received: bytes) -> None:
+        if self._refuses_grpc and received.startswith(HTTP2_START):
+            transport.abort()
+            return
         connection = Http2Connection(self._resources) if received.startswith(HTTP2_START) else JsonConnection(self._gateway)
         self._add(connection)
         limit_unsent(transport)

@@ -25,7 +25,7 @@ def check_every_node(cluster: LocalCluster) -> None:
         assert "TTL(600)" in etcdctl("lease", "keep-alive", "--once", lease)
         assert "TTL(600s)" in etcdctl("lease", "timetolive", lease)
         etcdctl("compaction", str(etcdctl.json("lease", "revoke", lease)["header"]["revision"]))
-        assert 3 == sum(bool(member.get("clientURLs")) for member in etcdctl.json("member", "list")["members"])
+        assert 3 == sum("127.0.0.1" in member["clientURLs"][0] for member in etcdctl.json("member", "list")["members"])
 
 
 @pytest.mark.every_engine

@@ -134,3 +134,31 @@ def test_members_are_promoted_compared_and_removed_in_every_group(tmp_path, engi
         etcdctl("member", "remove", ids[asked])
 
         assert {frozenset([new])} == voters(new)
+
+
+@pytest.mark.every_engine
+def test_clients_leave_a_removed_node_that_keeps_running(tmp_path, engine):
+    with running_cluster(tmp_path, engine=engine, etcd=True, settings=STEADY) as cluster:
+        removed = cluster.etcd_address(name := follower(cluster))
+        etcdctl = Etcdctl(",".join(map(cluster.etcd_address, cluster.names)))
+        etcdctl("put", "a", "1")
+        [id] = [member["ID"] for member in etcdctl.json("member", "list")["members"] if member["name"] == name]
+
+        with httpx.Client(base_url=f"http://{removed}", timeout=PATIENCE_S, trust_env=False) as http:
+            with http.stream("POST", "/v3/watch", json={"create_request": {"key": "YQ=="}}) as watch:
+                etcdctl("member", "remove", f"{id:x}")
+                assert b"is not a member" in watch.read()
+            assert 503 == http.post("/v3/kv/range", json={"key": "YQ==", "serializable": True}).status_code
+            assert 200 == http.get("/livez").status_code
+        assert ["OK\n"] * 20 == [etcdctl("put", "a", "2") for _ in range(20)]
+
+
+def test_without_a_quorum_dead_members_keep_a_url_and_a_snapshot_fails_with_advice(tmp_path):
+    with running_cluster(tmp_path, etcd=True, settings=STEADY) as cluster:
+        etcdctl = Etcdctl(cluster.etcd_address("n1"))
+        etcdctl("put", "a", "1")
+        cluster.kill("n2", "n3")
+
+        urls = {member["name"]: member.get("clientURLs") for member in etcdctl.json("member", "list")["members"]}
+        assert ["http://n3.unreachable.invalid:2379"] == urls["n3"]
+        assert "back up the disks" in etcdctl.error("snapshot", "save", str(tmp_path / "snapshot.db"))

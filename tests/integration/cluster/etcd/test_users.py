@@ -195,4 +195,4 @@ async def test_only_administrators_are_served_until_the_users_are_loaded(tmp_pat
         assert status.NO_LEADER == await shop.error("Range", **KEY) == await cluster.caller(certificate="eve").error("Range", **KEY)
         assert status.NO_LEADER == await cluster.caller().error("Authenticate", name="shop", password=PASSWORD)
         assert await cluster.caller(certificate="ada").error("Range", **KEY) is None
-        assert (503, {"health": "false", "reason": ""}) == await cluster.json("/health")
+        assert (503, {"health": "false", "reason": "reason withheld"}) == await cluster.json("/health")
