@@ -49,12 +49,14 @@ def modules() -> list[Module]:
     return [Module(path, not tree.body or ast.get_docstring(tree) is not None, [*imports(tree)]) for path, tree in parsed]
 
 
-def imports(tree: ast.Module) -> Iterator[tuple[str, tuple[str, ...]]]:
-    for node in ast.walk(tree):
+def imports(tree: ast.AST) -> Iterator[tuple[str, tuple[str, ...]]]:
+    for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.Import):
             yield from ((alias.name, ()) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield "." * node.level + (node.module or ""), tuple(alias.name for alias in node.names)
+        elif not isinstance(node, ast.expr):  # Most nodes are within expressions, which cannot contain a statement.
+            yield from imports(node)
 
 
 def test_the_protocols_and_the_engine_simulator_import_only_each_other_and_pure_standard_modules(modules: list[Module]) -> None:
