@@ -119,7 +119,8 @@ class PlaceContract:
         place, other = await world.place(), await world.place()
         hold = await place.acquire(lock(name))
         for timeout in doubling(0.1, "it lines up, and is told who holds the lock"):
-            with pytest.raises(Busy, match=r"pid|without a response") as refused:
+            # The time can run out before the queue has been listed, or before its holder has been read.
+            with pytest.raises(Busy, match=r"pid|without a response|is held$") as refused:
                 await other.acquire(lock(name, timeout=timeout))
             if "pid" in refused.value.message:
                 break
