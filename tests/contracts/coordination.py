@@ -72,7 +72,7 @@ class CoordinationContract:
         assert (0, 1) == (await operator.size(), await operator.revive([letter.number]))
         assert [(value, 1)] == await take_all(operator)
 
-    async def test_the_job_of_a_worker_that_is_cut_off_goes_to_another(self, world: World, name: str) -> None:
+    async def test_a_disconnected_workers_job_is_redelivered(self, world: World, name: str) -> None:
         for ttl in doubling(SHORT_S, "a job is taken within its ttl"):
             place = await world.place()
             queue = Queue(f"{name}/{ttl}", on=place, ttl=ttl)

@@ -183,7 +183,7 @@ QUICK = concurrent_puts, jobs_in_progress, delayed_jobs, waiters_and_counts_of_a
 class CoordinationScalingContract:
     @pytest.mark.parametrize("is_spread", [False, pytest.param(True, marks=pytest.mark.full)], ids=["one process", "many processes"])
     @pytest.mark.parametrize("case", [pytest.param(case, marks=() if case in QUICK else pytest.mark.full) for case in CASES])
-    async def test_the_cost_does_not_grow_with_the_crowd(
+    async def test_the_cost_does_not_grow_with_the_number_of_participants(
         self, world: MeteredWorld, name: str, case: Callable[[Crowd], Awaitable[None]], is_spread: bool
     ) -> None:
         async def measure(count: int) -> Cost:

@@ -22,7 +22,7 @@ class CoreContract:
 
     # --- effects ---
 
-    def test_nothing_is_to_be_done_when_nothing_happened(self) -> None:
+    def test_an_idle_core_produces_no_effects(self) -> None:
         bench = self.bench()
         bench.settle()
 
@@ -38,7 +38,7 @@ class CoreContract:
             assert seat.serials == sorted(set(seat.serials))
             assert seat.serials[0] >= 1
 
-    def test_a_batchs_entries_are_packed_once_and_rightly(self) -> None:
+    def test_the_entries_of_a_batch_are_packed_once_and_correctly(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         for number in range(3):
@@ -49,7 +49,7 @@ class CoreContract:
         assert 3 == len(effects.entries)
         assert pack(effects.entries) == effects.packed
 
-    def test_one_take_holds_all_that_arrived_in_a_turn(self) -> None:
+    def test_one_batch_holds_the_effects_of_all_events_of_a_turn(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         for number in range(50):
@@ -68,7 +68,7 @@ class CoreContract:
 
     # --- leading ---
 
-    def test_a_lone_member_comes_to_lead_by_ticks_alone(self) -> None:
+    def test_a_single_member_becomes_leader_by_ticks_alone(self) -> None:
         bench = self.bench(1)
 
         assert "n1" == bench.elect().running.leader
@@ -93,7 +93,7 @@ class CoreContract:
 
     # --- proposals ---
 
-    def test_a_proposal_ends_in_a_committed_entry_of_its_origin_on_every_node(self) -> None:
+    def test_a_proposal_commits_on_every_node_with_its_origin(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         token = bench.propose(leader, b"x")
@@ -113,7 +113,7 @@ class CoreContract:
             assert list(range(1, len(seat.committed) + 1)) == [entry.index for entry in seat.committed]
             assert [b"%d" % number for number in range(20)] == commands(seat)
 
-    def test_who_does_not_lead_refuses_and_names_the_leader(self) -> None:
+    def test_a_follower_refuses_proposals_and_names_the_leader(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.run(lambda: all(seat.running.leader == leader.name for seat in bench.seats.values()))
@@ -123,14 +123,14 @@ class CoreContract:
         assert [(token, leader.name)] == [(refused.token, refused.leader) for refused in other.refused]
         assert [] == [data for seat in bench.seats.values() for data in commands(seat)]
 
-    def test_a_node_without_a_leader_refuses(self) -> None:
+    def test_a_node_without_a_leader_refuses_proposals(self) -> None:
         bench = self.bench()
         seat = bench.seats["n1"]
         token = bench.propose(seat, b"x")
 
         assert [(token, None)] == [(refused.token, refused.leader) for refused in seat.refused]
 
-    def test_nothing_commits_without_a_majority_and_all_of_it_with_one(self) -> None:
+    def test_proposals_commit_only_once_a_majority_is_reachable(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.cut = {seat.name for seat in bench.others(leader)}
@@ -180,7 +180,7 @@ class CoreContract:
 
         assert all(ready.index >= committed for ready in leader.reads if ready.token == token)
 
-    def test_a_leader_alone_answers_no_read(self) -> None:
+    def test_an_isolated_leader_answers_no_read(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.propose(leader, b"first")
@@ -192,7 +192,7 @@ class CoreContract:
 
         assert token not in [ready.token for ready in leader.reads]
 
-    def test_a_read_elsewhere_ends_in_an_answer_or_a_refusal(self) -> None:
+    def test_a_read_on_a_follower_is_answered_or_refused(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.run(lambda: all(seat.running.leader == leader.name for seat in bench.seats.values()))
@@ -218,7 +218,7 @@ class CoreContract:
 
     # --- restarts ---
 
-    def test_what_was_committed_survives_a_restart_of_all(self) -> None:
+    def test_committed_entries_survive_a_restart_of_all_nodes(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         for number in range(5):
@@ -233,7 +233,7 @@ class CoreContract:
 
         assert [b"0", b"1", b"2", b"3", b"4", b"after"] == commands(again)
 
-    def test_a_restarted_core_stands_where_its_disk_says(self) -> None:
+    def test_a_restarted_core_recovers_its_state_from_disk(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.propose(leader, b"x")
@@ -244,7 +244,7 @@ class CoreContract:
         assert (before.term, before.last, before.last) == (after.term, after.last, after.durable)
         assert after.leader is None
 
-    def test_what_was_not_synced_may_be_lost_without_harm(self) -> None:
+    def test_losing_unsynced_writes_is_safe(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.propose(leader, b"kept")
@@ -314,7 +314,7 @@ class CoreContract:
         bench.run(lambda: bool(bench.transfers))
         return leader, follower, snapshot
 
-    def test_a_follower_that_lacks_what_is_gone_is_streamed_the_snapshot(self) -> None:
+    def test_a_follower_that_needs_compacted_entries_receives_the_snapshot(self) -> None:
         bench = self.bench()
         leader, follower, snapshot = self.lagging(bench)
         asked = bench.transfers.pop()
@@ -329,7 +329,7 @@ class CoreContract:
         assert snapshot == follower.disk.snapshot
         assert [b"after"] == commands(follower)
 
-    def test_a_transfer_that_failed_is_asked_for_again(self) -> None:
+    def test_a_failed_snapshot_transfer_is_requested_again(self) -> None:
         bench = self.bench()
         leader, follower, snapshot = self.lagging(bench)
         bench.transfers.clear()

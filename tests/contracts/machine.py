@@ -85,7 +85,7 @@ class MachineContract:
 
         assert image(machine) == before
 
-    def test_garbage_is_a_result_and_changes_nothing(self, world: MachineWorld) -> None:
+    def test_a_malformed_command_returns_a_result_and_changes_nothing(self, world: MachineWorld) -> None:
         machine = world.machine()
         run(machine, world.commands(Random(5), COMMANDS))
         before = image(machine)
@@ -97,7 +97,7 @@ class MachineContract:
 
         assert image(machine) == before
 
-    def test_a_restored_machine_goes_on_as_the_one_that_was_frozen(self, world: MachineWorld) -> None:
+    def test_a_restored_machine_behaves_like_the_original(self, world: MachineWorld) -> None:
         commands = world.commands(Random(7), 2 * COMMANDS)
         original = world.machine()
         run(original, commands[:COMMANDS])
@@ -109,14 +109,14 @@ class MachineContract:
         assert run(restored, commands[COMMANDS:], first) == run(original, commands[COMMANDS:], first)
         assert image(restored) == image(original)
 
-    def test_restore_replaces_what_was_there(self, world: MachineWorld) -> None:
+    def test_restore_replaces_the_existing_state(self, world: MachineWorld) -> None:
         original, other = world.machine(), world.machine()
         run(original, world.commands(Random(8), COMMANDS))
         run(other, world.commands(Random(9), COMMANDS))
 
         assert image(restore(other, [image(original)])) == image(original)
 
-    def test_freezing_fixes_the_state_although_commands_go_on(self, world: MachineWorld) -> None:
+    def test_later_commands_do_not_change_a_frozen_state(self, world: MachineWorld) -> None:
         commands = world.commands(Random(10), 2 * COMMANDS)
         machine, still = world.machine(), world.machine()
         run(machine, commands[:COMMANDS])
@@ -155,7 +155,7 @@ class MachineContract:
         run(still, commands)
         assert image(machine) == image(still)
 
-    def test_snapshot_bytes_may_be_cut_anywhere(self, world: MachineWorld) -> None:
+    def test_snapshot_bytes_may_be_split_anywhere(self, world: MachineWorld) -> None:
         original = world.machine()
         run(original, world.commands(Random(13), COMMANDS))
         expected = image(original)
@@ -163,7 +163,7 @@ class MachineContract:
         assert image(restore(world.machine(), list(cut(expected, Random(14))))) == expected
         assert image(restore(world.machine(), [b"", expected, b""])) == expected
 
-    def test_the_old_state_stands_until_a_restore_is_complete(self, world: MachineWorld) -> None:
+    def test_the_old_state_remains_until_a_restore_is_complete(self, world: MachineWorld) -> None:
         original, other = world.machine(), world.machine()
         run(original, world.commands(Random(15), COMMANDS))
         run(other, world.commands(Random(16), COMMANDS))
@@ -173,7 +173,7 @@ class MachineContract:
 
         assert image(other) == image(original)
 
-    def test_a_snapshot_cut_short_is_an_error_and_changes_nothing(self, world: MachineWorld) -> None:
+    def test_a_truncated_snapshot_is_an_error_and_changes_nothing(self, world: MachineWorld) -> None:
         original, other = world.machine(), world.machine()
         run(original, world.commands(Random(17), COMMANDS))
         run(other, world.commands(Random(18), COMMANDS))
@@ -185,13 +185,13 @@ class MachineContract:
 
             assert image(other) == before
 
-    def test_slices_are_small(self, world: MachineWorld) -> None:
+    def test_snapshot_slices_are_small(self, world: MachineWorld) -> None:
         machine = world.machine()
         run(machine, world.commands(Random(20), 5 * COMMANDS))
 
         assert max(map(len, machine.freeze()())) <= SLICE_BYTES_MAX
 
-    def test_what_is_due_are_commands_and_asking_changes_nothing(self, world: MachineWorld) -> None:
+    def test_due_returns_commands_without_changing_the_state(self, world: MachineWorld) -> None:
         machine = world.machine()
         run(machine, world.commands(Random(21), COMMANDS))
         before = image(machine)

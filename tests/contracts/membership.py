@@ -31,7 +31,7 @@ class MembershipContract(CoreContract):
         assert {"n1", "n2", "n3", "n4"} == voters
         assert ("n1", "n2", "n3") == leader.running.configuration.names
 
-    def test_a_change_that_makes_no_sense_is_refused(self) -> None:
+    def test_an_invalid_change_is_refused(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.propose(leader, b"first")
@@ -41,7 +41,7 @@ class MembershipContract(CoreContract):
         assert tokens == [refused.token for refused in leader.refused]
         assert [] == leader.done
 
-    def test_leadership_is_handed_over(self) -> None:
+    def test_leadership_is_transferred(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.run(lambda: all(seat.running.leader == leader.name for seat in bench.seats.values()))
@@ -51,7 +51,7 @@ class MembershipContract(CoreContract):
 
         assert [token] == leader.done
 
-    def test_a_hand_over_to_a_dead_node_is_refused_in_time_and_leading_goes_on(self) -> None:
+    def test_a_transfer_to_a_dead_node_times_out_and_the_leader_continues(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.run(lambda: all(seat.running.leader == leader.name for seat in bench.seats.values()))

@@ -77,7 +77,7 @@ def tasks(loop: asyncio.AbstractEventLoop | None = None) -> set["asyncio.Task[ob
 
 
 class PlaceContract:
-    async def test_one_at_a_time_is_in_by_the_order_in_which_they_came_and_tokens_grow(self, world: World, name: str) -> None:
+    async def test_a_lock_is_granted_exclusively_in_fifo_order_with_increasing_tokens(self, world: World, name: str) -> None:
         places = [await world.place() for _ in range(3)]
         holds = [await places[0].acquire(lock(name))]
         waiting = [await line_up(places[number % 3], lock(name)) for number in range(6)]
@@ -89,7 +89,7 @@ class PlaceContract:
 
         assert all(earlier.token < later.token for earlier, later in pairwise(holds))
 
-    async def test_others_see_who_holds_it_and_who_waits(self, world: World, name: str) -> None:
+    async def test_other_clients_see_the_holder_and_the_waiters(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         hold = await place.acquire(lock(name))
         waiting = await line_up(other, lock(name))
@@ -115,7 +115,7 @@ class PlaceContract:
         await hold.release()
         await (await task).release()
 
-    async def test_whoever_gives_up_leaves_nothing_behind(self, world: World, name: str) -> None:
+    async def test_a_waiter_that_times_out_leaves_the_queue(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         hold = await place.acquire(lock(name))
         for timeout in doubling(0.1, "it lines up, and is told who holds the lock"):
@@ -132,7 +132,7 @@ class PlaceContract:
         await hold.release()
         await (await other.acquire(lock(name, timeout=0))).release()
 
-    async def test_with_no_time_to_wait_it_gets_in_or_never_lines_up(self, world: World, name: str) -> None:
+    async def test_a_zero_timeout_acquires_at_once_or_fails_without_queueing(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         hold = await place.acquire(lock(name, timeout=0))
         with pytest.raises(Busy, match="pid"):
@@ -178,7 +178,7 @@ class PlaceContract:
             await hold.release()
         await until(have_ended)
 
-    async def test_a_cancelled_release_is_one(self, world: World, name: str) -> None:
+    async def test_a_cancelled_release_still_releases_the_lock(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         for turns in range(1, 20):
             hold = await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)
@@ -189,7 +189,7 @@ class PlaceContract:
             await asyncio.wait([releasing])
         await (await asyncio.wait_for(other.acquire(lock(name)), PATIENCE_S)).release()
 
-    async def test_a_repeated_release_frees_nobody_else(self, world: World, name: str) -> None:
+    async def test_a_repeated_release_does_not_affect_the_next_holder(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         first = await place.acquire(lock(name))
         await first.release()
@@ -213,7 +213,7 @@ class PlaceContract:
                 if is_kept:
                     break
 
-    async def test_a_holder_that_is_cut_off_knows_it_before_the_next_one_is_in(self, world: World, name: str) -> None:
+    async def test_a_disconnected_holder_becomes_invalid_before_the_next_one_acquires(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         for ttl in doubling(SHORT_S, "a lease lives while its holder is connected"):
             with suppress(LockLost):
@@ -237,7 +237,7 @@ class PlaceContract:
                 if is_valid:
                     break
 
-    async def test_a_waiter_that_is_cut_off_is_told_and_not_waited_for(self, world: World, name: str) -> None:
+    async def test_a_disconnected_waiter_gets_lock_lost_and_leaves_the_queue(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         hold = await place.acquire(lock(name))
         waiting = await line_up(other, lock(name, ttl=SHORT_S))
@@ -274,7 +274,7 @@ class PlaceContract:
         await asyncio.sleep(0)
         assert not asyncio.current_task().cancelling()
 
-    async def test_a_semaphore_lets_so_many_in(self, world: World, name: str) -> None:
+    async def test_a_semaphore_admits_as_many_holders_as_it_has_permits(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         wanted = LockRequest("semaphore", name, LONG_S, None, permits=3)
         holds = [await asyncio.wait_for(each.acquire(wanted), PATIENCE_S) for each in (place, other, place)]
@@ -291,7 +291,7 @@ class PlaceContract:
         for hold in holds:
             await hold.release()
 
-    async def test_a_leader_that_is_cut_off_is_followed_by_another(self, world: World, name: str) -> None:
+    async def test_a_disconnected_leader_is_replaced(self, world: World, name: str) -> None:
         place, other = await world.place(), await world.place()
         terms: asyncio.Queue[LeaderTerm] = asyncio.Queue()
 

@@ -61,7 +61,7 @@ class ResourceManagerContract:
         assert [] == await waiting(manager, branch)
 
     @pytest.mark.parametrize("commit", [True, False])
-    async def test_a_decision_may_be_carried_out_again_by_anybody(self, world: World, commit: bool) -> None:
+    async def test_any_process_may_apply_a_decision_again(self, world: World, commit: bool) -> None:
         manager, branch = await world.manager(), new_branch()
         work = await manager.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
@@ -72,7 +72,7 @@ class ResourceManagerContract:
         assert 3 * [BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK] == finished
         assert (5 if commit else 0) == await world.read()
 
-    async def test_another_process_sees_and_finishes_what_one_has_prepared(self, world: World) -> None:
+    async def test_a_prepared_branch_can_be_listed_and_finished_by_another_process(self, world: World) -> None:
         first, second, branch = await world.manager(), await world.manager(), new_branch()
         work = await first.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
@@ -112,12 +112,12 @@ class ResourceManagerContract:
 
         assert (BranchResult.ROLLED_BACK, 0) == (finished, await world.read())
 
-    async def test_a_commit_of_what_was_never_prepared_is_heuristic(self, world: World) -> None:
+    async def test_committing_an_unprepared_branch_is_heuristic(self, world: World) -> None:
         manager = await world.manager()
 
         assert BranchResult.HEURISTIC == await manager.finish(new_branch(), commit=True, details={})
 
-    async def test_a_rollback_of_what_is_committed_is_heuristic(self, world: World) -> None:
+    async def test_rolling_back_a_committed_branch_is_heuristic(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()
         work = await manager.begin(branch, timeout=PATIENCE_S)
         await world.add(work, 5)
@@ -153,7 +153,7 @@ class ResourceManagerContract:
             assert finished is (BranchResult.COMMITTED if commit else BranchResult.ROLLED_BACK)
             assert ([], 1) == (await waiting(manager, branch), await world.read())
 
-    async def test_a_lock_is_not_waited_for_longer_than_the_branch_allows(self, world: World) -> None:
+    async def test_a_lock_wait_is_bounded_by_the_branch_timeout(self, world: World) -> None:
         manager = await world.manager()
         first = await manager.begin(new_branch(), timeout=10 * PATIENCE_S)
         await world.add(first, 1)
@@ -168,7 +168,7 @@ class ResourceManagerContract:
                 break
         await first.abandon()
 
-    async def test_branches_of_one_transaction_are_told_apart(self, world: World) -> None:
+    async def test_branches_of_one_transaction_are_independent(self, world: World) -> None:
         manager, a = await world.manager(), new_branch("a")
         upper = a._replace(branch="A")
         work = await manager.begin(a, timeout=PATIENCE_S)
@@ -185,7 +185,7 @@ class ResourceManagerContract:
         with pytest.raises(BadRequest, match=COORDINATOR):
             await manager.open("c0ffee0000000002")
 
-    async def test_a_name_that_is_no_branch_is_refused(self, world: World) -> None:
+    async def test_an_invalid_branch_name_is_refused(self, world: World) -> None:
         manager, branch = await world.manager(), new_branch()._replace(branch="1'; DROP TABLE account; --")
 
         with pytest.raises(BadRequest):

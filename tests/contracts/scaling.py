@@ -117,15 +117,21 @@ class ScalingContract:
             *(full(want, True) for want in (lock, semaphore, election)),
         ],
     )
-    async def test_a_turn_costs_the_same_in_any_crowd(self, world: MeteredWorld, name: str, want: Want, is_spread: bool) -> None:
+    async def test_the_cost_of_an_acquisition_does_not_grow_with_the_waiters(
+        self, world: MeteredWorld, name: str, want: Want, is_spread: bool
+    ) -> None:
         await check_turns(world, name, want, is_spread)
 
     @pytest.mark.parametrize("is_spread", [full(False), full(True)])
-    async def test_a_turn_of_a_wide_semaphore_costs_the_same_in_any_crowd(self, world: MeteredWorld, name: str, is_spread: bool) -> None:
+    async def test_the_cost_of_acquiring_a_large_semaphore_does_not_grow_with_the_waiters(
+        self, world: MeteredWorld, name: str, is_spread: bool
+    ) -> None:
         await check_turns(world, name, wide_semaphore, is_spread)
 
     @pytest.mark.parametrize(("want", "is_spread"), [full(lock, False), full(semaphore, True)])
-    async def test_giving_up_costs_the_same_in_any_crowd(self, world: MeteredWorld, name: str, want: Want, is_spread: bool) -> None:
+    async def test_the_cost_of_giving_up_does_not_grow_with_the_waiters(
+        self, world: MeteredWorld, name: str, want: Want, is_spread: bool
+    ) -> None:
         async def measure(count: int) -> Cost:
             crowd = Crowd(world, want, name, count)
             await crowd.line_up(is_spread=is_spread)
@@ -135,7 +141,7 @@ class ScalingContract:
         await assert_constant_cost(measure)
 
     @pytest.mark.full
-    async def test_trying_without_waiting_costs_the_same_in_any_crowd(self, world: MeteredWorld, name: str) -> None:
+    async def test_the_cost_of_a_nonblocking_attempt_does_not_grow_with_the_waiters(self, world: MeteredWorld, name: str) -> None:
         async def measure(count: int) -> Cost:
             crowd = Crowd(world, lock, name, count)
             await crowd.line_up()
@@ -173,7 +179,7 @@ class KeyScalingContract(ScalingContract):
     @pytest.mark.parametrize(
         ("want", "is_spread"), [full(readers_and_writers, False), full(readers_and_writers, True), full(lock_with_delay, False)]
     )
-    async def test_a_turn_of_other_locks_costs_the_same_in_any_crowd(
+    async def test_the_cost_of_other_lock_types_does_not_grow_with_the_waiters(
         self, world: MeteredWorld, name: str, want: Want, is_spread: bool
     ) -> None:
         await check_turns(world, name, want, is_spread)

@@ -67,7 +67,7 @@ class StorageContract:
         world.crash()
         return world.storage(group).load()
 
-    def test_a_mark_of_nothing_takes_the_last_one_back(self, world: StorageWorld) -> None:
+    def test_an_empty_snapshot_mark_clears_the_previous_mark(self, world: StorageWorld) -> None:
         storage = world.storage("a")
         storage.write(batch(1, entry(1), entry(2)), nobody)
         storage.write(batch(2, snapshot=snapshot(2)), nobody)
@@ -80,10 +80,10 @@ class StorageContract:
 
         assert (None, Promised(7, "n2"), [(1, 7)]) == (recovered.snapshot, recovered.promise, indexes(recovered))
 
-    def test_an_empty_disk_gives_back_nothing(self, world: StorageWorld) -> None:
+    def test_an_empty_disk_recovers_an_empty_state(self, world: StorageWorld) -> None:
         assert Recovered() == world.storage("g").load()
 
-    def test_what_was_told_durable_comes_back(self, world: StorageWorld) -> None:
+    def test_writes_reported_as_durable_are_recovered(self, world: StorageWorld) -> None:
         told: list[int] = []
         entries = [entry(1), Entry(2, 9, (1 << 64) - 1, int(Kind.NOOP), b"")]
         world.storage("g").write(batch(1, *entries, promise=Promised(9, "n1")), told.append)
@@ -96,7 +96,7 @@ class StorageContract:
         assert entries == back.entries
         assert back.snapshot is None
 
-    def test_nothing_is_told_from_inside_write(self, world: StorageWorld) -> None:
+    def test_write_never_calls_its_callback_synchronously(self, world: StorageWorld) -> None:
         told: list[int] = []
         storage = world.storage("g")
         storage.write(batch(1), told.append)
@@ -105,7 +105,7 @@ class StorageContract:
 
         assert [] == told
 
-    def test_serials_are_told_in_order_and_the_last_is_told(self, world: StorageWorld) -> None:
+    def test_serials_are_reported_in_order_up_to_the_last(self, world: StorageWorld) -> None:
         """Telling a serial tells all before it, so a storage may pass over some; never back, never beyond."""
         told: list[int] = []
         storage = world.storage("g")
@@ -125,7 +125,7 @@ class StorageContract:
 
         assert "barrier 2" == order[-1]
 
-    def test_a_batch_with_nothing_to_write_is_told_on_an_idle_disk(self, world: StorageWorld) -> None:
+    def test_an_empty_batch_is_reported_durable_on_an_idle_disk(self, world: StorageWorld) -> None:
         told: list[int] = []
         storage = world.storage("g")
         storage.write(batch(1, entry(1)), nobody)
@@ -135,7 +135,7 @@ class StorageContract:
 
         assert [2] == told
 
-    def test_what_was_not_told_durable_may_be_lost_but_never_in_half(self, world: StorageWorld) -> None:
+    def test_an_unsynced_batch_may_be_lost_but_never_partially(self, world: StorageWorld) -> None:
         world.storage("g").write(batch(1, entry(1)), nobody)
         world.settle()
         world.storage("g").write(batch(2, entry(2), entry(3), promise=Promised(5, None)), nobody)
@@ -144,7 +144,7 @@ class StorageContract:
 
         assert (indexes(back), back.promise) in [([(1, 1)], None), ([(1, 1), (2, 1), (3, 1)], Promised(5, None))]
 
-    def test_the_newest_promise_counts(self, world: StorageWorld) -> None:
+    def test_the_newest_promise_is_recovered(self, world: StorageWorld) -> None:
         storage = world.storage("g")
         storage.write(batch(1, promise=Promised(1, "n1")), nobody)
         storage.write(batch(2, promise=Promised(2, None)), nobody)
@@ -152,7 +152,7 @@ class StorageContract:
 
         assert Promised(2, None) == self.reload(world).promise
 
-    def test_truncation_drops_all_above_and_comes_before_the_entries_of_its_batch(self, world: StorageWorld) -> None:
+    def test_truncation_drops_later_entries_and_precedes_the_entries_of_its_batch(self, world: StorageWorld) -> None:
         storage = world.storage("g")
         storage.write(batch(1, *[entry(index) for index in range(1, 6)]), nobody)
         storage.write(batch(2, entry(3, term=2), truncate=2), nobody)
@@ -211,7 +211,7 @@ class StorageContract:
         assert ([(1, 5)], Promised(5, "a")) == (indexes(a), a.promise)
         assert ([], None) == (indexes(b), b.promise)
 
-    def test_lives_follow_each_other(self, world: StorageWorld) -> None:
+    def test_the_log_survives_repeated_restarts(self, world: StorageWorld) -> None:
         for life in range(1, 6):
             assert [(index, 1) for index in range(1, life)] == indexes(world.storage("g").load())
             world.storage("g").write(batch(1, entry(life)), nobody)

@@ -39,7 +39,7 @@ class TransportWorld(Protocol):
 class TransportContract:
     """The tests. `send` is no coroutine, so a transport that waited for a peer inside it would hang here."""
 
-    async def test_what_is_sent_on_a_healthy_network_arrives(self, world: TransportWorld) -> None:
+    async def test_messages_arrive_on_a_healthy_network(self, world: TransportWorld) -> None:
         world.transport.send("near", Numbered(1))
 
         assert [Numbered(1)] == await world.arrived("near")
@@ -51,7 +51,7 @@ class TransportContract:
         assert [Numbered(1)] == await world.arrived("near")
         assert [Numbered(2)] == await world.arrived("far")
 
-    async def test_what_waited_for_a_peer_arrives_once_it_can(self, world: TransportWorld) -> None:
+    async def test_queued_messages_arrive_once_the_peer_is_reachable(self, world: TransportWorld) -> None:
         world.hold("near")
         world.transport.send("near", Numbered(1))
         await world.release("near")
@@ -70,7 +70,7 @@ class TransportContract:
         assert 10 * world.queue_max == dropped + len(arrived)
         assert [Numbered(number) for number in range(len(arrived))] == arrived
 
-    async def test_a_full_queue_to_one_peer_holds_up_no_other(self, world: TransportWorld) -> None:
+    async def test_a_full_queue_to_one_peer_does_not_block_other_peers(self, world: TransportWorld) -> None:
         world.hold("near")
         for number in range(2 * world.queue_max):
             world.transport.send("near", Numbered(number))
@@ -89,7 +89,7 @@ class TransportContract:
         assert [Numbered(99)] == (await world.arrived("near"))[before:]
         assert dropped == world.dropped
 
-    async def test_a_message_to_nobody_is_no_error(self, world: TransportWorld) -> None:
+    async def test_sending_to_an_unknown_peer_is_not_an_error(self, world: TransportWorld) -> None:
         world.transport.send("stranger", Numbered(1))
         world.transport.send("near", Numbered(2))
 

@@ -50,7 +50,7 @@ def test_every_type_in_a_public_signature_has_a_public_name(name: str) -> None:
 @pytest.mark.parametrize(
     "package", ["quorate", "quorate.transactions", "quorate.cluster.local", "quorate.testkit.chaos", "quorate.testkit.checkers"]
 )
-def test_every_public_name_leads_to_what_type_checkers_see(package: str) -> None:
+def test_every_public_name_resolves_to_what_type_checkers_see(package: str) -> None:
     module = import_module(package)
     declared = {}
     for node in ast.parse(Path(module.__file__).with_suffix(".pyi").read_text()).body:

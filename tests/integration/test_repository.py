@@ -113,11 +113,11 @@ def test_every_test_file_is_in_a_stage(modules: list[Module]) -> None:
     assert {("tests", stage) for stage in ("deterministic", "integration", "smoke", "full")} == folders
 
 
-def test_every_module_says_what_it_is(modules: list[Module]) -> None:
+def test_every_module_has_a_docstring(modules: list[Module]) -> None:
     assert [] == [str(module.path) for module in modules if not module.says_what_it_is]
 
 
-def test_no_file_names_a_path_of_one_machine() -> None:
+def test_no_file_contains_a_machine_specific_path() -> None:
     paths = tuple("/" + folder + "/" for folder in ("work", "root"))
     wrong = []
     for path in tracked():

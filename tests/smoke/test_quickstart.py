@@ -15,7 +15,7 @@ SCRIPTS = ROOT / "scripts"
 RUN_S = 180.0
 
 
-def test_the_show_kills_the_leader_loses_nothing_and_cleans_up(tmp_path: Path) -> None:
+def test_the_demo_kills_the_leader_loses_nothing_and_cleans_up(tmp_path: Path) -> None:
     """From another folder than the checkout's."""
     done = subprocess.run(
         [SCRIPTS / "quickstart"],

@@ -22,7 +22,7 @@ def test_a_manual_clock_fires_its_timers_in_order_and_each_at_its_own_time() -> 
     assert ([200, 1_500], 2_000) == (fired, clock.now_ms())
 
 
-def test_a_clock_without_faults_is_the_one_below_it() -> None:
+def test_a_clock_without_faults_equals_its_base_clock() -> None:
     manual = VirtualClock(5_000)
     clock = SkewedClock(manual)
     manual.pass_ms(250)
@@ -62,7 +62,7 @@ def test_a_clock_drifts_from_now_on() -> None:
     assert 3_000 == clock.now_ms()
 
 
-def test_a_clock_says_how_far_it_is_ahead_although_time_passes_while_it_looks() -> None:
+def test_a_clock_reports_its_exact_offset_although_time_passes_between_readings() -> None:
     class Passing(VirtualClock):
         def now_ms(self) -> int:
             self.pass_ms(1)
@@ -73,7 +73,7 @@ def test_a_clock_says_how_far_it_is_ahead_although_time_passes_while_it_looks() 
     assert [0, 0, 0] == [clock.offset_ms for _ in range(3)]
 
 
-def test_clocks_stand_on_each_other() -> None:
+def test_faulty_clocks_can_be_stacked() -> None:
     manual = VirtualClock()
     twice = SkewedClock(SkewedClock(manual))
     twice.skew(offset_ms=5)

@@ -61,7 +61,7 @@ def test_only_the_named_command_is_loaded(line: str) -> None:
 
 
 @pytest.mark.parametrize("line", ["", "--help", "-h get", "--data", "gte", "--data get"])
-def test_help_and_mistakes_get_the_complete_application(line: str) -> None:
+def test_help_and_usage_errors_get_the_complete_application(line: str) -> None:
     assert application.app is application_for(line.split())
     assert {"get", "lock", "transactions"} <= names_in(application.app)
 

@@ -46,14 +46,14 @@ async def is_done(group: Any) -> bool:
     return group.name in group.cluster.done
 
 
-async def test_the_default_group_comes_last_and_what_is_done_is_left_alone() -> None:
+async def test_the_default_group_is_changed_last_and_completed_groups_are_skipped() -> None:
     cluster = Cluster("default", "users", "orders", "stock", done={"stock"})
 
     assert "default" == await in_every_group(cluster, "", change, is_done)  # type: ignore[arg-type]
     assert ["orders", "users", "default"] == cluster.asked
 
 
-async def test_a_named_group_and_an_only_group_are_asked_alone() -> None:
+async def test_only_the_named_group_or_the_only_group_is_changed() -> None:
     named, lone = Cluster("default", "users"), Cluster("default")
     await in_every_group(named, "users", change, is_done)  # type: ignore[arg-type]
     await in_every_group(lone, "", change, is_done)  # type: ignore[arg-type]
@@ -61,7 +61,7 @@ async def test_a_named_group_and_an_only_group_are_asked_alone() -> None:
     assert [["the one that was named"]] * 2 == [named.asked, lone.asked]
 
 
-async def test_a_change_that_stops_half_way_says_where_and_what_to_do() -> None:
+async def test_a_partial_change_reports_its_progress_and_the_remedy() -> None:
     cluster = Cluster("default", "orders", "users", broken="users")
     with pytest.raises(HintedError) as stopped:
         await in_every_group(cluster, "", change, is_done)  # type: ignore[arg-type]
@@ -71,13 +71,13 @@ async def test_a_change_that_stops_half_way_says_where_and_what_to_do() -> None:
     assert ["orders", "users"] == cluster.asked
 
 
-async def test_where_nothing_is_done_yet_the_refusal_is_told_as_it_is() -> None:
+async def test_a_refusal_before_any_change_is_reported_unchanged() -> None:
     cluster = Cluster("default", "orders", broken="orders")
     with pytest.raises(ChangeRefused):
         await in_every_group(cluster, "", change, is_done)  # type: ignore[arg-type]
 
 
-async def test_where_all_is_done_the_default_group_says_what_it_thinks_of_it() -> None:
+async def test_the_default_group_answers_if_all_groups_are_already_changed() -> None:
     cluster = Cluster("default", "orders", done={"default", "orders"}, broken="default")
     with pytest.raises(ChangeRefused):
         await in_every_group(cluster, "", change, is_done)  # type: ignore[arg-type]

@@ -46,7 +46,7 @@ def value_of(path: str, parameter: Any, text: str) -> object:
     return value[0] if is_list else value
 
 
-def test_no_numeric_option_accepts_what_is_no_number_of_its_range() -> None:
+def test_numeric_options_accept_only_numbers_in_their_range() -> None:
     accepted, numeric = [], list(parameters_of_type(int, float))
     for path, parameter in numeric:
         for text in ("true", "inf", "nan", "-1", "1,000", "1e400", str(1 << 63), "9" * 5000):
@@ -174,7 +174,7 @@ def test_every_unit_of_the_memory_limit_is_a_power_of_1024() -> None:
     assert {2 << 30} == set(map(_bytes_of, ("2G", "2GB", "2 gb", "2GiB", "2048MB")))
 
 
-def test_the_directory_of_a_local_cluster_is_read_as_people_give_it() -> None:
+def test_the_directory_of_a_local_cluster_accepts_the_usual_path_forms() -> None:
     assert Path("/srv/local") == Invocation(environment={"QUORATE_LOCAL": "/srv/local\r"}).directory()
     with pytest.raises(UsageError, match="cannot expand `~` in '~nobody-of-this-name/x'"):
         Invocation(environment={}, data="~nobody-of-this-name/x").directory()

@@ -25,7 +25,7 @@ SHORT = SeedJob("raft", Case(0, 200))
 # --- many seeds ---
 
 
-def test_seeds_that_hold_are_summed_up(quorate: Command) -> None:
+def test_passing_seeds_are_summarized(quorate: Command) -> None:
     ran = quorate("sim", "--seeds", "3", "--first-seed", "7", "--steps", "200", "--workers", "1")
 
     assert (0, "") == (ran.code, ran.err)
@@ -100,7 +100,7 @@ def test_a_worker_that_dies_is_an_error_that_names_its_seed() -> None:
     assert [] == [process for process in pool.processes if process.is_alive()]
 
 
-def test_an_exception_in_a_worker_is_told_with_its_seed() -> None:
+def test_an_exception_in_a_worker_is_reported_with_its_seed() -> None:
     with WorkerPool(SeedJob("raft", Case(0, None)), 1) as pool, pytest.raises(RuntimeError, match=r"crashed on seed 4:\nTraceback"):
         list(pool.run([4]))
 
@@ -108,7 +108,7 @@ def test_an_exception_in_a_worker_is_told_with_its_seed() -> None:
 # --- one seed ---
 
 
-def test_one_seed_is_told_line_by_line(quorate: Command, tmp_path: Path) -> None:
+def test_a_single_seed_is_traced_line_by_line(quorate: Command, tmp_path: Path) -> None:
     file = tmp_path / "trace.txt"
     words = ("sim", "--seed", "7", "--steps", "800", "--nodes", "3", "--clients", "2")
     end = quorate(*words, "--trace", "--trace-file", str(file))
@@ -125,7 +125,7 @@ def test_one_seed_is_told_line_by_line(quorate: Command, tmp_path: Path) -> None
     )
 
 
-def test_one_seed_for_machines(quorate: Command) -> None:
+def test_a_single_seed_is_reported_as_json(quorate: Command) -> None:
     document = json.loads(quorate("sim", "--seed", "3", "--nodes", "3", "--clients", "2", "--json", "--trace").out)
 
     assert ("raft", 3, 3, 2, None) == tuple(document[key] for key in ("engine", "seed", "nodes", "clients", "violation"))
@@ -144,7 +144,7 @@ def test_only_the_chosen_strikes_happen(quorate: Command) -> None:
     assert every[1:3] == strikes("--only", f"{every[1]},{every[2]}")
 
 
-def test_a_seed_that_holds_cannot_be_shrunk_and_that_is_no_failure(quorate: Command) -> None:
+def test_shrinking_a_passing_seed_is_not_a_failure(quorate: Command) -> None:
     ran = quorate("sim", "--seed", "3", "--steps", "100", "--shrink")
 
     assert 0 == ran.code
@@ -179,7 +179,7 @@ def test_a_failure_is_replayed_by_the_command_that_it_prints(quorate: Command) -
     assert f"  replay: {found[0]['replay']}" in ran.out
 
 
-def test_failures_stand_in_the_order_of_their_seeds_whoever_ran_them(quorate: Command) -> None:
+def test_failures_are_sorted_by_seed_regardless_of_the_worker(quorate: Command) -> None:
     one, two = (broken(quorate, "--seeds", "8", "--workers", workers)["failures"] for workers in ("1", "2"))
 
     assert one == two
@@ -187,7 +187,7 @@ def test_failures_stand_in_the_order_of_their_seeds_whoever_ran_them(quorate: Co
     assert [failure["seed"] for failure in one] == sorted(failure["seed"] for failure in one)
 
 
-def test_failures_are_told_with_their_replay_and_their_number(quorate: Command) -> None:
+def test_failures_are_reported_with_their_replay_command_and_count(quorate: Command) -> None:
     ran = quorate(*LACKING, "--seeds", "60", "--workers", "2")
 
     assert 1 == ran.code
@@ -196,7 +196,7 @@ def test_failures_are_told_with_their_replay_and_their_number(quorate: Command) 
     assert re.search(r"^raft without AcksBeforeSync: 60 seeds from 0: \d+ failed; ", ran.out, re.MULTILINE)
 
 
-def test_the_small_case_is_replayed_exactly_by_its_command(quorate: Command) -> None:
+def test_the_shrunk_case_is_replayed_exactly_by_its_command(quorate: Command) -> None:
     found = broken(quorate, "--seeds", "8", "--workers", "1")["failures"]
     small = broken(quorate, "--seed", str(found[0]["seed"]), "--shrink")
     again = json.loads(quorate(*small["replay"].split()[1:], "--json").out)
@@ -209,7 +209,7 @@ def test_the_small_case_is_replayed_exactly_by_its_command(quorate: Command) -> 
     ]
 
 
-def test_many_seeds_with_shrink_make_the_first_failure_small(quorate: Command) -> None:
+def test_shrink_with_many_seeds_shrinks_the_first_failure(quorate: Command) -> None:
     ran = quorate(*LACKING, "--seeds", "8", "--workers", "2", "--shrink")
     first = re.search(r"^seed (\d+) failed", ran.out, re.MULTILINE)
 
@@ -220,7 +220,7 @@ def test_many_seeds_with_shrink_make_the_first_failure_small(quorate: Command) -
 
 
 @pytest.mark.full
-def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None:
+def test_the_ablation_table_shows_what_detected_each_ablation(quorate: Command) -> None:
     """With one seed for each: those that it does not miss are told too, and make the answer no."""
     ran = quorate("sim", "--ablations", "--seeds", "1", "--json")
     rows = json.loads(ran.out)["rows"]
@@ -261,14 +261,14 @@ def test_the_table_of_ablations_names_what_missed_each(quorate: Command) -> None
         ),
     ],
 )
-def test_what_makes_no_sense_is_refused_and_says_why(quorate: Command, words: tuple[str, ...], said: str) -> None:
+def test_invalid_options_are_refused_with_the_reason(quorate: Command, words: tuple[str, ...], said: str) -> None:
     ran = quorate("sim", *words)
 
     assert 2 == ran.code
     assert said in ran.err
 
 
-def test_the_default_number_of_steps_is_the_simulators() -> None:
+def test_the_default_number_of_steps_matches_the_simulator() -> None:
     """Written twice, because the command's help must not import the simulator."""
     assert EVENTS == simulation.STEPS
 

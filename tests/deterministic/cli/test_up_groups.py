@@ -16,7 +16,7 @@ def test_groups_are_given_by_name_or_by_number() -> None:
 @pytest.mark.parametrize(
     ("groups", "words"), [("a/b", "groups.a/b"), ("default", "always exists"), ("x,,y", "a name must consist of 1 to 64")]
 )
-def test_a_wrong_name_makes_no_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str], groups: str, words: str) -> None:
+def test_an_invalid_group_name_creates_no_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str], groups: str, words: str) -> None:
     code = run(["up", "--detach", "--groups", groups, "--data", str(tmp_path / "cluster")])
 
     assert 0 != code

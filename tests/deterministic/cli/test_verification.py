@@ -43,7 +43,7 @@ def damaged(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_a_valid_history_is_0_and_says_what_was_checked(quorate: Command) -> None:
+def test_a_valid_history_exits_with_0_and_says_what_was_checked(quorate: Command) -> None:
     ran = quorate("verify", VALID)
 
     assert (0, "") == (ran.code, ran.err)
@@ -51,7 +51,7 @@ def test_a_valid_history_is_0_and_says_what_was_checked(quorate: Command) -> Non
     assert "operations 5; unknown outcomes 1" in ran.out
 
 
-def test_an_invalid_history_is_1_and_shows_the_key_the_longest_order_and_what_does_not_fit(quorate: Command) -> None:
+def test_an_invalid_history_exits_with_1_and_shows_the_key_the_longest_order_and_the_conflict(quorate: Command) -> None:
     ran = quorate("verify", INVALID)
 
     assert (1, "") == (ran.code, ran.err)
@@ -61,14 +61,14 @@ def test_an_invalid_history_is_1_and_shows_the_key_the_longest_order_and_what_do
     assert re.search(r"^stuck +read → 1 +2 +10 +cannot come next$", ran.out, re.MULTILINE)
 
 
-def test_a_limit_that_runs_out_is_2_and_says_which(quorate: Command, hard: str) -> None:
+def test_an_exhausted_limit_exits_with_2_and_is_named(quorate: Command, hard: str) -> None:
     time, memory = quorate("verify", hard, "--time-limit", "0.001"), quorate("verify", hard, "--memory-limit", "1k")
 
     assert (2, True, True) == (time.code, time.out.startswith("UNKNOWN"), "time: 0.001 s" in time.out)
     assert (2, True, True) == (memory.code, memory.out.startswith("UNKNOWN"), "memory: more than 5 states" in memory.out)
 
 
-def test_a_cycle_is_told_edge_by_edge(quorate: Command) -> None:
+def test_a_cycle_is_explained_edge_by_edge(quorate: Command) -> None:
     ran = quorate("verify", str(HISTORIES / "list-append-invalid.jsonl"))
 
     assert 1 == ran.code
@@ -87,7 +87,7 @@ def test_a_cycle_is_told_edge_by_edge(quorate: Command) -> None:
         ((INVALID, VALID), 1),
     ],
 )
-def test_of_several_files_the_worst_counts_and_each_is_told(
+def test_each_file_is_reported_and_the_worst_verdict_sets_the_exit_code(
     quorate: Command, hard: str, damaged: str, files: tuple[str, ...], code: int
 ) -> None:
     named = [{"hard": hard, "damaged": damaged}.get(file, file) for file in files]
@@ -98,7 +98,7 @@ def test_of_several_files_the_worst_counts_and_each_is_told(
     assert len(files) == ran.out.count(" (register)\n") + ran.out.count(" (cas)\n") + ran.err.count("error: ")
 
 
-def test_a_damaged_file_is_65_with_its_path_and_line(quorate: Command, damaged: str) -> None:
+def test_a_damaged_file_exits_with_65_and_reports_its_path_and_line(quorate: Command, damaged: str) -> None:
     ran = quorate("verify", damaged)
 
     assert (65, "") == (ran.code, ran.out)
@@ -106,7 +106,7 @@ def test_a_damaged_file_is_65_with_its_path_and_line(quorate: Command, damaged: 
 
 
 @pytest.mark.parametrize(("content", "said"), [(b"", "the file is empty"), (b"\x7fELF\x00", "unrecognized format"), (b"[1, 2]", "")])
-def test_a_foreign_file_is_65(quorate: Command, tmp_path: Path, content: bytes, said: str) -> None:
+def test_a_file_of_another_format_exits_with_65(quorate: Command, tmp_path: Path, content: bytes, said: str) -> None:
     path = tmp_path / "foreign"
     path.write_bytes(content)
 
@@ -117,12 +117,12 @@ def test_a_foreign_file_is_65(quorate: Command, tmp_path: Path, content: bytes, 
     assert said in ran.err
 
 
-def test_what_cannot_be_read_is_65(quorate: Command, tmp_path: Path) -> None:
+def test_an_unreadable_file_exits_with_65(quorate: Command, tmp_path: Path) -> None:
     assert (65, "", f"error: cannot read {tmp_path}/none: No such file or directory\n") == quorate("verify", f"{tmp_path}/none")
     assert (65, "", f"error: cannot read {tmp_path}: Is a directory\n") == quorate("verify", str(tmp_path))
 
 
-def test_operations_of_another_model_are_65_and_name_those_that_it_knows(quorate: Command) -> None:
+def test_operations_of_another_model_exit_with_65_and_the_valid_ones_are_listed(quorate: Command) -> None:
     ran = quorate("verify", VALID, "--model", "list-append")
 
     assert 65 == ran.code
@@ -130,7 +130,7 @@ def test_operations_of_another_model_are_65_and_name_those_that_it_knows(quorate
     assert "'txn'" in ran.err
 
 
-def test_an_unknown_model_is_64_and_lists_the_known_ones(quorate: Command) -> None:
+def test_an_unknown_model_exits_with_64_and_lists_the_known_ones(quorate: Command) -> None:
     ran = quorate("verify", VALID, "--model", "regster")
 
     assert (64, "") == (ran.code, ran.out)
@@ -138,7 +138,7 @@ def test_an_unknown_model_is_64_and_lists_the_known_ones(quorate: Command) -> No
     assert set(CHECKS) == {line.split()[0] for line in ran.err.splitlines()[1:]}
 
 
-def test_an_unknown_model_in_a_header_is_the_file_s_fault(quorate: Command, tmp_path: Path) -> None:
+def test_an_unknown_model_in_a_header_is_a_data_error(quorate: Command, tmp_path: Path) -> None:
     path = tmp_path / "h.jsonl"
     path.write_text('{"quorate": "history", "version": 1, "model": "regster"}\n')
 
@@ -147,7 +147,7 @@ def test_an_unknown_model_in_a_header_is_the_file_s_fault(quorate: Command, tmp_
     assert (65, True, True) == (ran.code, f"{path}: unknown model 'regster'" in ran.err, "register" in ran.err)
 
 
-def test_a_file_that_says_no_model_needs_one(quorate: Command) -> None:
+def test_a_file_that_names_no_model_requires_the_model_option(quorate: Command) -> None:
     ran = quorate("verify", str(Path(__file__).parents[1] / "testkit" / "checkers" / "fixtures" / "cas-register.edn"))
 
     assert (65, True) == (ran.code, "use --model with one of " in ran.err)
@@ -166,7 +166,7 @@ def test_a_file_that_says_no_model_needs_one(quorate: Command) -> None:
         (VALID, "--html", "/nonexistent/page.html"),
     ],
 )
-def test_a_command_that_cannot_be_understood_is_64_and_never_the_verdict_unknown(quorate: Command, words: tuple[str, ...]) -> None:
+def test_a_usage_error_exits_with_64_and_not_with_the_code_for_unknown(quorate: Command, words: tuple[str, ...]) -> None:
     ran = quorate("verify", *words)
 
     assert 64 == ran.code
@@ -189,13 +189,13 @@ def test_a_weaker_level_allows_what_a_stronger_one_forbids(quorate: Command, tmp
     assert "--model list-append --level read-committed" in (tmp_path / "p").read_text("utf-8")
 
 
-def test_a_level_that_the_model_of_a_file_does_not_have_is_the_file_s_fault(quorate: Command) -> None:
+def test_a_level_that_the_files_model_lacks_is_a_data_error(quorate: Command) -> None:
     ran = quorate("verify", VALID, "--level", "serializable")
 
     assert (65, True) == (ran.code, "the register model has no level 'serializable'; available levels: none" in ran.err)
 
 
-def test_standard_input_is_a_file_too(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_history_is_read_from_standard_input(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(Path(INVALID).read_bytes())))
 
     ran = quorate("verify", "-", "--model", "cas")
@@ -204,7 +204,7 @@ def test_standard_input_is_a_file_too(quorate: Command, monkeypatch: pytest.Monk
     assert ran.out.startswith("INVALID  standard input (cas)\n")
 
 
-def test_half_a_character_is_json_too(quorate: Command, tmp_path: Path) -> None:
+def test_an_unpaired_surrogate_is_printed_as_valid_json(quorate: Command, tmp_path: Path) -> None:
     path = tmp_path / "half.jsonl"
     lines = ['{"quorate": "history", "version": 1, "model": "register"}', '{"type": "invoke", "process": 0, "f": "read", "key": "x"}']
     path.write_text("\n".join([*lines, '{"type": "ok", "process": 0, "value": "\\ud800"}', ""]))
@@ -216,7 +216,7 @@ def test_half_a_character_is_json_too(quorate: Command, tmp_path: Path) -> None:
     assert "\ud800" == json.loads(ran.out)["findings"][0]["operations"][0]["result"]
 
 
-def test_json_has_all_that_the_checker_said(quorate: Command) -> None:
+def test_json_output_contains_the_complete_checker_result(quorate: Command) -> None:
     ran = quorate("verify", VALID, INVALID, "--json")
 
     valid, invalid = map(json.loads, ran.out.splitlines())
@@ -271,7 +271,7 @@ def shown(capsys: pytest.CaptureFixture[str], history: History, verdict: Verdict
     return capsys.readouterr().out
 
 
-def test_what_a_terminal_does_not_show_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
+def test_output_omitted_from_the_terminal_is_counted(capsys: pytest.CaptureFixture[str]) -> None:
     operations = tuple(operation(0, "write", number, called=2 * number, returned=2 * number + 1, key="x") for number in range(60))
     order = tuple(range(40))
     long = Finding("not linearizable", "why", "x", operations, order, tuple(f"is {number}" for number in order), tuple(range(40, 60)))
@@ -297,7 +297,7 @@ def test_nothing_in_a_history_reaches_the_terminal_as_a_control_character(capsys
     assert {"\n"} == {letter for letter in out if not letter.isprintable()}
 
 
-def test_a_file_that_was_cut_off_says_so(quorate: Command, tmp_path: Path) -> None:
+def test_a_truncated_file_is_reported(quorate: Command, tmp_path: Path) -> None:
     path = tmp_path / "h.jsonl"
     path.write_text(Path(VALID).read_text() + '{"type": "invo')
 
@@ -307,7 +307,7 @@ def test_a_file_that_was_cut_off_says_so(quorate: Command, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("path", sorted(HISTORIES.iterdir()), ids=lambda path: path.stem)
-def test_the_samples_of_the_documentation_are_what_their_names_say(quorate: Command, path: Path) -> None:
+def test_the_documented_samples_get_the_verdicts_in_their_names(quorate: Command, path: Path) -> None:
     model, _, answer = path.stem.rpartition("-")
 
     assert model == read(path).facts["model"]

@@ -12,7 +12,7 @@ ALERTS = ROOT / "deploy" / "alerts.yaml"
 
 
 @pytest.mark.parametrize("file", ["deploy/alerts.yaml", "deploy/grafana.json", "docs/operations/runbooks.md"])
-def test_only_metrics_are_used_that_there_are(file: str) -> None:
+def test_alerts_use_only_existing_metrics(file: str) -> None:
     """Other tests compare docs/reference/metrics.md with the nodes."""
     used = {name.removesuffix("_bucket") for name in re.findall(r"quorate_\w+", page(file))}
 

@@ -72,7 +72,7 @@ def reference() -> str:
     return "\n".join(section(path, command) for path, command in commands(ROOT_COMMAND, "quorate") if path != "quorate")
 
 
-def test_the_page_tells_what_the_help_tells() -> None:
+def test_the_command_reference_matches_the_help() -> None:
     text = page(PAGE)
     before, _, rest = text.partition(BEGIN)
     _, _, after = rest.partition(END)
@@ -121,7 +121,7 @@ def parse(words: list[str], command: "Command", context: "Context | None", name:
 
 
 @pytest.mark.parametrize("line", sorted(set(shell_lines())))
-def test_every_command_of_the_pages_is_one(line: str) -> None:
+def test_every_documented_command_parses(line: str) -> None:
     found = list(typed(line))
 
     assert found

@@ -18,7 +18,7 @@ def errors(module: ModuleType) -> dict[str, bool]:
     return {error.__name__: error.definite for error in public if isinstance(error, type) and issubclass(error, QuorateError)}
 
 
-def test_every_error_is_listed_with_what_its_flag_says() -> None:
+def test_every_error_is_listed_with_its_definite_flag() -> None:
     of_client, of_transactions = (
         {cells[0].strip("`"): DEFINITE[cells[1]] for cells in rows(part) if cells[0].startswith("`")}
         for part in page("docs/reference/errors.md").split("## Transactions\n")

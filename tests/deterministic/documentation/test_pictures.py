@@ -12,9 +12,9 @@ sys.path.insert(0, str(ROOT / "scripts" / "primitives"))
 
 
 @pytest.mark.parametrize("name", ["breakers", "hashing"])
-def test_a_picture_is_that_of_a_run(name: str) -> None:
+def test_each_picture_matches_a_run(name: str) -> None:
     assert page(f"docs/images/{name}.svg") == importlib.import_module(f"{name}_picture").draw()
 
 
-def test_the_picture_of_limits_is_that_of_a_run() -> None:
+def test_the_rate_limit_picture_matches_a_run() -> None:
     assert page("docs/images/limits.svg") == f"{importlib.import_module('limits_picture').draw()}\n"

@@ -27,7 +27,7 @@ def anchors(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
-def test_every_link_leads_somewhere(path: Path) -> None:
+def test_every_link_resolves(path: Path) -> None:
     for target, anchor in LINK.findall(prose(path)):
         found = path.parent / target if target else path
         assert found.exists(), f"{path.name}: {target}"

@@ -318,7 +318,7 @@ async def test_calls_of_a_wrapped_coroutine_function_wait_for_their_turn():
     assert [1, 2, 3] == await asyncio.gather(*(call(5, number) for number in (1, 2, 3)))
 
 
-async def test_what_cannot_be_protected_is_refused():
+async def test_a_callable_that_cannot_be_protected_is_refused():
     with pytest.raises(BadRequest, match="declare it with `async def`"):
         CircuitBreaker()(lambda: asyncio.get_running_loop().create_future())()
     for kind, function in functions_around(None).items():

@@ -23,7 +23,7 @@ def registry() -> Iterator[CollectorRegistry]:
     waiter.observer = limiter.observer = breaker.observer = balancer.observer = None
 
 
-async def test_waits_and_losses_are_counted_by_the_beginning_of_the_name(registry: CollectorRegistry) -> None:
+async def test_waits_and_losses_are_counted_by_name_prefix(registry: CollectorRegistry) -> None:
     here = InMemoryBackend()
     with pytest.raises(LockLost):
         async with Lock("invoice/42", on=here) as grant:
@@ -39,7 +39,7 @@ async def test_waits_and_losses_are_counted_by_the_beginning_of_the_name(registr
     assert 1 == registry.get_sample_value("quorate_locks_lost_total", labels)
 
 
-async def test_refusals_and_waits_of_limits_are_counted_by_name_and_not_by_key(registry: CollectorRegistry) -> None:
+async def test_refusals_and_waits_of_rate_limits_are_counted_by_name_and_not_by_key(registry: CollectorRegistry) -> None:
     search = RateLimiter("search/web", rate="1000/s", burst=1, clock=(clock := ManualClock()))
     for key in ("ada", "ada", "bob", "bob"):
         search.allow(key)
@@ -56,7 +56,7 @@ async def test_refusals_and_waits_of_limits_are_counted_by_name_and_not_by_key(r
     assert 1 == registry.get_sample_value("quorate_limit_wait_seconds_count", {"name": "search"})
 
 
-def test_breakers_and_balancers_are_counted_by_name(registry: CollectorRegistry) -> None:
+def test_circuit_breakers_and_balancers_are_counted_by_name(registry: CollectorRegistry) -> None:
     billing = CircuitBreaker("billing/10.0.0.1", minimum=1)
     with pytest.raises(ValueError), billing:
         raise ValueError

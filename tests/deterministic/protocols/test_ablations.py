@@ -25,7 +25,7 @@ def result_of(row: Row) -> Result:
 
 
 @pytest.mark.parametrize(("engine", "row"), ROWS, ids=[f"{engine}-{row.name}" for engine, row in ROWS])
-def test_a_seed_misses(engine: str, row: Row) -> None:
+def test_a_seed_detects_the_ablation(engine: str, row: Row) -> None:
     violation = result_of(row).violation
 
     assert violation is not None, (
@@ -36,21 +36,21 @@ def test_a_seed_misses(engine: str, row: Row) -> None:
 
 @pytest.mark.parametrize("engine", TABLES)
 @pytest.mark.parametrize("kind", [SAFETY, LIVENESS])
-def test_the_same_seeds_hold_with_every_safeguard_in_place(engine: str, kind: str) -> None:
+def test_the_same_seeds_pass_with_every_safeguard_in_place(engine: str, kind: str) -> None:
     events = {row.seed: result_of(row).steps for row in rows_of(engine) if row.seed is not None and row.kind == kind}
     results = [Campaign(load(engine), seed).run(steps, liveness=kind == LIVENESS) for seed, steps in sorted(events.items())]
 
     assert [] == [(result.seed, str(result.violation)) for result in results if result.violation is not None]
 
 
-def test_every_row_is_shown_by_a_seed_or_on_a_schedule_and_says_why() -> None:
+def test_every_ablation_has_a_seed_or_a_schedule_and_an_explanation() -> None:
     shown = {row.name for _, row in ROWS} | {name for _, name, _ in SCHEDULES}
 
     assert [] == [row.name for engine in TABLES for row in rows_of(engine) if row.name not in shown]
     assert [] == [row.name for engine in TABLES for row in rows_of(engine) if (row.seed is None) != bool(row.rare)]
 
 
-def test_every_rule_of_raft_is_taken_out_by_a_row_but_one_that_says_why() -> None:
+def test_every_raft_rule_has_an_ablation_except_one_with_a_stated_reason() -> None:
     broken = [one for one in vars(raft).values() if isinstance(one, type) and issubclass(one, Rules) and one is not Rules]
     taken_out = {name for one in broken for name in vars(one)}
 
@@ -60,26 +60,26 @@ def test_every_rule_of_raft_is_taken_out_by_a_row_but_one_that_says_why() -> Non
     assert "commit_to_believe" in raft.__doc__
 
 
-def test_every_engine_has_at_least_six_rows_and_no_name_twice() -> None:
+def test_every_engine_has_at_least_six_uniquely_named_ablations() -> None:
     for engine in TABLES:
         names = [row.name for row in rows_of(engine)]
         assert len(set(names)) == len(names) >= 6
 
 
-def test_the_documentation_is_what_the_runs_give() -> None:
+def test_the_ablation_page_matches_the_runs() -> None:
     told = document({engine: rows_of(engine) for engine in TABLES}, result_of)
 
     assert PAGE.read_text() == told, "python -m tests.deterministic.protocols.ablations write"
 
 
-def test_a_row_that_holds_at_its_seed_is_not_put_into_the_table() -> None:
+def test_an_ablation_that_its_seed_does_not_detect_is_not_put_into_the_table() -> None:
     row = rows_of("raft")[0]
 
     with pytest.raises(ValueError, match=rf"{row.name} holds at seed {row.seed}"):
         document({"raft": [row]}, lambda row: Result(0, Campaign(row.engine, 0).settings))
 
 
-def test_a_hunt_ends_at_the_first_seed_that_misses_and_finds_none_where_none_does() -> None:
+def test_a_seed_search_returns_the_first_failing_seed_or_none() -> None:
     row = next(row for row in rows_of("raft") if row.name == "AcksBeforeSync")
     found = hunt(row, range(100))
 
@@ -88,5 +88,5 @@ def test_a_hunt_ends_at_the_first_seed_that_misses_and_finds_none_where_none_doe
     assert hunt(row, range(found.seed)) is None
 
 
-def test_an_engine_without_a_table_has_no_rows() -> None:
+def test_an_engine_without_a_table_has_no_ablations() -> None:
     assert () == rows_of("toy")

@@ -19,7 +19,7 @@ def told(schedule: str, name: str | None = None) -> list[str]:
 
 
 @pytest.mark.parametrize(("schedule", "name", "invariant"), SCHEDULES, ids=[name for _, name, _ in SCHEDULES])
-def test_a_schedule_misses(schedule: str, name: str, invariant: str) -> None:
+def test_a_fixed_schedule_detects_the_ablation(schedule: str, name: str, invariant: str) -> None:
     broken = [line for line in told(schedule, name) if line.startswith("VIOLATION")]
 
     assert [] == [line for line in told(schedule) if line.startswith("VIOLATION")]

@@ -31,13 +31,13 @@ class TestFastPaxos(MembershipContract):
     factory: CoreFactory = staticmethod(fastpaxos)
     options = FastPaxosOptions(election_ticks=20, heartbeat_ticks=2, lease_ticks=5, alpha=4, fast_window=1, live_ticks=6, margin_entries=0)
 
-    def test_who_does_not_lead_refuses_and_names_the_leader(self) -> None:
+    def test_a_follower_refuses_proposals_and_names_the_leader(self) -> None:
         """Only in classic rounds, as TestFastPaxosInClassicRounds shows: in a fast one any node may be asked."""
 
-    def test_a_batchs_entries_are_packed_once_and_rightly(self) -> None:
+    def test_the_entries_of_a_batch_are_packed_once_and_correctly(self) -> None:
         """A fast window of one slot has room for one entry; and a snapshot could not stand for the last slots of a wider one."""
         self.options = replace(type(self).options, fast_window=4)
-        super().test_a_batchs_entries_are_packed_once_and_rightly()
+        super().test_the_entries_of_a_batch_are_packed_once_and_correctly()
 
     def test_synced_is_cumulative(self) -> None:
         self.options = replace(type(self).options, fast_window=4)
@@ -48,7 +48,7 @@ class TestFastPaxos(MembershipContract):
         assert isinstance(core, FastPaxos)
         bench.run(lambda: not core.coordinator.open and core.coordinator.closing is None and core.coordinator.message is not None)
 
-    def test_any_node_may_be_asked_in_a_fast_round(self) -> None:
+    def test_any_node_accepts_proposals_in_a_fast_round(self) -> None:
         bench = self.bench()
         leader = bench.elect()
         bench.run(lambda: all(isinstance(seat.core, FastPaxos) and seat.core.voting.stage is not None for seat in bench.seats.values()))

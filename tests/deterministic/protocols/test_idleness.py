@@ -71,14 +71,14 @@ def violations(kind: type[Watched], seeds: range) -> list[str]:
     return [str(result.violation) for result in results if result.violation is not None]
 
 
-def test_no_tick_does_anything_before_the_one_that_was_said_to_be_due() -> None:
+def test_no_tick_has_an_effect_before_the_announced_idle_time_ends() -> None:
     before = Watched.idle_count
 
     assert [] == violations(Watched, range(12))
     assert Watched.idle_count > before + 1_000
 
 
-def test_whoever_sleeps_a_tick_too_long_is_seen() -> None:
+def test_an_idle_time_that_is_one_tick_too_long_is_detected() -> None:
     found = violations(Overlong, range(2))
 
     assert 2 == len(found)

@@ -9,7 +9,7 @@ def change(cluster: Cluster, what: MembershipChange) -> None:
     cluster.settle()
 
 
-def test_a_number_names_one_disk_as_long_as_the_group_lives() -> None:
+def test_a_member_number_is_never_reused_for_another_disk() -> None:
     """A new disk counts its incarnations from 1: under a former member's number it would name its proposals as that one did."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -29,7 +29,7 @@ def test_a_number_names_one_disk_as_long_as_the_group_lives() -> None:
     assert (3, 4) == cluster.cores["n2"].configuration.former
 
 
-def test_the_former_numbers_last_through_the_log_and_end_with_the_last_free_one() -> None:
+def test_former_member_numbers_are_persisted_and_the_free_numbers_can_run_out() -> None:
     given = Configuration(tuple(Member(f"n{number}", number) for number in range(1, NUMBER_MAX + 1)))
     fewer = given.without("n255").without("n7").with_member(Member("n8", 8, voter=False))
 

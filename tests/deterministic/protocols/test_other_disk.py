@@ -39,7 +39,7 @@ def test_the_only_voter_leads_on_its_own_disk_only(engine: str) -> None:
     assert alone(engine, "a new disk").leader is None
 
 
-def test_an_unknown_disk_is_any() -> None:
+def test_an_unknown_disk_matches_any_disk() -> None:
     configuration = Configuration((MEMBER, Member("n2", 2), Member("n3", 3, storage="disk", voter=False)))
 
     assert configuration.has_voter("n1", "the lost disk")

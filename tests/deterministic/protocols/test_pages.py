@@ -39,7 +39,7 @@ def check(page: str | None, messages: dict[str, type], elsewhere: str = "") -> N
 
 
 @pytest.mark.parametrize("engine", sorted(ENGINES))
-def test_an_engines_page_tells_what_each_message_carries(engine: str) -> None:
+def test_an_engines_docstring_lists_the_fields_of_each_message(engine: str) -> None:
     names, package = load(engine).messages, f"quorate.protocols.{engine}"
     modules = {f"{package}.messages", *(module.__name__ for module in SHARED.get(engine, ()))}
     sent = [one for one in TAGS.values() if one.__module__ in modules and one.__name__ in names]
@@ -47,11 +47,11 @@ def test_an_engines_page_tells_what_each_message_carries(engine: str) -> None:
     check(import_module(package).__doc__, {one.__name__: one for one in sent})
 
 
-def test_so_does_the_page_of_single_decree_paxos() -> None:
+def test_the_paxos_docstring_lists_the_fields_of_each_message() -> None:
     check(paxos.__doc__, {one.__name__: one for one in (Prepare, Promise, Accept, Accepted, Refused)})
 
 
-def test_so_does_the_page_of_gossip() -> None:
+def test_the_gossip_docstring_lists_the_fields_of_each_message() -> None:
     messages = (Ping, Ack, PingRequest, Nack, Claim, Heartbeat, Sync, Delta, Look)
 
     check(gossip.__doc__, {one.__name__: one for one in messages}, elsewhere="Cell")

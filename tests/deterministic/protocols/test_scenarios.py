@@ -23,7 +23,7 @@ EXAMPLE = re.compile(r"```scenario\n(.*?)```\n", re.DOTALL)
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_scenario(path: Path) -> None:
+def test_a_scenario_produces_its_recorded_output(path: Path) -> None:
     told = path.read_text()
     given = Scenario(load(path.name.partition("_")[0])).run(told, path.name)
     if os.environ.get("QUORATE_REWRITE"):
@@ -124,7 +124,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("command", MISTAKES)
-def test_a_mistake_names_the_file_the_line_and_what_is_known(command: str) -> None:
+def test_a_scenario_error_names_the_file_the_line_and_the_valid_choices(command: str) -> None:
     with pytest.raises(ScenarioError) as caught:
         Scenario(RAFT).run(f"# a mistake\ncluster 3\n\n{command}\n----\n", "bad.txt")
 
@@ -179,6 +179,6 @@ def test_an_expectation_that_fails_is_an_error_that_no_rewriting_accepts(expecta
     assert f"scenario:6: expect {expectation}: {FAILS[expectation]}" in str(caught.value)
 
 
-def test_nodes_that_have_applied_different_histories_are_no_agreement() -> None:
+def test_nodes_that_have_applied_different_histories_fail_the_agreement_check() -> None:
     with pytest.raises(ScenarioError, match="the applied states differ: index 1 on n1, 0 on n2, 1 on n3"):
         Scenario(RAFT).run("cluster 3 election_ticks=10 heartbeat_ticks=2 lease_ticks=3\ncut n2\nelect n1\nexpect agreement\n----\n")

@@ -29,7 +29,7 @@ SEEDS = [(path.stem, case, bug) for path in sorted(FOLDER.glob("*.txt")) for cas
 
 
 @pytest.mark.parametrize(("engine", "case", "bug"), SEEDS, ids=[f"{engine}-{case.seed}" for engine, case, _ in SEEDS])
-def test_a_seed_that_found_a_bug_holds(engine: str, case: Case, bug: str) -> None:
+def test_a_seed_that_found_a_bug_now_passes(engine: str, case: Case, bug: str) -> None:
     result = SystemUnderTest(load(engine)).run(case)
 
     assert result.violation is None, f"{bug}: {result.violation}"

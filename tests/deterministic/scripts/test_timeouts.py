@@ -35,5 +35,5 @@ def test_an_expired_deadline_is_a_timeout(error):
     ],
     ids=repr,
 )
-def test_a_violation_is_no_timeout_even_if_one_accompanies_it(error):
+def test_a_violation_is_not_a_timeout_even_if_one_accompanies_it(error):
     assert not is_timeout(error)

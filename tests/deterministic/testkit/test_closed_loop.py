@@ -9,7 +9,7 @@ from quorate.errors import Overloaded, QuorateError
 from quorate.testkit.closed_loop import Driver, measure
 
 
-async def test_a_load_keeps_so_many_in_flight_and_counts_failures() -> None:
+async def test_a_load_keeps_a_fixed_number_of_requests_in_flight_and_counts_failures() -> None:
     running = peak = calls = 0
 
     async def operation() -> None:

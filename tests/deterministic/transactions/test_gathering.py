@@ -27,11 +27,11 @@ async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, tur
     return [each.result() for each in commands]
 
 
-async def test_commands_of_few_transactions_leave_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commands_of_few_transactions_are_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [0, 1, 2] == await leaving_turns(monkeypatch, open_count=OPEN_MIN - 1, turn_s=0)
 
 
-async def test_commands_of_many_transactions_leave_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commands_of_many_transactions_are_sent_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [LOOP_ITERATIONS + 1] * 3 == await leaving_turns(monkeypatch, open_count=OPEN_MIN, turn_s=0)
 
 
@@ -39,7 +39,7 @@ async def test_long_turns_end_the_wait_early(monkeypatch: pytest.MonkeyPatch) ->
     assert 2 == (await leaving_turns(monkeypatch, open_count=OPEN_MIN, turn_s=WAIT_S_MAX))[0]
 
 
-async def test_a_decision_takes_along_what_waits() -> None:
+async def test_a_decision_flushes_the_waiting_commands() -> None:
     group_commit = GroupCommit()
     group_commit.open_count = OPEN_MIN
     waiting = asyncio.create_task(group_commit.wait())
@@ -50,7 +50,7 @@ async def test_a_decision_takes_along_what_waits() -> None:
     assert waiting.done()
 
 
-async def test_the_first_error_is_raised_once_all_have_ended() -> None:
+async def test_the_first_error_is_raised_once_all_tasks_have_finished() -> None:
     ended = []
 
     async def fail(name: str) -> None:
@@ -63,7 +63,7 @@ async def test_the_first_error_is_raised_once_all_have_ended() -> None:
     assert {"first", "second"} == set(ended)
 
 
-async def test_a_cancellation_reaches_all_and_goes_before_their_errors() -> None:
+async def test_a_cancellation_reaches_all_tasks_and_takes_precedence_over_their_errors() -> None:
     all_began = asyncio.Barrier(3)
     cancelled = []
 
@@ -87,7 +87,7 @@ async def test_a_cancellation_reaches_all_and_goes_before_their_errors() -> None
 
 
 @pytest.mark.parametrize("error", [None, OSError])
-async def test_a_cancellation_reaches_all_also_if_the_first_hides_it(error: type[Exception] | None) -> None:
+async def test_a_cancellation_reaches_all_tasks_even_if_the_first_suppresses_it(error: type[Exception] | None) -> None:
     async def hide() -> None:
         try:
             await asyncio.Event().wait()

@@ -34,4 +34,4 @@ def world() -> Account:
 
 
 class TestSimulatedDatabase(ResourceManagerContract):
-    test_a_lock_is_not_waited_for_longer_than_the_branch_allows = None  # The model has no row locks.
+    test_a_lock_wait_is_bounded_by_the_branch_timeout = None  # The model has no row locks.

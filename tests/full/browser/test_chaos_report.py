@@ -99,7 +99,7 @@ def crowded() -> RunRecord:
 
 
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_a_violated_run_has_all_its_words_in_their_places(tmp_path: Path, dark: bool) -> None:
+def test_the_report_of_a_violation_is_laid_out_correctly(tmp_path: Path, dark: bool) -> None:
     found = opened(render(violated()), tmp_path, width=1200, dark=dark)
 
     fits(found)
@@ -111,7 +111,7 @@ def test_a_violated_run_has_all_its_words_in_their_places(tmp_path: Path, dark: 
     assert ("rgb(18, 22, 29)" if dark else "rgb(255, 255, 255)") == found.background
 
 
-def test_ten_minutes_of_everything_fit(tmp_path: Path) -> None:
+def test_the_report_of_a_ten_minute_run_with_all_faults_fits(tmp_path: Path) -> None:
     text = render(crowded())
     found = opened(text, tmp_path)
 
@@ -128,14 +128,14 @@ def test_a_narrow_window_scrolls_the_drawings_and_not_the_page(tmp_path: Path) -
     assert found.scrolling >= 2
 
 
-def test_what_a_record_holds_is_shown_and_never_run(tmp_path: Path) -> None:
+def test_record_content_is_displayed_and_never_executed(tmp_path: Path) -> None:
     found = opened(render(evil()), tmp_path)
 
     fits(found)
     assert "img" not in found.tags
 
 
-def test_the_slider_moves_through_the_run_and_the_square_with_it(tmp_path: Path) -> None:
+def test_the_slider_moves_through_the_run_and_updates_the_link_matrix(tmp_path: Path) -> None:
     """The page's own script, and one more that does what a hand does."""
     found = opened(with_script(render(passed()), SQUARE), tmp_path)
     assert ([], []) == (found.errors, found.violations)

@@ -69,7 +69,7 @@ def show(tab: Phone, page: str, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("words", VIEWS)
-def test_the_page_says_what_matters_and_fits_a_window_and_a_phone(tmp_path: Path, tab: Phone, words: str) -> None:
+def test_the_page_shows_the_key_facts_and_fits_a_window_and_a_phone(tmp_path: Path, tab: Phone, words: str) -> None:
     page = render(
         View(VIEWS[words], is_local=False), FACTS, node="n1", unix_ms=1_800_000_000_000, notice="" if VIEWS[words] else "n1 waits for n2"
     )
@@ -95,7 +95,7 @@ def test_low_disks_and_an_old_backup_are_alarms(tmp_path: Path, tab: Phone) -> N
     assert 'Last backup</dt>\n<dd class="alarming">' in page
 
 
-async def test_the_page_of_a_real_node_changes_by_itself_and_says_when_that_node_is_gone(tmp_path: Path, tab: Phone) -> None:
+async def test_the_page_of_a_real_node_refreshes_automatically_and_reports_when_that_node_is_gone(tmp_path: Path, tab: Phone) -> None:
     async def shows(words: str, *, answers: bool) -> None:
         await until(
             lambda: words in (text := tab.text()) and answers == ("No response" not in text), f"the page says {words!r}", blocking=True
@@ -220,7 +220,7 @@ async def test_a_refresh_keeps_scroll_position_focus_selection_and_typed_text(tm
 
 
 @pytest.mark.parametrize("secret", ["password", "token"])
-async def test_a_user_logs_in_and_stops_seeing_its_keys_when_it_loses_the_right(tmp_path: Path, tab: Phone, secret: str) -> None:
+async def test_a_user_logs_in_and_stops_seeing_its_keys_when_it_loses_the_permission(tmp_path: Path, tab: Phone, secret: str) -> None:
     async def shows(words: str) -> None:
         await until(lambda: words in tab.text(), f"the page says {words!r}", blocking=True)
 

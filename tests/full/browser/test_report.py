@@ -69,7 +69,7 @@ def test_the_samples_of_the_documentation_fit_one_page_together(tmp_path: Path) 
         assert all(line in found.text for finding in verdict.findings for line in capitalized(finding.why).splitlines())
 
 
-def test_an_operation_lights_up_wherever_it_stands_and_a_link_opens_its_table(tmp_path: Path) -> None:
+def test_an_operation_is_highlighted_everywhere_and_a_link_opens_its_table(tmp_path: Path) -> None:
     plain, linked = opened(page(stale_read()), tmp_path), opened(page(stale_read()), tmp_path, at="#h1-f1-0")
 
     assert (0, 1) == (plain.open, linked.open)
@@ -77,7 +77,7 @@ def test_an_operation_lights_up_wherever_it_stands_and_a_link_opens_its_table(tm
     assert ["a", "tr", "tr"] == plain.lit
 
 
-def test_a_reader_who_wants_it_dark_gets_it_dark(tmp_path: Path) -> None:
+def test_the_page_follows_the_dark_mode_preference(tmp_path: Path) -> None:
     light, dark = opened(page(stale_read()), tmp_path), opened(page(stale_read()), tmp_path, dark=True)
 
     fits(dark)
@@ -93,7 +93,7 @@ def test_cycles_of_any_length_fit(tmp_path: Path, length: int) -> None:
     assert length == found.texts.count("rw")
 
 
-def test_a_crowd_fits(tmp_path: Path) -> None:
+def test_a_history_with_many_clients_fits(tmp_path: Path) -> None:
     found = opened(page(crowd()), tmp_path)
 
     fits(found)
@@ -107,7 +107,7 @@ def test_a_narrow_window_scrolls_the_drawings_and_not_the_page(tmp_path: Path) -
     assert found.scrolling >= 1
 
 
-def test_what_a_history_holds_is_shown_and_never_run(tmp_path: Path) -> None:
+def test_history_content_is_displayed_and_never_executed(tmp_path: Path) -> None:
     operations = (
         operation(0, EVIL, EVIL, EVIL, called=0, returned=1, key=EVIL),
         operation(1, "read", None, EVIL, called=2, returned=3, key=EVIL),
@@ -123,7 +123,7 @@ def test_what_a_history_holds_is_shown_and_never_run(tmp_path: Path) -> None:
     assert EVIL in found.text
 
 
-def test_the_measures_see_what_is_wrong(tmp_path: Path) -> None:
+def test_the_layout_checks_detect_a_broken_page(tmp_path: Path) -> None:
     """Without this the tests above might pass on anything."""
     wrong = """<svg width="100" height="20"><text x="0" y="15">one</text><text x="5" y="15">two</text><text x="90" y="15">three</text></svg>
     <div class="drawing"><svg width="5000" height="5"></svg></div><script>nothing()</script>

@@ -57,7 +57,7 @@ def test_up_shows_the_cluster_and_status_agrees(started: Terminal) -> None:
     assert (0, True) == (up_again.code, "The cluster is already running (3 nodes)." in up_again.out)
 
 
-def test_keys_by_hand(started: Terminal) -> None:
+def test_the_key_commands_read_and_write_keys(started: Terminal) -> None:
     put = started("put", "keys/a", "one")
 
     assert (0, True) == (put.code, put.out.startswith("revision "))
@@ -72,7 +72,7 @@ def test_keys_by_hand(started: Terminal) -> None:
     assert 1 == started("range", "keys/").code
 
 
-def test_a_transaction_from_standard_input(started: Terminal) -> None:
+def test_a_transaction_is_read_from_standard_input(started: Terminal) -> None:
     text = b"if absent txn/lock\nthen\n  put txn/lock me\nelse\n  get txn/lock\n"
 
     assert 0 == started("txn", typed=text).code
@@ -81,7 +81,7 @@ def test_a_transaction_from_standard_input(started: Terminal) -> None:
     assert (1, True) == (second.code, "get txn/lock: me" in second.out)
 
 
-def test_a_watch_sees_what_was_and_what_comes(started: Terminal) -> None:
+def test_a_watch_shows_past_and_new_changes(started: Terminal) -> None:
     revision = int(started("put", "watched/a", "1").out.split()[1])
     watching = started.begin("watch", "watched/", "--prefix", "--from-revision", str(revision), "--count", "3", "--json")
     read_until(watching, '"watched/a"')
@@ -107,7 +107,7 @@ def test_ctrl_c_ends_a_watch_without_an_error(started: Terminal) -> None:
     assert (0, "", "") == (watching.returncode, out, err)
 
 
-def test_a_lease_takes_its_keys_with_it(started: Terminal) -> None:
+def test_keys_are_deleted_with_their_lease(started: Terminal) -> None:
     lease = started("lease", "grant", "60").out.strip()
     started("put", "leased", "x", "--lease", lease)
 
@@ -118,7 +118,7 @@ def test_a_lease_takes_its_keys_with_it(started: Terminal) -> None:
     assert 1 == started("lease", "revoke", lease).code
 
 
-def test_members_the_leader_and_a_hand_over(started: Terminal) -> None:
+def test_members_and_the_leader_are_shown_and_leadership_is_transferred(started: Terminal) -> None:
     members = started.json("member", "list")
     assert isinstance(members, list)
     assert ["n1", "n2", "n3"] == [member["name"] for member in members if member["voter"]]
@@ -134,7 +134,7 @@ def test_members_the_leader_and_a_hand_over(started: Terminal) -> None:
     assert other == after["leader"] and after["term"] > before["term"]
 
 
-def test_a_snapshot_by_hand(started: Terminal) -> None:
+def test_a_snapshot_can_be_taken_manually(started: Terminal) -> None:
     started("put", "snapped", "x")
 
     taken = started.json("snapshot", "n2")
@@ -143,7 +143,7 @@ def test_a_snapshot_by_hand(started: Terminal) -> None:
     assert taken["index"] > 0 and taken["size"] > 0
 
 
-def test_a_small_bench(started: Terminal) -> None:
+def test_a_short_benchmark_runs(started: Terminal) -> None:
     figures = started.json("bench", "mixed", "--ops", "200", "--in-flight", "8")
 
     assert isinstance(figures, dict)
@@ -203,7 +203,7 @@ def test_logs_are_readable_and_json_on_request(started: Terminal) -> None:
     assert "event" in json.loads(started("logs", "n1", "--lines", "1", "--json").out)
 
 
-def test_nodes_are_killed_and_started_for_machines_too(started: Terminal) -> None:
+def test_killing_and_starting_nodes_supports_json_output(started: Terminal) -> None:
     assert {"signal": "KILL", "nodes": ["n3"]} == started.json("kill", "n3")
     refused = started("kill", "n1", "n3")
     back = started.json("start", "n3")
@@ -216,7 +216,7 @@ def test_nodes_are_killed_and_started_for_machines_too(started: Terminal) -> Non
     assert ([], 3, LocalCluster.open(started.directory).endpoints) == (up["started"], up["answering"], up["endpoints"])
 
 
-def test_status_goes_on_as_one_document_per_line(started: Terminal) -> None:
+def test_continuous_status_prints_one_document_per_line(started: Terminal) -> None:
     watching = started.begin("status", "--watch", "--json")
     assert watching.stdout is not None
     lines = [watching.stdout.readline() for _ in range(2)]
@@ -229,7 +229,7 @@ def test_status_goes_on_as_one_document_per_line(started: Terminal) -> None:
     assert out == "" or json.loads(out.splitlines()[-1])
 
 
-def test_endpoints_stand_above_the_local_cluster(started: Terminal) -> None:
+def test_endpoints_take_precedence_over_the_local_cluster(started: Terminal) -> None:
     started("put", "reached", "yes")
     endpoints = LocalCluster.open(started.directory).endpoints
 
@@ -324,7 +324,7 @@ def test_nodes_of_a_foreground_up_do_not_outlive_its_kill_9(own: Terminal) -> No
     wait_until(lambda: identity_of(pid) is None, "the node ends")
 
 
-def test_one_directory_has_one_up_and_down_ends_it(own: Terminal) -> None:
+def test_only_one_up_runs_per_directory_and_down_stops_it(own: Terminal) -> None:
     up = own.begin("up", "--engine", own.engine, "--nodes", "1")
     read_until(up, "export QUORATE_ENDPOINTS")
 
@@ -345,7 +345,7 @@ def test_a_mistyped_setting_is_refused_before_anything_starts(own: Terminal) -> 
     assert not own.directory.exists()
 
 
-def test_a_node_with_a_wrong_configuration_says_so(own: Terminal, tmp_path: Path) -> None:
+def test_a_node_reports_an_invalid_configuration(own: Terminal, tmp_path: Path) -> None:
     config = tmp_path / "node.toml"
     config.write_text('cluster = "c"\nnode = "n1"\ncolour = "red"\n')
 

@@ -58,7 +58,7 @@ def test_commands_run_as_often_as_the_limit_allows_and_no_more(shell: Terminal) 
     assert "mail allows 2/h; retry in" in done[2].err
 
 
-def test_it_waits_for_its_turn_and_tells_what_cannot_be_run(shell: Terminal) -> None:
+def test_limit_waits_for_a_permit_and_reports_a_command_that_cannot_run(shell: Terminal) -> None:
     assert [0, 0, 0] == [shell("limit", "short", "--rate", "2/s", "--burst", "1").code for _ in range(3)]
     assert 127 == shell("limit", "other", "--rate", "2/s", "--", "no-such-command").code
     assert 2 == shell("limit", "other", "--rate", "often").code
@@ -75,7 +75,7 @@ def using(cluster: LocalCluster, mode: str, file: TextIO) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("mode", ["quota", "strict"])
-async def test_no_more_gets_through_than_promised_while_the_leader_is_killed(mode: str, tmp_path: Path) -> None:
+async def test_the_rate_limit_holds_while_the_leader_is_killed(mode: str, tmp_path: Path) -> None:
     def uses(since_s: float = 0) -> list[Use]:
         whole_lines = (tmp_path / "uses").read_text().split("\n")[:-1]
         return [use for line in whole_lines if (use := Use(*map(float, line.split()))).asked_s >= since_s]

@@ -12,7 +12,7 @@ from tests.support.waiting import wait_until
 __all__ = ["shell"]
 
 
-def test_the_exit_code_is_the_command_s_or_tells_why_it_did_not_run(shell: Terminal, tmp_path: Path) -> None:
+def test_the_exit_code_comes_from_the_command_or_shows_why_it_did_not_run(shell: Terminal, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no program")
     holder = Holder(shell, "lock", "codes")
     assert holder.child
@@ -43,7 +43,7 @@ def test_permits_and_shared_holders_run_side_by_side(shell: Terminal) -> None:
     assert {143} == {holder.end()[0] for holder in holders}
 
 
-def test_a_lock_that_is_taken_away_ends_the_command_and_lets_the_next_one_in(shell: Terminal) -> None:
+def test_a_force_release_terminates_the_command_and_admits_the_next_waiter(shell: Terminal) -> None:
     holder = Holder(shell, "lock", "broken")
     child = holder.child
     taken = shell("locks", "--break", "broken")
@@ -56,7 +56,7 @@ def test_a_lock_that_is_taken_away_ends_the_command_and_lets_the_next_one_in(she
     assert (1, "broken is not held\n") == shell("locks", "--break", "broken")[:2]
 
 
-def test_scripts_that_wait_for_each_other_are_shown(shell: Terminal, tmp_path: Path) -> None:
+def test_deadlocked_scripts_are_shown(shell: Terminal, tmp_path: Path) -> None:
     script = f"echo in $QUORATE_FENCE; until test -e {tmp_path}/go; do sleep 0.05; done; {' '.join(COMMAND)} lock {{}} -- true"
     pairs = (("left", "right"), ("right", "left"))
     holders = [Holder(shell, "lock", mine, script=script.format(other)) for mine, other in pairs]
@@ -71,7 +71,7 @@ def test_scripts_that_wait_for_each_other_are_shown(shell: Terminal, tmp_path: P
     assert {holder.end()[0] for holder in holders} <= {0, 143}, "the second may have gone on when the first had ended"
 
 
-def test_the_next_one_leads_when_the_leader_dies(shell: Terminal) -> None:
+def test_the_next_candidate_leads_when_the_leader_dies(shell: Terminal) -> None:
     watching = shell.begin("elect", "scheduler", "--watch")
     assert watching.stdout is not None
     assert "no leader\n" == watching.stdout.readline()
@@ -94,7 +94,7 @@ def test_the_next_one_leads_when_the_leader_dies(shell: Terminal) -> None:
     assert 0 == watching.returncode
 
 
-def test_a_leader_whose_leadership_is_taken_away_stands_again(shell: Terminal) -> None:
+def test_a_force_released_leader_campaigns_again(shell: Terminal) -> None:
     leader = Holder(shell, "elect", "again")
     child = leader.child
     assert 0 == shell("locks", "--break", "again").code
@@ -134,7 +134,7 @@ def waiter_counts(shell: Terminal) -> list[int]:
     return [len(lock["waiting"]) for lock in shell.json("locks")["locks"]]
 
 
-def test_who_is_ended_while_it_waits_leaves_nothing_behind_that_others_wait_for(shell: Terminal) -> None:
+def test_a_terminated_waiter_does_not_block_others(shell: Terminal) -> None:
     holder = Holder(shell, "lock", "left")
     assert holder.fence
     waiting = shell.begin("lock", "left", "--ttl", "600", "--", "true")
@@ -146,7 +146,7 @@ def test_who_is_ended_while_it_waits_leaves_nothing_behind_that_others_wait_for(
     holder.end()
 
 
-def test_a_holder_that_stands_still_past_its_ttl_has_no_command_any_more_when_the_next_one_gets_in(shell: Terminal) -> None:
+def test_the_command_of_a_holder_paused_past_its_ttl_ends_before_the_next_holder_acquires(shell: Terminal) -> None:
     holder = Holder(shell, "lock", "stopped", "--ttl", "3", script=f"trap '' TERM; {FOREVER}")
     child = holder.child
     holder.process.send_signal(signal.SIGSTOP)

@@ -19,7 +19,7 @@ __all__ = ["cluster"]
 
 
 @pytest.mark.skipif(shutil.which("zstd") is None, reason="zstd is not installed: apt-get install zstd")
-def test_a_backup_goes_through_a_pipe_and_is_whole(cluster: LocalCluster) -> None:
+def test_a_backup_through_a_pipe_is_complete(cluster: LocalCluster) -> None:
     ran = shell(cluster, f"{QUORATE} backup - | zstd | zstd -d | {QUORATE} backup verify -")
 
     assert (0, "") == (ran.returncode, ran.stderr)
@@ -56,7 +56,7 @@ def test_all_nodes_know_when_the_last_backup_was_also_after_a_restart(cluster: L
     assert "Last backup: " in shell(cluster, f"{QUORATE} status").stdout
 
 
-def test_a_file_is_for_its_owner_alone_and_never_replaced(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_a_backup_file_is_private_to_its_owner_and_never_overwritten(cluster: LocalCluster, tmp_path: Path) -> None:
     file = tmp_path / "b"
     assert 0 == shell(cluster, f"{QUORATE} backup {file}").returncode
     before = file.read_bytes()
@@ -67,7 +67,7 @@ def test_a_file_is_for_its_owner_alone_and_never_replaced(cluster: LocalCluster,
     assert (0o600, before, [file]) == (file.stat().st_mode & 0o777, file.read_bytes(), [*tmp_path.iterdir()])
 
 
-def test_the_disk_of_a_stopped_node_gives_the_same_state_and_stays_as_it_is(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_the_disk_of_a_stopped_node_gives_the_same_state_and_is_not_modified(cluster: LocalCluster, tmp_path: Path) -> None:
     running = json.loads(shell(cluster, f"{QUORATE} backup {tmp_path}/running --json").stdout)
     in_use = shell(cluster, f"{QUORATE} backup {tmp_path}/x --data {cluster.data_path('n2')}")
     cluster.kill(*cluster.names)

@@ -21,7 +21,7 @@ __all__ = ["cluster"]
 
 
 @pytest.mark.every_engine
-async def test_a_node_that_was_away_catches_up_by_snapshot_while_the_cluster_serves(cluster: LocalCluster) -> None:
+async def test_a_lagging_node_catches_up_from_a_snapshot_while_the_cluster_serves(cluster: LocalCluster) -> None:
     async with Workload(cluster.endpoints) as load:
         away = await asyncio.to_thread(follower, cluster)
         restored = len(told(cluster, away, "snapshot restored"))
@@ -44,7 +44,7 @@ async def test_a_node_that_was_away_catches_up_by_snapshot_while_the_cluster_ser
     assert states[0] == states[1] == states[2]
 
 
-async def test_a_node_that_dies_while_it_receives_a_snapshot_catches_up_after_all(cluster: LocalCluster) -> None:
+async def test_a_node_that_dies_while_it_receives_a_snapshot_still_catches_up(cluster: LocalCluster) -> None:
     away = await asyncio.to_thread(follower, cluster)
     cluster.kill(away)
     await put_many(cluster, "big-", 600)
@@ -60,7 +60,7 @@ async def test_a_node_that_dies_while_it_receives_a_snapshot_catches_up_after_al
     assert state(cluster, await asyncio.to_thread(cluster.wait_leader)) == state(cluster, away)
 
 
-async def test_a_node_whose_disk_failed_stops_at_once_and_leaves_no_mark_of_a_clean_end(tmp_path: Path, engine: str) -> None:
+async def test_a_node_whose_disk_failed_stops_at_once_and_leaves_no_clean_shutdown_mark(tmp_path: Path, engine: str) -> None:
     with running_cluster(tmp_path, engine=engine, settings=SMALL_LOGS | {"faults": {"files": True, "admin": True}}) as cluster:
         broken = await asyncio.to_thread(follower, cluster)
         cluster.call(broken, "fault_disk", {"fail_sync": errno.EIO}, 0, "", timeout_s=PATIENCE_S)
@@ -92,7 +92,7 @@ async def test_a_node_that_waits_for_the_others_to_form_the_cluster_stops_at_onc
         assert (cluster.data_path("n1") / "clean.json").exists()
 
 
-async def test_a_node_that_was_taken_out_says_so(tmp_path: Path, engine: str) -> None:
+async def test_a_removed_node_reports_its_removal(tmp_path: Path, engine: str) -> None:
     with running_cluster(tmp_path, engine=engine, settings=SMALL_LOGS) as cluster:
         out = await asyncio.to_thread(follower, cluster)
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:

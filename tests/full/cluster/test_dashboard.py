@@ -29,7 +29,7 @@ async def line_about(cluster: LocalCluster, subject: str, beginning: str) -> str
     return line
 
 
-async def test_the_page_tells_how_many_more_may_fail(tmp_path: Path) -> None:
+async def test_the_page_shows_how_many_more_nodes_may_fail(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster") as cluster:
 
         def page() -> str:
@@ -44,7 +44,7 @@ async def test_the_page_tells_how_many_more_may_fail(tmp_path: Path) -> None:
         await until(lambda: "cannot write" in page(), "the cluster cannot write", blocking=True)
 
 
-async def test_the_page_tells_of_a_lock_with_its_waiter_and_of_an_unfinished_transaction(tmp_path: Path) -> None:
+async def test_the_page_shows_a_lock_with_its_waiter_and_an_unfinished_transaction(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", nodes=1) as cluster:
         async with connect(cluster.endpoints, timeout=60) as client, Coordinator(client) as tx:
 

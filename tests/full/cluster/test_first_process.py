@@ -26,7 +26,7 @@ main(["node"])
 """
 
 
-def test_a_signal_that_comes_while_modules_are_imported_ends_it() -> None:
+def test_a_signal_during_imports_terminates_pid_1() -> None:
     with subprocess.Popen([*CONTAINER, sys.executable, "-c", SLOW_START], stdout=subprocess.PIPE, text=True) as outside:
         assert outside.stdout is not None
         assert "importing\n" == outside.stdout.readline()
@@ -40,7 +40,7 @@ def test_a_signal_that_comes_while_modules_are_imported_ends_it() -> None:
     assert 128 + signal.SIGTERM == code
 
 
-def test_it_can_kill_itself() -> None:
+def test_a_node_running_as_pid_1_can_kill_itself() -> None:
     program = "from quorate.cluster.node.process.termination import kill_self; kill_self(); print('still here')"
     ran = subprocess.run([*CONTAINER, sys.executable, "-c", program], capture_output=True, text=True, check=False)
 

@@ -21,7 +21,7 @@ def heard_enough(view: ClusterView) -> bool:
     return stopped or sum(link.counts["corrupted"] for link in view.links.values()) >= FORGED
 
 
-async def test_forged_frames_end_no_process_and_every_node_answers(tmp_path: Path) -> None:
+async def test_forged_frames_crash_no_process_and_every_node_answers(tmp_path: Path) -> None:
     """A replica that finds its invariants broken may stop, and says so."""
     with running_cluster(tmp_path, proxied=True) as lied_to:
         pids = [lied_to.pid(name) for name in lied_to.names]

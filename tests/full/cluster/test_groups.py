@@ -68,7 +68,7 @@ async def check_everywhere(client: Client, round_: int, consistency: Consistency
         assert [f"{group}/{round_}/{key}".encode() for key in range(IN_FLIGHT)] == [item.value for item in items if item is not None]
 
 
-async def test_all_that_jraft_is_liked_for_works_together(cluster: LocalCluster) -> None:
+async def test_priorities_lease_reads_learners_and_multiple_groups_work_together(cluster: LocalCluster) -> None:
     cluster.start()
     await asyncio.to_thread(cluster.wait_ready)
     # Priority election: each group is led by whom it wants.
@@ -142,7 +142,7 @@ async def test_groups_have_keys_revisions_sessions_watches_and_snapshots_of_thei
         )
 
 
-async def test_a_group_that_no_node_hosts_and_one_that_only_some_nodes_name_are_told_clearly(small: LocalCluster) -> None:
+async def test_unhosted_and_partly_configured_groups_are_reported_clearly(small: LocalCluster) -> None:
     """n3's file does not name "stock": a majority serves it without n3, and n3 says what is missing."""
     for name in ("n1", "n2"):
         small.configure(name, {"groups": {"stock": {}}})
@@ -180,9 +180,7 @@ def disks(cluster: LocalCluster, name: str) -> dict[str, tuple[str, bool]]:
     return found
 
 
-def test_members_are_replaced_removed_and_added_in_every_group_and_what_was_done_before_is_left_alone(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_membership_changes_apply_to_every_group_and_skip_completed_groups(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with running_cluster(tmp_path, settings={"groups": {"orders": {}, "users": {}}}) as cluster:
         groups = {"default", "orders", "users"}
 

@@ -69,7 +69,7 @@ def reloads(path: Path) -> list[dict]:
 
 @pytest.mark.skipif(not shutil.which("logrotate"), reason="needs the package logrotate")
 @pytest.mark.parametrize(("setting", "name"), [("", "out.log"), ('logging.file = "n1.log"', "n1.log")])
-def test_logrotate_rotates_the_log_and_the_audit_lines_again_and_again(tmp_path, setting, name):
+def test_logrotate_rotates_the_log_and_the_audit_lines_repeatedly(tmp_path, setting, name):
     address, log = write_config(tmp_path, setting), tmp_path / name
     with running(tmp_path, "node", "--config", "n1.toml") as node:
         (rules := tmp_path / "rules").write_text(f"{log} {{\nrotate 3\npostrotate\nkill -HUP {node.pid}\nendscript\n}}\n")

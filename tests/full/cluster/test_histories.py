@@ -55,7 +55,7 @@ async def work(client: RecordedClient, number: int, half_way: asyncio.Event) -> 
 
 @pytest.mark.every_engine
 @pytest.mark.failover
-async def test_what_clients_hear_while_the_leader_is_killed_has_one_order(cluster: LocalCluster, tmp_path: Path) -> None:
+async def test_the_history_stays_linearizable_while_the_leader_is_killed(cluster: LocalCluster, tmp_path: Path) -> None:
     leader = cluster.wait_leader()
     half_way = asyncio.Event()
     with Recorder(tmp_path / "history", now_ns=BootClock().now_ns, model="kv") as recorder:

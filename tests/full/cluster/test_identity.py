@@ -133,7 +133,7 @@ async def test_a_newer_data_format_is_refused_naming_both_versions(cluster: Loca
     assert f"format version 99 is not supported; the latest supported version is {FORMAT}" in last_reason(cluster, "n2")
 
 
-async def test_a_directory_of_another_cluster_is_refused_and_says_whose_it_is(cluster: LocalCluster) -> None:
+async def test_a_directory_of_another_cluster_is_refused_naming_its_owner(cluster: LocalCluster) -> None:
     cluster.kill("n2")
     cluster.configure("n2", {"cluster": "another"})
     cluster.start("n2")
@@ -159,7 +159,7 @@ async def test_a_directory_of_another_cluster_is_refused_and_says_whose_it_is(cl
     ],
     ids=["newer protocol", "other cluster", "wrong destination", "another disk", "another engine"],
 )
-async def test_a_strange_peer_is_refused_with_both_sides_named(
+async def test_a_foreign_peer_is_refused_with_both_sides_named(
     cluster: LocalCluster, engine: str, hello: list[object], words: list[str]
 ) -> None:
     def filled(text: str) -> str:

@@ -54,7 +54,7 @@ async def until_applied(cluster: LocalCluster, name: str, key: str) -> None:
     await until(lambda: key in values(cluster, name, key.encode()), f"{name} has applied {key}", blocking=True)
 
 
-async def test_the_whole_service_works_while_nobody_is_promoted(cluster: LocalCluster) -> None:
+async def test_the_whole_service_works_without_a_promotion(cluster: LocalCluster) -> None:
     primary = await asyncio.to_thread(cluster.wait_leader)
     replica = next(name for name in cluster.names if name != primary)
     async with connect(cluster.endpoints, timeout=PATIENCE_S) as client, Workload(cluster.endpoints) as load:
@@ -132,7 +132,7 @@ def promote_by_hand(cluster: LocalCluster, node: str) -> str:
 
 
 @pytest.mark.parametrize(("frozen", "dropped"), [(False, "errant truncated"), (True, "started over")])
-async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checker_finds_it(
+async def test_acknowledged_writes_are_lost_by_a_manual_failover_and_the_checker_finds_it(
     tmp_path: Path, frozen: bool, dropped: str
 ) -> None:
     """
@@ -186,7 +186,7 @@ async def test_acknowledged_writes_are_lost_by_a_failover_by_hand_and_the_checke
         assert not set(values(cluster, primary, b"k").values()) & set(acknowledged[shipped:])
 
 
-async def test_nobody_but_log_shipping_promotes_by_hand(tmp_path: Path) -> None:
+async def test_only_log_shipping_supports_manual_promotion(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1) as cluster:
         async with connect(cluster.endpoints) as client:
             with pytest.raises(QuorateError, match="n1 runs raft, which elects its leader automatically"):

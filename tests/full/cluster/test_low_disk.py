@@ -13,7 +13,7 @@ from tests.support.tmpfs import tmpfs
 from tests.support.waiting import PATIENCE_S, until
 
 
-async def test_writes_are_refused_before_the_disks_are_full_and_go_on_once_there_is_room(tmp_path: Path) -> None:
+async def test_writes_are_refused_before_the_disks_are_full_and_resume_once_space_is_freed(tmp_path: Path) -> None:
     with ExitStack() as mounts, LocalCluster.create(tmp_path / "cluster") as cluster:
         cluster.configure_all({"disk": {"reserve_mib": 40}, "log": {"segment_mib": 1}})
         disks = [mounts.enter_context(tmpfs(cluster.data_path(name), 80)) for name in ("n1", "n2")]

@@ -54,7 +54,7 @@ def with_uncertain_tail(history: Path, phase: str) -> Path:
 
 
 @pytest.mark.failover
-async def test_two_of_three_are_lost_and_only_what_the_survivor_lacked_is_missing(tmp_path: Path, engine: str) -> None:
+async def test_recovery_from_one_survivor_loses_only_the_writes_that_it_lacked(tmp_path: Path, engine: str) -> None:
     quorate, history, backup = Terminal(tmp_path / "cluster"), tmp_path / "history.jsonl", str(tmp_path / "backup")
     with (
         LocalCluster.create(quorate.directory, engine=engine) as cluster,

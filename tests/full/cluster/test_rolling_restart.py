@@ -90,7 +90,7 @@ async def test_a_rolling_restart_with_tls_and_users_fails_no_request(tmp_path: P
 
 
 @pytest.mark.every_engine
-async def test_an_abandoned_lease_expires_although_the_leader_is_restarted_again_and_again(tmp_path: Path, engine: str) -> None:
+async def test_an_abandoned_lease_expires_although_the_leader_is_restarted_repeatedly(tmp_path: Path, engine: str) -> None:
     with running_cluster(tmp_path, engine=engine) as cluster:
         async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
             for key in ("renewed", "abandoned"):

@@ -93,7 +93,7 @@ async def test_garbage_closes_the_connection_and_nothing_else(cluster: LocalClus
         (frame(0, 8, "watch", ["default", 1, b"\xc1"]), ["BadRequest"]),
     ],
 )
-async def test_a_wrong_request_is_answered_by_an_error_that_says_what_is_right(
+async def test_an_invalid_request_gets_an_error_that_states_what_is_expected(
     cluster: LocalCluster, request_frame: bytes, words: list[str]
 ) -> None:
     said = await send(cluster.client_address("n1"), request_frame, wait_for_end=False)
@@ -102,7 +102,7 @@ async def test_a_wrong_request_is_answered_by_an_error_that_says_what_is_right(
     assert all(word in answer for word in words), answer
 
 
-async def test_half_a_frame_waits_without_harm(cluster: LocalCluster) -> None:
+async def test_an_incomplete_frame_does_no_harm(cluster: LocalCluster) -> None:
     host, port = cluster.client_address("n1").rsplit(":", 1)
     reader, writer = await asyncio.open_connection(host, int(port))
     whole = frame(0, 1, "ping", [])
@@ -125,7 +125,7 @@ async def test_thousands_of_idle_connections_do_no_harm(cluster: LocalCluster) -
         writer.close()
 
 
-async def test_a_client_that_asks_and_never_reads_does_not_grow_the_node(cluster: LocalCluster) -> None:
+async def test_a_client_that_never_reads_replies_does_not_grow_the_nodes_memory(cluster: LocalCluster) -> None:
     """It asks for 4 GiB of replies and takes none of them; a watcher that reads nothing does the same with events."""
     async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("large", b"x" * 1_000_000)

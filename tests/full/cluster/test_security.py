@@ -84,7 +84,7 @@ def test_commands_say_what_is_wrong_with_a_certificate(terminal, strangers):
 
 
 @pytest.mark.failover
-def test_an_empty_or_misplaced_credential_is_a_mistake_and_does_not_mean_the_administrator(terminal):
+def test_an_empty_or_misplaced_credential_is_an_error_and_does_not_fall_back_to_the_administrator(terminal):
     empty, misplaced = terminal("--token-file", "", "get", "x"), terminal("get", "x", "--token-file=shop.token")
 
     assert (2, True) == (empty.code, "--token-file is empty" in empty.err)
@@ -119,7 +119,7 @@ def test_no_secret_is_in_the_process_list_while_commands_that_logged_in_with_one
 
 
 @pytest.mark.failover
-def test_rights_hold_without_a_quorum_and_a_node_that_missed_a_removal_is_named_and_lets_nobody_in(terminal, cluster):
+def test_permissions_hold_without_a_quorum_and_a_node_that_missed_a_removal_is_named_and_refuses_logins(terminal, cluster):
     stays, goes = add_shop(terminal, "stays"), add_shop(terminal, "goes")
     done(terminal, "put app/x 1")
     done(terminal, "--group _access snapshot n3")
@@ -153,7 +153,7 @@ def begin_handshakes(address, count):
 
 
 @pytest.mark.failover
-async def test_certificates_are_renewed_again_and_again_and_a_crowd_comes_without_a_failure_or_an_election(cluster, tmp_path):
+async def test_certificate_renewals_and_a_connection_burst_cause_no_failure_or_election(cluster, tmp_path):
     directory, credentials, endpoints = cluster.record.certificates, cluster.credentials, cluster.endpoints
     async with load(cluster, credentials) as more, AsyncExitStack() as crowd:
         await more()
@@ -219,7 +219,7 @@ async def test_the_fault_proxy_sees_the_frames_of_tls_peers_and_cuts_off_their_l
         assert "Append" in links and "encrypted" in links
 
 
-def test_a_right_in_a_group_that_does_not_exist_is_given_with_a_warning(terminal, cluster):
+def test_a_permission_for_an_unknown_group_is_granted_with_a_warning(terminal, cluster):
     mistyped, right = (terminal("role", "allow", "early", "read", "--prefix", "", "--group", group) for group in ("defualt", "default"))
     done(terminal, "role remove early")
 

@@ -44,7 +44,7 @@ async def test_clocks_that_jump_break_neither_order_nor_reads(cluster: LocalClus
         assert [] == await load.verify()
 
 
-async def test_a_leaders_clock_that_jumps_moves_the_end_of_a_lease_by_the_jump_and_nothing_else(cluster: LocalCluster) -> None:
+async def test_a_clock_jump_on_the_leader_only_shifts_lease_expiry_by_the_jump(cluster: LocalCluster) -> None:
     """
     1. Ahead: a lease with ten minutes to live ends at once, its key goes, and its owner is told; nothing else is lost.
     2. Back by 3 s: a lease that nobody keeps alive still ends, later by the jump.

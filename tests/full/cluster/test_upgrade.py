@@ -101,7 +101,7 @@ async def older_load(endpoints: str, older: dict[str, str]) -> AsyncIterator[Non
     assert {"failed_count": 0, "violations": []} == json.loads(report)
 
 
-async def test_up_and_back_and_up_again_under_load(tmp_path: Path, engine: str, older: dict[str, str]) -> None:
+async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tmp_path: Path, engine: str, older: dict[str, str]) -> None:
     """Each node leads after its restart, and starts from snapshots that the other release wrote."""
     quorate = Terminal(tmp_path)
 
@@ -186,7 +186,7 @@ async def test_a_client_gets_batches_as_in_the_older_release_and_the_logs_stay_r
             assert 5 == (await client.get("key-0")).version == (await client.group("orders").get("other-0")).version
 
 
-async def test_a_cluster_that_begins_with_both_releases_is_not_finished(tmp_path: Path, older: dict[str, str], commit: str) -> None:
+async def test_a_cluster_formed_from_both_releases_has_an_unfinished_upgrade(tmp_path: Path, older: dict[str, str], commit: str) -> None:
     with LocalCluster.create(tmp_path, nodes=2) as cluster:
         cluster.start("n1", environment=older)
         cluster.start("n2")

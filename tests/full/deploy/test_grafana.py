@@ -36,7 +36,7 @@ def fields(value: object, path: str = "") -> set[tuple[str, object]]:
     return {(path, value)}
 
 
-def test_grafanas_model_knows_every_field() -> None:
+def test_every_dashboard_field_is_in_the_grafana_model() -> None:
     """It drops what it does not know."""
     register_default_plugins()
     read = json.loads(JSONEncoder().encode(Dashboard.from_json(DASHBOARD)))

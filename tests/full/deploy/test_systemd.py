@@ -24,7 +24,7 @@ members.n1 = { number = 1, peer = "127.0.0.1:7101", client = "127.0.0.1:7001" }
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed: apt-get install systemd")
-def test_systemd_has_nothing_to_say_against_the_unit(tmp_path: Path) -> None:
+def test_the_unit_passes_systemd_verification(tmp_path: Path) -> None:
     quorate, config, unit = Path(sys.executable).with_name("quorate"), tmp_path / "node 1.toml", tmp_path / "quorate.service"
     config.write_text(CONFIG)
     printed = subprocess.run([quorate, "node", "--config", config, "--print-unit"], capture_output=True, text=True, timeout=60)
@@ -58,7 +58,7 @@ def test_the_installation_works_twice_and_keeps_the_unit_if_the_settings_are_wro
     assert "ExecStart" in installed == unit.read_text()
 
 
-def test_systemd_is_told_once_the_node_serves(tmp_path: Path) -> None:
+def test_systemd_is_notified_once_the_node_serves(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
         notices.bind(str(tmp_path / "notices"))
         notices.settimeout(60)

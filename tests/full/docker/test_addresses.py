@@ -32,7 +32,7 @@ def run_nodes(project: str, image: str, hosts: list[str], ending: ExitStack) -> 
         docker("run", "--detach", f"--name={own}", f"--network={project}", f"--ip={host}", f"--volume={own}:/data", *variables, image)
 
 
-async def test_all_addresses_change_at_once(image: str) -> None:
+async def test_the_cluster_survives_a_change_of_all_addresses_at_once(image: str) -> None:
     """n1 gets the address that n2 had, and n2 that of n3; at n1's nobody answers any more."""
     unique = uuid4()
     project, subnet = f"quorate-test-{unique.hex[:8]}", f"198.18.{unique.bytes[0]}"  # RFC 2544: reserved for tests

@@ -61,7 +61,7 @@ async def heal(compose: Compose) -> None:
         assert told["healed"], told
 
 
-async def test_nodes_share_no_network_and_a_leader_that_is_cut_off_is_followed_by_another(compose: Compose) -> None:
+async def test_nodes_share_no_network_and_an_isolated_leader_is_replaced(compose: Compose) -> None:
     networks = {name: set(addresses(compose, name)) for name in NODES}
     peers = {name: next(iter(addresses(compose, name).values())) for name in NODES}
     assert all(networks[one].isdisjoint(networks[other]) for one, other in permutations(NODES, 2)), networks

@@ -19,7 +19,7 @@ pytestmark = [
 ]
 
 
-async def test_to_this_image_and_back_under_load(image: str, tmp_path: Path) -> None:
+async def test_a_cluster_is_upgraded_to_this_image_and_downgraded_under_load(image: str, tmp_path: Path) -> None:
     extract_older_release(tmp_path / "older")
     with (tmp_path / "older/Dockerfile").open("a") as older:  # its own health check times out on a busy machine
         older.write(re.findall(r"^HEALTHCHECK .*\n.*\n", (ROOT / "Dockerfile").read_text(), re.MULTILINE)[0])

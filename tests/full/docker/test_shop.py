@@ -52,7 +52,7 @@ def wait_for_orders(compose: Compose) -> None:
     compose.wait_until(has_more, "further orders of every way")
 
 
-def test_each_order_happens_everywhere_or_nowhere_whichever_part_is_killed(compose: Compose) -> None:
+def test_each_order_is_atomic_whichever_container_is_killed(compose: Compose) -> None:
     customers = f"{compose.project}-customers"
     compose.run("run", "--detach", "--name", customers, "customers", "--seconds", "3600")
     wait_for_orders(compose)

@@ -194,7 +194,7 @@ def write_history(file: Path, *operations: tuple[str, str, str]) -> None:
     file.write_text("".join(json.dumps(line) + "\n" for line in lines))
 
 
-async def test_every_runbook_works_as_it_stands(tmp_path: Path) -> None:
+async def test_every_runbook_works_as_written(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "nodes") as cluster:
         cluster.secure()
         cluster.configure_all({"access": {"administrators": ["admin", "ada"]}})

@@ -69,7 +69,7 @@ def test_the_commands_print_what_the_page_says(name: str, cluster: LocalCluster,
         assert shape(step.output) == shape(tour.run(step.command, codes=(0, 1, Exit.REFUSED))), step.command
 
 
-def test_the_fault_proxy_takes_the_faults_of_its_page(cluster: LocalCluster, control: str) -> None:
+def test_the_fault_proxy_accepts_the_documented_faults(cluster: LocalCluster, control: str) -> None:
     commands = [block.body for block in blocks(page("docs/testing/fault-proxy.md"), "sh") if block.body.startswith("curl")]
     assert commands
     for command in commands:

@@ -141,7 +141,7 @@ class Mistakes:
 async def book(seat: str) -> None: ...
 
 
-async def test_mistakes_are_answered_as_the_page_says(tmp_path: Path, postgresql: Server) -> None:
+async def test_mistakes_produce_the_documented_errors(tmp_path: Path, postgresql: Server) -> None:
     section = page("docs/guides/transactions/overview.md").partition("## Common mistakes")[2]
     listed = {cells[0]: (cells[1].strip("`"), cells[2].strip("`")) for cells in rows(section) if cells[1].startswith("`")}
     database = await postgresql.new_database()

@@ -22,7 +22,7 @@ LOAD = Load(clients=12, rate=300, keys=4)
 
 
 @pytest.mark.parametrize("engine", ["raft", "zab", "kraft", "multipaxos", "fastpaxos"])
-async def test_they_are_right_when_the_leader_is_killed(tmp_path: Path, engine: str) -> None:
+async def test_primitive_workloads_stay_correct_when_the_leader_is_killed(tmp_path: Path, engine: str) -> None:
     clock = BootClock()
     with running_cluster(tmp_path / "cluster", engine=engine) as cluster:
         addresses = {name: cluster.client_address(name) for name in cluster.names}
@@ -53,7 +53,7 @@ async def test_they_are_right_when_the_leader_is_killed(tmp_path: Path, engine: 
 
 
 @pytest.mark.parametrize(("engine", "workload"), [("raft", "semaphores"), ("zab", "queues")])
-async def test_a_chaos_run_judges_them(tmp_path: Path, engine: str, workload: str) -> None:
+async def test_a_chaos_run_checks_the_primitive_workloads(tmp_path: Path, engine: str, workload: str) -> None:
     found = scenario_files.find("leader-kill-loop")
     options = RunOptions(found, engine, 5, CONCLUSIVE_S, tmp_path, "leader-kill-loop", BUDGET, workload)
     made = await ChaosRun(options, ClusterUnderTest.of(found, engine, tmp_path / "cluster"), print).run()

@@ -48,7 +48,7 @@ def test_exit_releases_a_lock_silently(site: Site, start: Start, name: str, hold
     assert ((0, ""), []) == (program.end(), site.tokens(name) + site.tokens(name, "election"))
 
 
-def test_exit_gives_back_a_job_and_ends_every_kind_of_wait_silently(site: Site, start: Start, name: str) -> None:
+def test_exit_requeues_a_job_and_ends_every_kind_of_wait_silently(site: Site, start: Start, name: str) -> None:
     (queue := Queue(name, on=site.on)).put("job")
     program = start(
         site.source,

@@ -250,7 +250,7 @@ def test_a_child_and_a_grandchild_exit_normally_after_their_parent_has_resolved_
     assert (0, "") == program.end()
 
 
-def test_a_child_is_told_that_an_embedded_node_belongs_to_its_parent(start: Start) -> None:
+def test_a_child_gets_an_error_for_the_embedded_node_of_its_parent(start: Start) -> None:
     program = start(
         "sync.embedded(os.path.abspath('data'))",
         """

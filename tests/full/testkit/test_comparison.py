@@ -57,7 +57,7 @@ def test_live_nodes_are_measured_under_the_workload_of_a_service(tmp_path: Path)
 
 @pytest.mark.skipif(PostgreSQL.program("postgres") is None, reason="postgres is not installed: apt-get install postgresql")
 @pytest.mark.timeout(600)
-def test_every_kind_of_transaction_makes_the_same_transfer_and_only_without_one_money_is_lost() -> None:
+def test_every_mode_makes_the_same_transfer_and_money_is_lost_only_without_a_transaction() -> None:
     with TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)  # the database server is another user's
         rows = compared(Path(folder), "compare", "--transactions", "--rounds", "1", "--trials", "1", "--seconds", "0.5")

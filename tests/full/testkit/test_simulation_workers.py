@@ -50,7 +50,7 @@ def test_ctrl_c_ends_with_what_was_found_so_far_and_leaves_no_process() -> None:
     wait_until(lambda: not any(map(alive, workers)), "no process is left")
 
 
-def test_workers_end_when_whoever_started_them_is_killed() -> None:
+def test_workers_exit_when_their_parent_is_killed() -> None:
     with start_many() as command:
         workers = workers_of(command)
         command.kill()

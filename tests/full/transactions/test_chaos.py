@@ -53,7 +53,7 @@ async def business(
             return [*workload.verdicts(), check(recorder.history(), kind.models[0], Budget(30))]
 
 
-async def test_money_only_moves_while_applications_and_databases_are_killed(cluster: LocalCluster) -> None:
+async def test_money_is_conserved_while_applications_and_databases_are_killed(cluster: LocalCluster) -> None:
     verdicts = await business(BankWorkload, cluster, transactions=100, disturbed_s=6)
 
     assert [Validity.VALID, Validity.VALID] == [verdict.answer for verdict in verdicts], verdicts
@@ -94,7 +94,7 @@ class FaultyBank(BankWorkload):
     ("fault", "found"),
     [("forgets", "prepared in postgresql"), ("rolls back", " but not in postgresql")],
 )
-async def test_a_participant_that_does_not_do_what_was_decided_is_found(
+async def test_a_participant_that_disobeys_the_decision_is_detected(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, fault: str, found: str
 ) -> None:
     monkeypatch.setenv("FAULT", fault)
@@ -117,7 +117,7 @@ def postgresql() -> Iterator[Server]:
         yield server
 
 
-async def test_a_server_that_runs_already_is_used_and_left_as_it_was(
+async def test_an_existing_server_is_used_and_left_unchanged(
     cluster: LocalCluster, postgresql: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(ADDRESSES["postgresql"], postgresql.url("postgres", "asyncpg"))
@@ -138,7 +138,7 @@ async def test_a_server_that_runs_already_is_used_and_left_as_it_was(
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("workload", "model"), [("transactions", "bank"), ("transactions-lists", "list-append")])
-async def test_transactions_survive_what_their_scenario_does_to_them(tmp_path: Path, workload: str, model: str) -> None:
+async def test_transactions_survive_the_faults_of_their_scenario(tmp_path: Path, workload: str, model: str) -> None:
     kind = named(workload)
     scenario = scenario_files.find(kind.scenario)
     settings = merged(kind.settings, scenario.settings)

@@ -45,7 +45,7 @@ def stuck(world: World, typed: Command) -> Iterator[str]:
     typed("resolve", gid, "bank", "committed", "--reason", "the test is over")
 
 
-def test_what_is_stuck_is_listed_first_and_says_who_is_awaited(typed: Command, undecided: str, stuck: str) -> None:
+def test_stuck_transactions_are_listed_first_with_their_pending_participants(typed: Command, undecided: str, stuck: str) -> None:
     listed = typed()
 
     rows = [re.split("  +", line) for line in listed.out.splitlines()[1:]]
@@ -77,7 +77,7 @@ def test_a_branch_that_is_resolved_against_the_decision_leaves_the_transaction_m
     assert 5 == refused.code and "mixed outcome" in refused.err
 
 
-def test_locks_and_retries_go_by_the_database(typed: Command, stuck: str) -> None:
+def test_locks_and_retries_are_selected_by_database(typed: Command, stuck: str) -> None:
     locks = json.loads(typed("locks", "--json").out)
 
     assert ("bank", stuck) in [(lock["database"], lock["gid"]) for lock in locks]
@@ -106,7 +106,7 @@ async def _locked(endpoints: str) -> str:
         return gid
 
 
-def test_only_what_is_undecided_is_rolled_back(typed: Command, undecided: str, stuck: str) -> None:
+def test_only_undecided_transactions_can_be_rolled_back(typed: Command, undecided: str, stuck: str) -> None:
     rolled_back = typed("rollback", undecided, "--reason", "the import was stopped")
     refused = typed("rollback", stuck)
 
@@ -154,7 +154,7 @@ MISTAKES: list[tuple[list[str], int, str]] = [
 
 
 @pytest.mark.parametrize(("words", "code", "said"), MISTAKES, ids=[" ".join(each[0][:3]) for each in MISTAKES])
-def test_a_mistake_has_its_exit_code_and_a_sentence(typed: Callable[..., Ran], words: list[str], code: int, said: str) -> None:
+def test_an_error_has_an_exit_code_and_a_message(typed: Callable[..., Ran], words: list[str], code: int, said: str) -> None:
     ran = typed(*words)
 
     assert code == ran.code, ran

@@ -80,7 +80,9 @@ async def examined(quorate: Command, bank: Bank, url: str, *words: str) -> tuple
 
 
 @pytest.mark.parametrize("mode", ["xa", "at", "local"])
-async def test_the_doctor_names_missing_rights_before_any_program_has_used_the_database(bank: Bank, quorate: Command, mode: str) -> None:
+async def test_the_doctor_names_missing_privileges_before_any_program_has_used_the_database(
+    bank: Bank, quorate: Command, mode: str
+) -> None:
     user = f"u{uuid.uuid4().hex[:8]}"
     url = make_url(bank.account.url)
     is_postgresql = url.get_backend_name() == "postgresql"
@@ -117,7 +119,7 @@ async def test_the_doctor_accepts_sqlite_in_the_modes_that_do_not_prepare(
     assert "used by this coordinator" in used.out
 
 
-async def test_the_doctor_finds_a_branch_that_nobody_will_finish_and_ends_it_when_asked(bank: Bank, quorate: Command) -> None:
+async def test_the_doctor_finds_an_orphaned_branch_and_resolves_it_on_request(bank: Bank, quorate: Command) -> None:
     async def doctor(*words: str) -> tuple[int, list[tuple[str, bool]]]:
         code, found = await examined(quorate, bank, bank.account.url, *words)
         return code, [(each["what"], each["is_fine"]) for each in found]
@@ -141,7 +143,7 @@ async def test_the_doctor_commits_an_orphan_whose_transaction_has_committed_anot
     assert "another branch of its transaction has committed in bank" in found[-1]["detail"]
 
 
-async def test_the_worker_finishes_what_a_dead_process_has_left(bank: Bank, nodes: list[Node]) -> None:
+async def test_the_worker_finishes_the_branches_of_a_dead_process(bank: Bank, nodes: list[Node]) -> None:
     gid = await bank.leave(is_registered=True)
     command = [sys.executable, "-m", "quorate.cli.main", "transactions", "work", "--database", "bank=env:BANK"]
     environment = os.environ | {"QUORATE_ENDPOINTS": bank.endpoints, "BANK": bank.account.url}

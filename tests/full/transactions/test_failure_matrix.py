@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE_S, until
 __all__ = ["bank", "postgresql"]
 
 
-async def test_a_transaction_goes_on_when_the_leader_dies_after_begin(bank: Bank) -> None:
+async def test_a_transaction_continues_when_the_leader_dies_after_begin(bank: Bank) -> None:
     async def kill_once_it_has_begun() -> None:
         log = Administration(bank.client)
         await until(lambda: log.show(bank.gid), "BEGIN is in the log")
@@ -29,14 +29,14 @@ async def test_a_transaction_goes_on_when_the_leader_dies_after_begin(bank: Bank
     assert [] == await bank.transfer(before_the_end=kill_once_it_has_begun)
 
 
-async def test_a_transaction_goes_on_when_the_leader_dies_during_the_votes(bank: Bank) -> None:
+async def test_a_transaction_continues_when_the_leader_dies_during_the_votes(bank: Bank) -> None:
     bank.faults[f"{SECOND} votes"] = bank.kill_leader
 
     assert [] == await bank.transfer()
 
 
 @pytest.mark.parametrize("survives", [True, False])
-async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_makes_of_it(
+async def test_the_next_leader_determines_the_outcome_of_an_unreplicated_decision(
     bank: Bank, survives: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody is told of it before. If the next leader does not have it, the caller asks again."""
@@ -64,7 +64,7 @@ async def test_a_decision_that_only_the_dead_leader_had_is_what_the_next_leader_
     assert [] == await transfer
 
 
-async def test_a_decision_that_was_carried_out_already_is_carried_out_again(bank: Bank) -> None:
+async def test_an_applied_decision_is_safely_applied_again(bank: Bank) -> None:
     async def lose() -> None:
         raise Unavailable("the answer is lost")
 
@@ -77,7 +77,7 @@ async def test_a_decision_that_was_carried_out_already_is_carried_out_again(bank
     assert [] == await bank.transfer()
 
 
-async def test_a_deposed_leader_that_goes_on_changes_nothing(bank: Bank) -> None:
+async def test_a_deposed_leader_that_resumes_changes_nothing(bank: Bank) -> None:
     """It is asked for a rollback of what its successor commits."""
     leader = await bank.leader()
     asked: list[asyncio.Task[tuple[Outcome, str]]] = []

@@ -30,7 +30,7 @@ async def test_a_branch_is_tried_and_confirmed_whichever_node_is_asked(nodes: li
     assert {(registered.body["branch"], '{"n": 3}')} == {(call.branch, str(call.arguments).replace("'", '"')) for call in stock.calls}
 
 
-async def test_one_definite_no_cancels_all_other_branches(nodes: list[Node], stock: WebService) -> None:
+async def test_one_definite_refusal_cancels_all_other_branches(nodes: list[Node], stock: WebService) -> None:
     stock.answers["/pack"] = [409]
     gid = await nodes[0].begin()
     await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
@@ -43,7 +43,7 @@ async def test_one_definite_no_cancels_all_other_branches(nodes: list[Node], sto
     assert ["/pack", "/reserve", "/reserve/cancel"] == sorted(stock.paths(gid))
 
 
-async def test_what_is_no_answer_is_asked_again_and_a_redirection_is_none(nodes: list[Node], stock: WebService) -> None:
+async def test_an_indefinite_response_or_a_redirect_is_retried(nodes: list[Node], stock: WebService) -> None:
     stock.answers["/reserve"] = [425, 500]
     stock.answers["/reserve/confirm"] = [302, 425, 500]
     gid = await nodes[1].begin()
@@ -55,7 +55,7 @@ async def test_what_is_no_answer_is_asked_again_and_a_redirection_is_none(nodes:
     assert ["/reserve"] * 3 + ["/reserve/confirm"] * 4 == stock.paths(gid)
 
 
-async def test_a_service_that_is_away_is_named_as_awaited_until_it_is_back(world: World, nodes: list[Node]) -> None:
+async def test_an_unavailable_service_is_listed_as_pending_until_it_recovers(world: World, nodes: list[Node]) -> None:
     gid = await nodes[1].begin()
     await nodes[1].post(f"/transactions/{gid}/branches", RESERVE | {"try": False, "branch": "mine"})
     await nodes[1].post(f"/transactions/{gid}/commit")
@@ -69,7 +69,7 @@ async def test_a_service_that_is_away_is_named_as_awaited_until_it_is_back(world
     assert "service stock cannot be reached" in str(awaited["error"])
 
 
-async def test_a_request_that_is_repeated_does_nothing_twice(nodes: list[Node], stock: WebService) -> None:
+async def test_a_retried_request_is_idempotent(nodes: list[Node], stock: WebService) -> None:
     gid = await nodes[0].begin()
     registered = [await node.post(f"/transactions/{gid}/branches", RESERVE | {"branch": "first"}) for node in nodes]
     committed = [await node.post(f"/transactions/{gid}/commit") for node in nodes]
@@ -84,7 +84,7 @@ async def test_a_request_that_is_repeated_does_nothing_twice(nodes: list[Node], 
     assert ["/reserve", "/reserve/confirm"] == stock.paths(gid)
 
 
-async def test_what_nobody_decides_is_cancelled_after_its_deadline(nodes: list[Node], stock: WebService) -> None:
+async def test_an_undecided_transaction_is_cancelled_after_its_deadline(nodes: list[Node], stock: WebService) -> None:
     for timeout in doubling(0.3, "a branch is registered before the deadline"):
         gid = await nodes[1].begin(timeout=timeout)
         if (await nodes[1].post(f"/transactions/{gid}/branches", RESERVE)).status == 201:
@@ -113,7 +113,9 @@ BAD: list[tuple[str, Callable[[str], tuple[str, object]], str]] = [
 
 
 @pytest.mark.parametrize(("request_of", "words"), [each[1:] for each in BAD], ids=[each[0] for each in BAD])
-async def test_a_mistake_is_refused_with_a_sentence(nodes: list[Node], request_of: Callable[[str], tuple[str, object]], words: str) -> None:
+async def test_an_invalid_request_is_refused_with_a_message(
+    nodes: list[Node], request_of: Callable[[str], tuple[str, object]], words: str
+) -> None:
     path, body = request_of(await nodes[0].begin())
     answer = await nodes[0].post(f"/transactions{path}", body)
 
@@ -133,7 +135,7 @@ FOREIGN = [
 
 
 @pytest.mark.parametrize(("headers", "status"), FOREIGN, ids=str)
-async def test_only_pages_and_names_that_are_known_change_something(nodes: list[Node], headers: dict[str, str], status: int) -> None:
+async def test_only_known_origins_and_host_names_can_make_changes(nodes: list[Node], headers: dict[str, str], status: int) -> None:
     answer = await nodes[0].post("/transactions", {"timeout": 1}, **headers)
 
     assert status == answer.status, answer
@@ -160,7 +162,7 @@ async def test_a_service_in_another_language_takes_part_in_the_transaction_of_a_
     assert ["/order", "/reserve/confirm"] == called
 
 
-async def test_without_a_leader_a_node_shows_what_it_has_itself(world: World, nodes: list[Node], stock: WebService) -> None:
+async def test_without_a_leader_a_node_shows_its_local_state(world: World, nodes: list[Node], stock: WebService) -> None:
     gid = await nodes[0].begin(timeout=60)
     await nodes[0].post(f"/transactions/{gid}/branches", RESERVE)
     [alone, *others] = world.cluster.names

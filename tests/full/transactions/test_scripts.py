@@ -37,13 +37,13 @@ def test_a_lock_is_held_as_long_as_a_naive_payment_lasts_and_no_longer_than_a_de
     assert ["committed", "rolled back", "committed", "committed"] == [outcome for _, outcome in rows]
 
 
-def test_a_participant_that_was_away_is_told_the_decision_later() -> None:
+def test_an_unavailable_participant_receives_the_decision_later() -> None:
     said = play("second_phase", "--seconds", "1.5")
 
     assert [["1,000", "1,100", "1"], ["900", "1,100", "0"]] == [said["naive"], said["quorate"]]
 
 
-def test_the_death_of_a_coordinator_locks_rows_for_ever_unless_others_have_its_log() -> None:
+def test_a_dead_coordinator_locks_rows_forever_unless_its_log_is_replicated() -> None:
     said = play("coordinator_dies", "--seconds", "1")
 
     assert ["longer than 1 s", "1,000", "1,000"] == said["naive"]
@@ -51,7 +51,7 @@ def test_the_death_of_a_coordinator_locks_rows_for_ever_unless_others_have_its_l
     assert ["1,000", "1,000"] == said["quorate"][1:]
 
 
-def test_every_mode_but_none_keeps_the_total() -> None:
+def test_every_mode_except_none_preserves_the_total() -> None:
     said = play("modes", "--seconds", "0.5")
 
     totals = {name: cells[2] for name, cells in said.items() if name != "MODE"}

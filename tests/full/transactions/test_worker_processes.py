@@ -111,7 +111,7 @@ async def test_workers_share_a_cluster_and_an_outbox_and_finish_the_branches_of_
         assert "Traceback" not in output()
 
 
-async def test_workers_with_an_embedded_coordinator_are_told_to_use_a_cluster(postgresql: Server, tmp_path: Path) -> None:
+async def test_workers_with_an_embedded_coordinator_are_advised_to_use_a_cluster(postgresql: Server, tmp_path: Path) -> None:
     _, url = await new_shop(postgresql)
     async with service("gunicorn", tmp_path, SHOP=url, MODE="xa"):
         await until(lambda: "startup failed" in (tmp_path / "output").read_text(), "a worker refuses to start")

@@ -25,7 +25,7 @@ def test_every_fault_is_a_command_with_an_example_a_time_to_live_and_json(quorat
 
 
 @pytest.mark.parametrize("word", [*SYNONYMS, "slow_disk"])
-def test_other_words_for_a_fault_are_commands_too(quorate: Command, word: str) -> None:
+def test_fault_aliases_are_commands_too(quorate: Command, word: str) -> None:
     assert 0 == quorate("chaos", word, "--help").code
 
 
@@ -47,14 +47,14 @@ def test_the_help_of_chaos_lists_everything(quorate: Command) -> None:
         (("drop", "10%", "--lnk", "n1:n2"), "unknown option --lnk; usage: `drop SHARE"),
     ],
 )
-def test_a_mistake_is_told_before_a_cluster_is_looked_for(quorate: Command, words: tuple[str, ...], complaint: str) -> None:
+def test_a_usage_error_is_reported_before_the_cluster_is_looked_up(quorate: Command, words: tuple[str, ...], complaint: str) -> None:
     ran = quorate("chaos", *words)
 
     assert (2, "") == (ran.code, ran.out)
     assert complaint in ran.err
 
 
-def test_a_clock_may_be_set_back_with_a_word_that_looks_like_an_option(quorate: Command) -> None:
+def test_a_negative_clock_offset_is_not_parsed_as_an_option(quorate: Command) -> None:
     """-1h is no help, and -300ms no options; so only the cluster is missing."""
     for offset in ("-1h", "-300ms", "-5s"):
         ran = quorate("chaos", "clock", "n1", offset)
@@ -63,7 +63,7 @@ def test_a_clock_may_be_set_back_with_a_word_that_looks_like_an_option(quorate: 
 
 
 @pytest.mark.parametrize("words", [("drop", "1%"), ("isolate", "n1"), ("events",), ("heal", "x")])
-def test_a_cluster_without_a_proxy_says_how_to_begin_one(quorate: Command, tmp_path: Path, words: tuple[str, ...]) -> None:
+def test_a_cluster_without_a_proxy_says_how_to_start_one(quorate: Command, tmp_path: Path, words: tuple[str, ...]) -> None:
     LocalCluster.create(tmp_path / "plain", nodes=1)
     ran = quorate("chaos", *words, "--data", str(tmp_path / "plain"))
 
@@ -71,7 +71,7 @@ def test_a_cluster_without_a_proxy_says_how_to_begin_one(quorate: Command, tmp_p
     assert "quorate up --proxy" in ran.err
 
 
-def test_a_cluster_that_does_not_run_says_so(quorate: Command, tmp_path: Path) -> None:
+def test_a_stopped_cluster_is_reported(quorate: Command, tmp_path: Path) -> None:
     place = str(tmp_path / "proxied")
     LocalCluster.create(tmp_path / "proxied", proxied=True)
     silent, dead = quorate("chaos", "cut", "n1:n2", "--data", place), quorate("chaos", "kill", "n1", "--data", place)
@@ -83,7 +83,7 @@ def test_a_cluster_that_does_not_run_says_so(quorate: Command, tmp_path: Path) -
     assert (2, True) == (unknown.code, "unknown node 'n9'; the nodes are n1, n2, n3" in unknown.err)
 
 
-def test_the_status_tells_of_the_nodes_although_the_proxy_is_dead(quorate: Command, tmp_path: Path) -> None:
+def test_the_status_shows_the_nodes_although_the_proxy_is_dead(quorate: Command, tmp_path: Path) -> None:
     LocalCluster.create(tmp_path / "proxied", proxied=True)
     shown = quorate("chaos", "status", "--data", str(tmp_path / "proxied"))
     said = json.loads(quorate("chaos", "status", "--json", "--data", str(tmp_path / "proxied")).out)
@@ -115,7 +115,7 @@ def link(**fault: object) -> LinkView:
         (link(first=3), "faulty"),
     ],
 )
-def test_what_a_link_does_in_words(said: LinkView, words: str) -> None:
+def test_link_faults_are_described_in_words(said: LinkView, words: str) -> None:
     assert words == describe_link(said)
 
 
@@ -140,7 +140,7 @@ def test_the_status_is_a_table_of_nodes_and_one_of_links(capsys: pytest.CaptureF
     assert out[8].startswith("old-1: currently applies to no link")
 
 
-def test_the_status_is_json_too() -> None:
+def test_the_status_is_available_as_json() -> None:
     said = json.loads(json.dumps(as_json(seen())))
 
     assert {"does": "cut", "state": "faulty", "mode": "message", "by": "cut-1", "counts": {}} == said["links"]["n2>n1"]
@@ -150,7 +150,7 @@ def test_the_status_is_json_too() -> None:
     assert ("paused", False, None) == tuple(said["nodes"]["n2"][name] for name in ("process", "answers", "role"))
 
 
-def test_an_event_is_a_line() -> None:
+def test_an_event_is_printed_on_one_line() -> None:
     event = {"event": "healed", "number": 7, "time_ns": 1_500_000_000, "id": "cut-1", "links": ["n1>n2", "n2>n1"]}
 
     assert "7        1.500 healed  id=cut-1  links=n1>n2,n2>n1" == event_line(event, json=False)

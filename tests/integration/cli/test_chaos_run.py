@@ -31,7 +31,7 @@ BAD = "name: mine\ndoc: x.\nschedule:\n  - {at: 0s, fault: kill n9}\n"
         (["leader-kill-loop", "--out", "used"], "contains the history of another run; specify a new directory with --out"),
     ],
 )
-def test_a_mistake_ends_with_64_and_nothing_is_started(
+def test_a_usage_error_exits_with_64_and_nothing_is_started(
     quorate: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: list[str], complaint: str
 ) -> None:
     (tmp_path / "bad.yaml").write_text(BAD)
@@ -54,7 +54,7 @@ def test_a_mistake_ends_with_64_and_nothing_is_started(
         ({"proxied": True, "engine": "zab", "settings": FAULTS_ON}, "runs zab instead of raft;"),
     ],
 )
-def test_a_local_cluster_that_cannot_suffer_the_scenario_is_refused_with_the_command_that_begins_one_that_can(
+def test_an_unsuitable_local_cluster_is_refused_with_the_command_that_starts_a_suitable_one(
     quorate: Command, tmp_path: Path, options: dict[str, object], complaint: str
 ) -> None:
     LocalCluster.create(tmp_path / "cluster", **options)  # type: ignore[arg-type]
@@ -66,7 +66,7 @@ def test_a_local_cluster_that_cannot_suffer_the_scenario_is_refused_with_the_com
     assert "with `quorate up --proxy --faults --nodes 3 --engine raft --data DIR`, or omit --data" in ran.err
 
 
-def test_the_scenarios_are_listed_with_what_they_are_for(quorate: Command) -> None:
+def test_the_scenarios_are_listed_with_their_purpose(quorate: Command) -> None:
     shown, told = quorate("chaos", "scenarios"), quorate("chaos", "scenarios", "--json")
     listed = {each["name"]: each for each in json.loads(told.out)}
 

@@ -23,7 +23,7 @@ def test_a_lease_is_granted_listed_renewed_and_revoked(typed: Command) -> None:
     assert "no leases\n" == typed("lease", "list").out
 
 
-def test_a_lease_that_has_ended_is_a_no(typed: Command) -> None:
+def test_an_expired_lease_exits_with_1(typed: Command) -> None:
     ran = typed("lease", "keep-alive", "77")
 
     assert 1 == ran.code
@@ -40,7 +40,7 @@ def test_members_are_listed(typed: Command) -> None:
     assert [True, False, False] == [member["leads"] for member in json.loads(typed("member", "list", "--json").out)]
 
 
-def test_a_new_node_is_asked_who_it_is_and_added(typed: Command, served: Served) -> None:
+def test_a_new_node_is_asked_for_its_identity_and_added(typed: Command, served: Served) -> None:
     served.do(lambda: served.cluster.member_names.discard("n3"))
 
     ran = typed("member", "add", "n3", "--client", served.cluster["n3"].address)
@@ -51,7 +51,7 @@ def test_a_new_node_is_asked_who_it_is_and_added(typed: Command, served: Served)
     assert ["add", "n3", served.cluster.free_number, "disk-n3", True] == change[:5]
 
 
-def test_a_node_that_calls_itself_otherwise_is_not_added(typed: Command, served: Served) -> None:
+def test_a_node_with_a_different_name_is_not_added(typed: Command, served: Served) -> None:
     ran = typed("member", "add", "n9", "--client", served.cluster["n3"].address)
 
     assert 2 == ran.code
@@ -74,7 +74,7 @@ def test_a_change_that_is_refused_says_where_to_look(typed: Command, served: Ser
     assert (5, "error: n2 has not caught up\n  next: `quorate member list` shows the members and their progress\n") == (ran.code, ran.err)
 
 
-def test_a_wiped_node_is_taken_out_and_added_with_its_new_disk(typed: Command, served: Served) -> None:
+def test_a_wiped_node_is_removed_and_added_with_its_new_disk(typed: Command, served: Served) -> None:
     def identity(connection: ServerConnection, id: int) -> None:
         connection.reply(id, {"node": "n2", "cluster": "c1", "storage": "fresh"})
 
@@ -136,29 +136,29 @@ def test_a_replacement_that_did_not_begin_is_an_ordinary_error(typed: Command, s
     assert (5, "error: another change is under way") == ((ran := typed("member", "replace", "n2")).code, ran.err.splitlines()[0])
 
 
-def test_a_node_whose_address_nobody_knows_is_not_added(typed: Command) -> None:
+def test_a_node_with_an_unknown_address_is_not_added(typed: Command) -> None:
     ran = typed("member", "add", "n9")
 
     assert (2, "error: the client address of n9 is required: run `quorate member add n9 --client HOST:PORT`\n") == (ran.code, ran.err)
 
 
-def test_the_leader_is_named_and_hands_over(typed: Command, served: Served) -> None:
+def test_the_leader_is_shown_and_leadership_is_transferred(typed: Command, served: Served) -> None:
     assert (0, f"n1 at {served.cluster['n1'].address}, term 1\n", "") == typed("leader")
     assert (0, "n2 is now the leader, term 2\n", "") == typed("leader", "transfer", "n2")
     assert {"leader": "n2", "address": served.cluster["n2"].address, "term": 2} == json.loads(typed("leader", "--json").out)
 
 
-def test_nobody_leads_is_3(typed: Command, served: Served) -> None:
+def test_a_missing_leader_exits_with_3(typed: Command, served: Served) -> None:
     served.do(lambda: served.cluster.lead(None))
 
     assert 3 == typed("leader", "--timeout", "0.3").code
 
 
-def test_a_snapshot_of_one_node(typed: Command) -> None:
+def test_a_snapshot_is_taken_on_one_node(typed: Command) -> None:
     assert (0, "snapshot s-n2 up to index 0 (term 1), 10 bytes\n", "") == typed("snapshot", "n2")
 
 
-def test_bench_counts_what_it_did(typed: Command) -> None:
+def test_bench_counts_its_operations(typed: Command) -> None:
     figures = json.loads(typed("bench", "mixed", "--ops", "50", "--in-flight", "4", "--json").out)
 
     assert (50, 4, {}) == (figures["operations"], figures["in_flight"], figures["errors"])
@@ -166,7 +166,7 @@ def test_bench_counts_what_it_did(typed: Command) -> None:
     assert text.startswith("10 get in ") and "p99" in text
 
 
-def test_a_promotion_by_hand_has_to_be_meant(typed: Command, served: Served) -> None:
+def test_a_manual_promotion_requires_confirmation(typed: Command, served: Served) -> None:
     ran = typed("member", "promote-by-hand", "n2")
 
     assert 2 == ran.code
@@ -175,7 +175,7 @@ def test_a_promotion_by_hand_has_to_be_meant(typed: Command, served: Served) -> 
     assert [] == served.cluster["n2"].asked("reconfigure")
 
 
-def test_a_promotion_by_hand_is_asked_of_that_node(typed: Command, served: Served) -> None:
+def test_a_manual_promotion_is_sent_to_its_target(typed: Command, served: Served) -> None:
     def promoted(connection: ServerConnection, id: int, group: str, change: list[object]) -> None:
         connection.reply(id, None)
 

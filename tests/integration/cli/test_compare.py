@@ -54,7 +54,7 @@ def test_elections_are_compared_with_and_without_a_log(quorate: Command, tmp_pat
         (("--quick", "--json", "."), "cannot write .:"),
     ],
 )
-def test_what_cannot_be_done_is_said_before_anything_is_measured(quorate: Command, words: tuple[str, ...], says: str) -> None:
+def test_invalid_options_are_reported_before_anything_is_measured(quorate: Command, words: tuple[str, ...], says: str) -> None:
     ran = quorate("compare", *words)
 
     assert 2 == ran.code

@@ -56,7 +56,7 @@ def test_the_exit_code_says_what_kind_of_error_it_was(error: QuorateError, code:
     assert code == exit_code(error)
 
 
-def test_only_what_may_have_happened_is_called_uncertain() -> None:
+def test_only_indefinite_errors_are_reported_as_uncertain() -> None:
     for kind in REGISTRY.values():
         error = kind.__new__(kind)  # some kinds take more than words
         QuorateError.__init__(error, "it broke")
@@ -64,14 +64,14 @@ def test_only_what_may_have_happened_is_called_uncertain() -> None:
         assert kind.definite == (exit_code(error) is not Exit.UNCERTAIN)
 
 
-def test_an_error_says_what_to_do_next_once() -> None:
+def test_an_error_states_its_remedy_once() -> None:
     assert "error: busy\n  next: retry after a short delay" == explain(Overloaded("busy."))
     assert "error: gone\n  next: start n2" == explain(Unavailable("gone"), "start n2")
     assert "error: gone; start n2" == explain(Unavailable("gone; start n2"), "start n2")
     assert explain(Uncertain("lost")).startswith("uncertain: lost\n  next: before retrying, read the key")
 
 
-def test_the_cluster_that_is_named_nearest_to_the_command_is_meant(tmp_path: Path) -> None:
+def test_the_most_specific_cluster_option_takes_precedence(tmp_path: Path) -> None:
     here = Invocation(environment={"QUORATE_ENDPOINTS": "e:1", "QUORATE_LOCAL": str(tmp_path), "HOME": "/nowhere"})
 
     def after(invocation: Invocation, endpoints: str | None = None, data: str | None = None) -> Invocation:
@@ -87,12 +87,12 @@ def test_the_cluster_that_is_named_nearest_to_the_command_is_meant(tmp_path: Pat
     assert Path("/other") == after(here, data="/other").directory()
 
 
-def test_the_default_directory_follows_the_custom_of_the_system() -> None:
+def test_the_default_directory_follows_the_platform_convention() -> None:
     assert Path("/h/.local/state/quorate/local") == Invocation(environment={"HOME": "/h"}).directory()
     assert Path("/s/quorate/local") == Invocation(environment={"HOME": "/h", "XDG_STATE_HOME": "/s"}).directory()
 
 
-def test_without_any_cluster_the_error_names_all_ways_to_one(quorate: Command) -> None:
+def test_without_any_cluster_the_error_names_all_ways_to_select_one(quorate: Command) -> None:
     ran = quorate("get", "k")
 
     assert 3 == ran.code
@@ -103,20 +103,20 @@ def test_without_any_cluster_the_error_names_all_ways_to_one(quorate: Command) -
 @pytest.mark.parametrize(
     "words", [("frobnicate",), ("get",), ("get", "k", "--colour"), ("bench", "juggle"), ("watch", "--prefix"), ("kill",)]
 )
-def test_a_command_that_cannot_be_understood_exits_with_2(quorate: Command, words: tuple[str, ...]) -> None:
+def test_a_usage_error_exits_with_2(quorate: Command, words: tuple[str, ...]) -> None:
     ran = quorate(*words)
 
     assert 2 == ran.code
     assert "Traceback" not in ran.err
 
 
-def test_endpoints_that_are_none_are_named(quorate: Command) -> None:
+def test_invalid_endpoints_are_named(quorate: Command) -> None:
     ran = quorate("get", "k", "--endpoints", "nonsense")
 
     assert (2, True) == (ran.code, 'write "host:port"' in ran.err)
 
 
-def test_an_unreachable_cluster_is_3_and_names_the_address(quorate: Command) -> None:
+def test_an_unreachable_cluster_exits_with_3_and_names_the_address(quorate: Command) -> None:
     address = reserved_address()
     ran = quorate("put", "k", "v", "--endpoints", address, "--timeout", "0.2")
 
@@ -149,14 +149,14 @@ def test_an_installed_package_adds_a_command(tmp_path: Path) -> None:
     assert (0, "hello to you\n", "") == (done.returncode, done.stdout, done.stderr)
 
 
-def test_a_service_that_cannot_be_imported_is_told_and_the_help_works(tmp_path: Path) -> None:
+def test_a_service_that_cannot_be_imported_is_reported_and_the_help_works(tmp_path: Path) -> None:
     done = with_package(tmp_path, "import nowhere", "quorate.services", "greeting:Hello", "--help")
 
     assert (0, True) == (done.returncode, "Usage" in done.stdout)
     assert "warning: service 'hello' (greeting:Hello) cannot be imported: No module named 'nowhere'" in done.stderr
 
 
-def test_version(quorate: Command) -> None:
+def test_the_version_is_printed(quorate: Command) -> None:
     assert quorate("--version").out.startswith("quorate ")
 
 
@@ -167,18 +167,18 @@ def test_settings_are_nested_and_typed_as_in_a_file() -> None:
 
 
 @pytest.mark.parametrize("setting", ["lease_ms", "=3", "timing.=3", ".x=3"])
-def test_a_setting_that_is_none_is_refused(setting: str) -> None:
+def test_an_invalid_setting_is_refused(setting: str) -> None:
     with pytest.raises(UsageError, match="--set must have the form NAME=VALUE"):
         parse_settings([setting])
     with pytest.raises(UsageError, match="an earlier --set gave timing a value"):
         parse_settings(["timing=1", "timing.lease_ms=2"])
 
 
-def test_text_never_carries_what_a_terminal_would_obey() -> None:
+def test_output_never_contains_terminal_control_characters() -> None:
     assert "a\\x1b[31m\\n\\xff é" == visible(b"a\x1b[31m\n" + b"\xff" + " é".encode())
 
 
-def test_numbers_stand_to_the_right() -> None:
+def test_numbers_are_right_aligned() -> None:
     assert "NAME   N\na     10\nlong   9" == plain_table([Column("NAME"), Column("N", number=True)], [["a", "10"], ["long", "9"]])
 
 
@@ -187,21 +187,21 @@ def _command(*words: str, **more: object) -> "subprocess.CompletedProcess[bytes]
     return subprocess.run([sys.executable, "-m", "quorate.cli.main", *words], stderr=subprocess.PIPE, check=False, **more)  # type: ignore[call-overload, no-any-return]
 
 
-def test_a_full_output_is_no_mistake_of_quorate(tmp_path: Path) -> None:
+def test_a_full_output_device_is_not_reported_as_a_bug(tmp_path: Path) -> None:
     with open("/dev/full", "w") as full:
         ran = _command("chaos", "scenarios", stdout=full)
 
     assert (Exit.SYSTEM, b"error: standard output: No space left on device\n") == (ran.returncode, ran.stderr)
 
 
-def test_letters_that_the_output_cannot_hold_are_escaped() -> None:
+def test_characters_that_the_output_cannot_encode_are_escaped() -> None:
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
     ran = _command("get", "käse", "--endpoints", "größe", env=environment, stdout=subprocess.PIPE)
 
     assert (Exit.USAGE, True) == (ran.returncode, b"gr\\xf6\\xdfe" in ran.stderr), ran.stderr
 
 
-def test_a_mistyped_variable_is_told_before_another_cluster_is_asked(quorate: Command) -> None:
+def test_a_mistyped_variable_is_reported_before_another_cluster_is_contacted(quorate: Command) -> None:
     ran = quorate("get", "k", environment={"QUORATE_ENDPOINT": "10.0.0.1:7001"})
 
     assert (
@@ -209,7 +209,7 @@ def test_a_mistyped_variable_is_told_before_another_cluster_is_asked(quorate: Co
     )
 
 
-def test_a_home_that_is_unknown_is_said_in_a_sentence(quorate: Command) -> None:
+def test_an_unknown_home_directory_gets_a_clear_error(quorate: Command) -> None:
     ran = quorate("up", "--detach", environment={"HOME": "~nobody-of-this-name"})
 
     assert (Exit.USAGE, "error: this user has no home directory in which to store a local cluster; specify a directory with --data\n") == (
@@ -218,7 +218,7 @@ def test_a_home_that_is_unknown_is_said_in_a_sentence(quorate: Command) -> None:
     )
 
 
-def test_a_folder_that_is_gone_is_said_in_a_sentence(tmp_path: Path) -> None:
+def test_a_deleted_directory_gets_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "gone").mkdir()
     command = f"cd {tmp_path}/gone && rmdir {tmp_path}/gone && exec {sys.executable} -m quorate.cli.main get x --data relative"
     ran = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
@@ -228,7 +228,7 @@ def test_a_folder_that_is_gone_is_said_in_a_sentence(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("below", ["", "/cluster"])
-def test_data_that_names_a_file_is_said_in_a_sentence(quorate: Command, tmp_path: Path, below: str) -> None:
+def test_a_data_path_that_is_a_file_gets_a_clear_error(quorate: Command, tmp_path: Path, below: str) -> None:
     (tmp_path / "file").write_text("")
     ran = quorate("up", "--detach", "--data", f"{tmp_path}/file{below}")
 

@@ -48,7 +48,7 @@ def is_alive(pid: int) -> bool:
         return False
 
 
-async def test_a_command_that_ends_by_itself_is_not_touched(tmp_path: Path) -> None:
+async def test_a_command_that_ends_by_itself_is_not_signalled(tmp_path: Path) -> None:
     ended = await run(tmp_path, "sleep 0.01; exit 3")
 
     assert CommandResult(3, is_lost=False) == ended
@@ -58,14 +58,14 @@ async def test_a_command_killed_by_a_signal_has_the_code_that_shells_give(tmp_pa
     assert CommandResult(128 + signal.SIGKILL, is_lost=False) == await run(tmp_path, "kill -9 $$")
 
 
-async def test_it_is_told_while_the_lease_still_lives(tmp_path: Path) -> None:
+async def test_the_command_is_signalled_before_the_lease_expires(tmp_path: Path) -> None:
     ended = await run(tmp_path, "sleep 600 & trap 'echo told >> notes; exit 0' TERM; : > ready; wait")
 
     assert CommandResult(0, is_lost=True) == ended
     assert "told\n" == (tmp_path / "notes").read_text()
 
 
-async def test_one_that_does_not_listen_is_killed_with_its_children_when_the_lease_ends(tmp_path: Path) -> None:
+async def test_a_command_that_ignores_the_signal_is_killed_with_its_children_at_lease_expiry(tmp_path: Path) -> None:
     ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'echo told >> notes; : > expire' TERM; : > ready; wait; wait")
 
     assert CommandResult(128 + signal.SIGKILL, is_lost=True) == ended
@@ -73,14 +73,14 @@ async def test_one_that_does_not_listen_is_killed_with_its_children_when_the_lea
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
 
 
-async def test_what_a_command_leaves_behind_when_it_is_told_to_end_is_killed(tmp_path: Path) -> None:
+async def test_processes_left_by_a_terminated_command_are_killed(tmp_path: Path) -> None:
     ended = await run(tmp_path, f"{STARTS_DEAF_CHILD}; trap 'exit 4' TERM; : > ready; wait")
 
     assert CommandResult(4, is_lost=True) == ended
     await until(lambda: not is_alive(int((tmp_path / "child").read_text())), "the child is dead")
 
 
-async def test_signals_to_this_process_go_to_all_of_the_command(tmp_path: Path) -> None:
+async def test_signals_are_forwarded_to_all_processes_of_the_command(tmp_path: Path) -> None:
     child = "trap 'echo child; exit' HUP; echo ready; while :; do sleep 0.01; done"
     begin = f'trap : HUP; mkfifo pipe; sh -c "{child}" > pipe & exec 3< pipe; read line <&3'
     ended = await run(tmp_path, f"{begin}; kill -HUP {os.getpid()}; wait; cat <&3 > notes")

@@ -26,7 +26,7 @@ def commands() -> Iterator[tuple[str, set[str]]]:
             yield f"{name} {word}", {option for parameter in each.get_params(context) for option in parameter.opts}
 
 
-def test_every_command_has_json_but_those_that_work_until_they_are_stopped_or_run_another() -> None:
+def test_every_command_supports_json_except_long_running_commands_and_wrappers() -> None:
     without = {name for name, options in commands() if "--json" not in options}
 
     assert {"dns", "limit", "lock", "node", "service register", "transactions work"} == without
@@ -40,7 +40,7 @@ def said(typed: Command, *words: str) -> object:
     return json.loads(line)
 
 
-def test_what_changes_the_members_and_the_leader_says_what_is_so_now(typed: Command, served: Served) -> None:
+def test_membership_and_leadership_commands_print_the_new_state(typed: Command, served: Served) -> None:
     assert {"name": "n2", "voter": True} == said(typed, "member", "promote", "n2")
     assert {"name": "n3", "removed": True} == said(typed, "member", "remove", "n3")
     served.do(lambda: served.cluster.member_names.discard("n3"))
@@ -51,7 +51,7 @@ def test_what_changes_the_members_and_the_leader_says_what_is_so_now(typed: Comm
     assert {"id": "s-n1", "index": 0, "term": 2, "size": 10} == said(typed, "snapshot", "n1")
 
 
-def test_leases_and_compaction(typed: Command) -> None:
+def test_lease_and_compaction_commands_print_json(typed: Command) -> None:
     granted = said(typed, "lease", "grant", "30")
     assert isinstance(granted, dict)
     lease = granted["id"]
@@ -70,7 +70,7 @@ def test_an_error_is_a_line_on_standard_error_and_the_same_exit_code(typed: Comm
         assert plain.code != 0
 
 
-def test_up_in_the_foreground_and_a_question_before_wiping_are_for_people(quorate: Command, tmp_path: Path) -> None:
+def test_json_requires_detach_for_up_and_yes_for_a_wipe(quorate: Command, tmp_path: Path) -> None:
     up = quorate("up", "--json", "--data", str(tmp_path / "none"))
     down = quorate("down", "--wipe", "--json", "--data", str(tmp_path / "none"))
 
@@ -80,7 +80,7 @@ def test_up_in_the_foreground_and_a_question_before_wiping_are_for_people(quorat
 
 
 @pytest.mark.parametrize("line", ["Traceback (most recent call last):", "17", '{"half": ', ""])
-def test_a_log_line_that_is_no_object_becomes_one(line: str) -> None:
+def test_a_plain_log_line_is_wrapped_in_an_object(line: str) -> None:
     assert {"node": "n2", "event": line} == json.loads(as_json("n2", line))
 
 

@@ -19,19 +19,19 @@ class _Input(io.TextIOWrapper):
         super().__init__(io.BytesIO(data))
 
 
-def test_a_value_comes_back_as_it_was_put(typed: Command) -> None:
+def test_get_returns_the_value_that_was_put(typed: Command) -> None:
     put = typed("put", "greeting", "hello")
 
     assert (0, "revision 1\n") == (put.code, put.out)
     assert (0, "hello\n", "") == typed("get", "greeting")
 
 
-def test_a_missing_key_is_a_no(typed: Command) -> None:
+def test_a_missing_key_exits_with_1(typed: Command) -> None:
     assert (1, "", "no key 'nothing'\n") == typed("get", "nothing")
     assert (1, "null\n", "") == typed("get", "nothing", "--json")
 
 
-def test_json_has_every_field_and_names_bytes_that_are_no_text(typed: Command) -> None:
+def test_json_has_every_field_and_marks_binary_values(typed: Command) -> None:
     typed("put", "k", "v")
     typed("put", "k", "w")
 
@@ -40,7 +40,7 @@ def test_json_has_every_field_and_names_bytes_that_are_no_text(typed: Command) -
     assert {"key": "k", "value": "w", "create_revision": 1, "mod_revision": 2, "version": 2, "lease": 0} == shown
 
 
-def test_bytes_that_are_no_text_survive(typed: Command, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_binary_values_round_trip(typed: Command, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "blob").write_bytes(b"\xff\x00\x01")
     typed("put", "blob", "--file", str(tmp_path / "blob"))
 
@@ -63,7 +63,7 @@ def test_put_shows_what_it_replaced(typed: Command) -> None:
     assert "was old\nrevision 2\n" == typed("put", "k", "new", "--previous").out
 
 
-def test_get_reads_the_past(typed: Command) -> None:
+def test_get_reads_a_past_revision(typed: Command) -> None:
     typed("put", "k", "old")
     typed("put", "k", "new")
 
@@ -78,14 +78,14 @@ def test_del_counts_and_says_when_nothing_was_there(typed: Command) -> None:
     assert (1, "nothing to delete\n", "") == typed("del", "a/1")
 
 
-def test_del_refuses_to_take_everything_by_an_empty_prefix(typed: Command) -> None:
+def test_del_refuses_to_delete_everything_by_an_empty_prefix(typed: Command) -> None:
     ran = typed("del", "--prefix", "")
 
     assert 2 == ran.code
     assert "an empty prefix would delete every key" in ran.err
 
 
-def test_range_by_prefix_by_bounds_and_counted(typed: Command) -> None:
+def test_range_selects_by_prefix_or_bounds_and_counts(typed: Command) -> None:
     for key in ("a/1", "a/2", "b", "c"):
         typed("put", key, key.upper())
 
@@ -96,7 +96,7 @@ def test_range_by_prefix_by_bounds_and_counted(typed: Command) -> None:
     assert {"revision": 4, "total": 1, "more": False, "items": [{"key": "b"}]} == json.loads(typed("range", "b", "--keys", "--json").out)
 
 
-def test_an_empty_range_is_a_no(typed: Command) -> None:
+def test_an_empty_range_exits_with_1(typed: Command) -> None:
     assert (1, "", "no keys\n") == typed("range", "nothing/")
 
 
@@ -104,7 +104,7 @@ def test_a_prefix_and_bounds_exclude_each_other(typed: Command) -> None:
     assert 2 == typed("range", "a/", "--from", "b").code
 
 
-def test_cas_by_value_by_revision_by_absence(typed: Command) -> None:
+def test_cas_compares_by_value_revision_or_absence(typed: Command) -> None:
     assert (0, "swapped, revision 1\n", "") == typed("cas", "lock", "--absent", "me")
     assert (1, "not swapped: the value is 'me', revision 1\n", "") == typed("cas", "lock", "--absent", "you")
     assert (0, "swapped, revision 2\n", "") == typed("cas", "lock", "me", "you")
@@ -116,7 +116,7 @@ def test_cas_by_value_by_revision_by_absence(typed: Command) -> None:
 @pytest.mark.parametrize(
     "words", [("k",), ("k", "old"), ("k", "--absent", "a", "b"), ("k", "--delete", "--absent"), ("k", "--revision", "1", "--absent", "x")]
 )
-def test_cas_refuses_words_that_do_not_fit(typed: Command, words: tuple[str, ...]) -> None:
+def test_cas_refuses_inconsistent_arguments(typed: Command, words: tuple[str, ...]) -> None:
     assert 2 == typed("cas", *words).code
 
 
@@ -132,13 +132,13 @@ def test_a_refusal_says_what_to_do_next(typed: Command, served: Served) -> None:
     )
 
 
-def test_an_overloaded_cluster_is_asked_again_until_the_deadline(typed: Command, served: Served) -> None:
+def test_an_overloaded_cluster_is_retried_until_the_deadline(typed: Command, served: Served) -> None:
     served.do(lambda: served.cluster["n1"].errors.append(Overloaded()))
 
     assert 0 == typed("put", "k", "v").code
 
 
-def test_consistency_is_one_of_three_words(typed: Command) -> None:
+def test_consistency_accepts_three_values(typed: Command) -> None:
     typed("put", "k", "v")
 
     for word in ("linearizable", "leader", "local", "lin"):
@@ -149,7 +149,7 @@ def test_consistency_is_one_of_three_words(typed: Command) -> None:
     assert 2 == typed("get", "k", "--consistency", "l").code
 
 
-def test_compact_forgets_the_past_and_reading_it_says_so(typed: Command) -> None:
+def test_reading_a_compacted_revision_reports_the_compaction(typed: Command) -> None:
     typed("put", "k", "old")
     typed("put", "k", "new")
 

@@ -34,21 +34,21 @@ def view(*nodes: NodeView, local: bool = True) -> View:
     return View(list(nodes), is_local=local)
 
 
-def test_a_healthy_cluster_can_lose_one() -> None:
+def test_a_healthy_cluster_can_lose_one_node() -> None:
     seen = view(node("n1", "leader"), node("n2"), node("n3", applied=7))
 
     assert "n1 is the leader; 3 of 3 voters are up; 1 more can fail." == describe_state(seen)
     assert ["n3", "follower", "2", "10", "7", "3", "5", "1 min 1 s", "127.0.0.1:3"] == rows(seen)[0][2]
 
 
-def test_with_one_down_none_may_fail_and_the_command_that_starts_it_is_named() -> None:
+def test_with_one_node_down_no_failure_is_tolerated_and_the_start_command_is_shown() -> None:
     seen = view(node("n1", "leader"), node("n2"), silent("n3"))
 
     assert "n1 is the leader; 2 of 3 voters are up; 0 more can fail. Run `quorate start n3`." == describe_state(seen)
     assert ["n3", "down", "", "", "", "", "", "", "127.0.0.1:3"] == rows(seen)[0][2]
 
 
-def test_only_members_in_step_count() -> None:
+def test_only_caught_up_members_count() -> None:
     stopped = view(node("n1", "leader"), node("n2"), node("n3", "failed"))
     behind = view(node("n1", "leader", applied=5_000), node("n2"), node("n3", applied=3_000))
     for each in behind.nodes:
@@ -77,7 +77,7 @@ def test_a_voter_counts_by_its_own_report_of_every_group() -> None:
     assert "2 of 3 voters are up; 0 more can fail" in describe_state(view(leader, under_load, restarted))
 
 
-def test_without_a_leader() -> None:
+def test_a_missing_leader_is_reported() -> None:
     assert "No leader: 1 of 3 nodes is responding. Run `quorate start n1 n2`." == describe_state(
         view(silent("n1"), silent("n2"), node("n3"))
     )
@@ -87,7 +87,7 @@ def test_without_a_leader() -> None:
     )
 
 
-def test_without_a_leader_although_all_answer_a_node_says_why() -> None:
+def test_a_node_explains_a_missing_leader_when_all_nodes_respond() -> None:
     waiting = NodeView("n1", "127.0.0.1:1", NodeStatus(node="n1", ready_detail="waiting for n2"))
 
     assert (
@@ -114,7 +114,7 @@ def test_log_shipping_needs_no_quorum_and_says_what_may_be_lost() -> None:
     )
 
 
-def test_a_paused_node_can_go_on() -> None:
+def test_the_summary_shows_how_to_resume_a_paused_node() -> None:
     reported = describe_state(view(node("n1", "leader"), node("n2"), silent("n3", "paused")))
 
     assert reported.endswith("Resume it with `quorate kill n3 --signal CONT`.")
@@ -139,7 +139,7 @@ def test_a_node_with_another_disk_does_not_count_as_a_voter() -> None:
     assert "other disk" == rows(seen)[0][2][1]
 
 
-def test_a_node_that_is_no_member_is_shown_as_such() -> None:
+def test_a_nonmember_is_shown_as_such() -> None:
     seen = view(node("n1", "leader"), node("n2"), node("n3"), node("n4", "learner"))
 
     said_of_all = "n1 is the leader; 3 of 3 voters are up; 1 more can fail."
@@ -158,7 +158,7 @@ def test_learners_are_named() -> None:
     )
 
 
-def test_json_holds_what_every_node_said() -> None:
+def test_json_contains_the_status_of_every_node() -> None:
     shown = json.loads(json.dumps(as_json(view(node("n1", "leader"), silent("n2")))))
 
     assert ("n1", 1) == (shown["leader"], shown["answering"])
@@ -182,7 +182,7 @@ def test_a_node_that_crashed_is_known_from_the_others(served: Served) -> None:
 
 
 @pytest.mark.parametrize("words", [("--endpoints",), ("-e",)])
-def test_status_prints_the_table_and_the_sentence(quorate: Command, served: Served, words: tuple[str, ...]) -> None:
+def test_status_prints_the_table_and_the_summary(quorate: Command, served: Served, words: tuple[str, ...]) -> None:
     ran = quorate("status", *words, served.cluster.endpoints)
 
     assert 0 == ran.code
@@ -197,7 +197,7 @@ def test_status_without_a_leader_exits_with_3(quorate: Command, served: Served) 
     assert 3 == quorate("status", "--endpoints", served.cluster.endpoints).code
 
 
-def test_who_leads_which_group_is_said_in_a_line() -> None:
+def test_group_leaders_are_listed_on_one_line() -> None:
     def node(name: str, *leads: str) -> NodeView:
         groups = {group: GroupStatus(role="leader" if group in leads else "follower", term=1) for group in ("default", "orders", "users")}
         return NodeView(name, f"127.0.0.1:{name[1:]}", NodeStatus(node=name, groups=groups))

@@ -88,7 +88,7 @@ def test_a_large_prefix_takes_several_writes_only_during_an_upgrade(typed: Comma
     assert "other\n" == typed("range", "--keys").out
 
 
-def test_a_deletion_that_stops_half_way_says_how_far_it_came(typed: Command, served: Served) -> None:
+def test_a_partial_deletion_reports_its_progress(typed: Command, served: Served) -> None:
     served.cluster.store.version = 3
     fill(served, DELETED_KEYS_MAX + 3)
     write = served.cluster["n1"]._propose

@@ -21,7 +21,7 @@ def run(*words: str, path: Path | None = None) -> "subprocess.CompletedProcess[s
     return subprocess.run([sys.executable, *words], capture_output=True, text=True, check=False, env=environment)
 
 
-def test_the_package_imports_what_stands_behind_a_name_when_it_is_used() -> None:
+def test_the_package_imports_its_exports_lazily() -> None:
     done = run("-c", "import sys, quorate; print('asyncio' in sys.modules, callable(quorate.connect), 'asyncio' in sys.modules)")
 
     assert ("False True True\n", "") == (done.stdout, done.stderr)

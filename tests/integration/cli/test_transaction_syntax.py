@@ -12,7 +12,7 @@ from quorate.cluster.kv_api.commands import Relation, Target
 from tests.support.cli.command import Command
 
 
-def test_conditions() -> None:
+def test_conditions_are_parsed() -> None:
     assert commands.compare(b"stock", Target.VALUE, Relation.GREATER, b"3") == condition("value stock > 3")
     assert commands.compare(b"order/7", Target.VERSION, Relation.EQUAL, 0) == condition("version order/7 = 0")
     assert commands.compare(b"a key", Target.VALUE, Relation.NOT_EQUAL, b"two words") == condition('value "a key" != "two words"')
@@ -21,7 +21,7 @@ def test_conditions() -> None:
     assert commands.compare(b"k", Target.VERSION, Relation.GREATER, 0) == condition("exists k")
 
 
-def test_operations() -> None:
+def test_operations_are_parsed() -> None:
     assert commands.put(b"k", b"v") == operation("put k v")
     assert commands.put(b"k", b"", lease=7) == operation("put k '' lease=7")
     assert commands.delete(b"k") == operation("del k")
@@ -31,13 +31,13 @@ def test_operations() -> None:
 
 
 @pytest.mark.parametrize("phrase", ["value k 3", "version k = x", "maybe k", "", "value k ~ 3", 'value k = "open'])
-def test_what_is_no_condition_is_refused_with_the_forms_that_are(phrase: str) -> None:
+def test_an_invalid_condition_is_refused_with_the_valid_forms(phrase: str) -> None:
     with pytest.raises(UsageError):
         condition(phrase)
 
 
 @pytest.mark.parametrize("phrase", ["put k", "del --prefix", "get", "put k v lease=x", "move a b"])
-def test_what_is_no_operation_is_refused(phrase: str) -> None:
+def test_an_invalid_operation_is_refused(phrase: str) -> None:
     with pytest.raises(UsageError):
         operation(phrase)
 
@@ -68,7 +68,7 @@ def test_txn_takes_the_branch_whose_conditions_hold(typed: Command) -> None:
     assert "one piece\n" == typed("get", "order/7").out
 
 
-def test_txn_as_json(typed: Command) -> None:
+def test_txn_prints_json(typed: Command) -> None:
     typed("put", "a", "1")
 
     ran = typed("txn", "--then", "get a", "--then", "range a", "--then", "del a", "--json")

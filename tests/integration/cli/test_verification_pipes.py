@@ -20,14 +20,14 @@ def test_the_verdict_reaches_the_exit_code_though_the_disk_is_full() -> None:
     assert (1, b"error: cannot write to standard output: No space left on device\n") == (ran.returncode, ran.stderr)
 
 
-def test_a_closed_standard_output_is_no_mistake() -> None:
+def test_a_closed_standard_output_is_not_an_error() -> None:
     command = shlex.join([sys.executable, "-m", "quorate.cli.main", "verify", VALID])
 
     assert 0 == subprocess.run(f"{command} >&-", shell=True).returncode
 
 
 @pytest.mark.parametrize(("file", "code"), [(VALID, 0), (INVALID, 1)])
-def test_a_reader_who_has_enough_does_not_change_the_verdict(file: str, code: int) -> None:
+def test_a_closed_pipe_does_not_change_the_verdict(file: str, code: int) -> None:
     """The pipe is closed before anything is written to it."""
     reader, writer = os.pipe()
     os.close(reader)

@@ -30,7 +30,7 @@ async def read(data: Path, key: str) -> str | None:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_the_next_start_finds_what_was_written(run: Callable[[Coroutine[object, object, object]], object], tmp_path: Path) -> None:
+def test_data_survives_a_restart(run: Callable[[Coroutine[object, object, object]], object], tmp_path: Path) -> None:
     async def write() -> None:
         async with embedded(tmp_path / "data") as client:
             await asyncio.gather(*(client.put(f"k{number}", str(number)) for number in range(100)))
@@ -40,7 +40,7 @@ def test_the_next_start_finds_what_was_written(run: Callable[[Coroutine[object, 
     assert "99" == run(read(tmp_path / "data", "k99"))
 
 
-async def test_a_second_one_in_the_same_process_is_refused_until_the_first_is_closed(tmp_path: Path) -> None:
+async def test_a_second_node_in_the_same_process_is_refused_until_the_first_is_closed(tmp_path: Path) -> None:
     async with embedded(tmp_path / "data") as client:
         await client.put("k", "first")
         with pytest.raises(DirectoryInUse):
@@ -80,7 +80,7 @@ async def test_a_cancelled_start_leaves_nothing_behind(tmp_path: Path) -> None:
     assert None is await read(tmp_path / "data", "k")
 
 
-async def test_after_fork_the_child_is_refused_and_the_parent_goes_on(tmp_path: Path) -> None:
+async def test_after_fork_the_child_is_refused_and_the_parent_continues(tmp_path: Path) -> None:
     async with embedded(tmp_path / "data") as client:
         await client.put("k", "of the parent")
 
@@ -101,7 +101,7 @@ async def test_after_fork_the_child_is_refused_and_the_parent_goes_on(tmp_path: 
     assert "of the parent" == item.text
 
 
-async def test_a_child_that_lives_on_does_not_keep_the_directory(tmp_path: Path) -> None:
+async def test_a_surviving_child_does_not_keep_the_directory_locked(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     async with embedded(tmp_path / "data"):
         child = os.fork()
@@ -145,7 +145,9 @@ def internet_sockets() -> list[str]:
     return found
 
 
-async def test_it_opens_no_port_and_changes_no_setting_of_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_embedded_node_opens_no_port_and_changes_no_setting_of_the_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("QUORATE_ENGINE", "zab")
     settings, sockets = settings_of_process(), internet_sockets()
     async with embedded(tmp_path / "data") as client:
@@ -156,7 +158,7 @@ async def test_it_opens_no_port_and_changes_no_setting_of_the_process(tmp_path: 
         assert set(internet_sockets()) <= set(sockets)  # The garbage collector may close those of earlier tests.
 
 
-async def test_it_hosts_and_leads_the_groups_of_installed_services(tmp_path: Path) -> None:
+async def test_an_embedded_node_hosts_and_leads_the_groups_of_installed_services(tmp_path: Path) -> None:
     """At the first start they are founded when the default group has its leader."""
     wanted = dict.fromkeys(["default", *groups_of_services().keys() - {"_access"}], "leader")
 
@@ -167,7 +169,7 @@ async def test_it_hosts_and_leads_the_groups_of_installed_services(tmp_path: Pat
         await until(leads_all)
 
 
-async def test_a_closed_one_refuses(tmp_path: Path) -> None:
+async def test_a_closed_embedded_node_refuses_calls(tmp_path: Path) -> None:
     async with embedded(tmp_path / "data") as client:
         pass
 
@@ -175,7 +177,7 @@ async def test_a_closed_one_refuses(tmp_path: Path) -> None:
         await client.put("k", "late")
 
 
-async def test_its_log_lines_go_to_the_logging_of_the_program(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_embedded_node_logs_through_the_applications_logging(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "quorate")
     async with embedded(tmp_path / "data"):
         pass

@@ -19,7 +19,7 @@ def test_a_program_without_a_server_prints_what_the_page_shows(name: str, tmp_pa
     play(Tour(tmp_path), page(name))
 
 
-async def test_a_database_that_is_away_at_the_start_is_a_warning_of_the_programs_own_log(
+async def test_a_database_unavailable_at_startup_causes_a_warning_in_the_application_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     [port] = free_ports(1, tmp_path)

@@ -64,13 +64,13 @@ async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verd
 
 
 @pytest.mark.parametrize("kind", WORKLOADS)
-async def test_what_is_right_passes(kind: type[PrimitivesWorkload]) -> None:
+async def test_correct_primitives_pass(kind: type[PrimitivesWorkload]) -> None:
     verdict = await verdict_of(kind, Yielding(LoopTiming()))
 
     assert Validity.VALID is verdict.answer, verdict
 
 
-async def test_a_semaphore_that_lets_one_more_in_is_found_out() -> None:
+async def test_a_semaphore_that_admits_an_extra_holder_is_detected() -> None:
     class OneMore(SemaphoresWorkload):
         def _semaphore(self, name: str, on: Backend, timeout_s: float) -> Semaphore:
             return Semaphore(name, permits=PERMITS + 1, on=on, timeout=timeout_s)
@@ -80,7 +80,7 @@ async def test_a_semaphore_that_lets_one_more_in_is_found_out() -> None:
     assert Validity.INVALID is verdict.answer, verdict
 
 
-async def test_a_queue_that_gives_a_job_twice_is_found_out() -> None:
+async def test_a_queue_that_delivers_a_job_twice_is_detected() -> None:
     verdict = await verdict_of(QueuesWorkload, Careless(LoopTiming()))
 
     assert Validity.INVALID is verdict.answer, verdict

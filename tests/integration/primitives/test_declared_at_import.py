@@ -65,7 +65,7 @@ def test_a_client_that_is_never_closed_serves_one_loop_after_another(tmp_path):
     gc.collect()
 
 
-def test_the_tasks_of_forked_workers_are_told_apart():
+def test_the_tasks_of_forked_workers_have_distinct_identities():
     here = InMemoryBackend()
 
     assert in_child(lambda: here.id) != in_child(lambda: here.id)
@@ -98,7 +98,7 @@ def test_a_lock_in_memory_expires_after_the_loop_of_its_holder_has_ended():
     assert abandoned.hold.token < asyncio.run(take_turns(lock))[0]
 
 
-async def test_a_forked_child_does_not_inherit_a_put_or_a_session_that_is_under_way():
+async def test_a_forked_child_does_not_inherit_a_put_or_a_session_in_progress():
     here = InMemoryBackend()
     queue, lock = Queue("mail", on=here), Lock("job", on=here)
 

@@ -7,7 +7,7 @@ async def fetch(instance):
     return instance.address
 
 
-async def test_a_guard_with_everything():
+async def test_the_example_of_a_guard_with_all_policies_runs():
     def cached_price(item):
         return 9
 
@@ -26,7 +26,7 @@ async def test_a_guard_with_everything():
     assert 9 == await price("bread")
 
 
-async def test_a_balancer_and_a_ring():
+async def test_the_balancer_and_hash_ring_examples_run():
     balancer = Balancer(["10.0.0.1:80", "10.0.0.2:80"], policy="p2c")
     async with balancer.pick() as instance:
         assert await fetch(instance) in ("10.0.0.1:80", "10.0.0.2:80")

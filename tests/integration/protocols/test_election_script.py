@@ -11,7 +11,7 @@ from tests.support.paths import ROOT
 SCRIPT = ROOT / "scripts" / "primitives" / "elections.py"
 
 
-def test_the_script_shows_both() -> None:
+def test_the_script_shows_elections_with_and_without_a_log() -> None:
     done = subprocess.run([sys.executable, str(SCRIPT)], capture_output=True, text=True, timeout=60, check=False)
 
     assert 0 == done.returncode, done.stderr

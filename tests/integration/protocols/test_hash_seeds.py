@@ -62,7 +62,7 @@ print(measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 3, SHAPES[2]))
 """
 
 
-def test_a_seed_gives_the_same_figures_whatever_hashes_are() -> None:
+def test_a_seed_gives_the_same_figures_under_any_hash_seed() -> None:
     def said(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         return subprocess.run([sys.executable, "-c", PRINTS], capture_output=True, text=True, check=True, env=environment).stdout

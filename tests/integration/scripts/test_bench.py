@@ -26,7 +26,7 @@ comparison = importlib.import_module("benchmarks.local.comparison")
 running = importlib.import_module("benchmarks.local.running")
 
 
-def test_a_wrong_option_says_what_is_accepted() -> None:
+def test_an_invalid_option_lists_the_accepted_values() -> None:
     done = bench("--against", "etcd,consul")
 
     assert 2 == done.returncode
@@ -67,13 +67,13 @@ def test_a_checkout_runs_its_own_code_with_its_own_entry_points(tmp_path: Path) 
     assert "keyvalue" not in services
 
 
-def test_engines_run_beside_raft_which_is_always_there() -> None:
+def test_raft_always_runs_as_the_baseline() -> None:
     assert ["raft"] == options.parse(["--quick"]).engines
     assert ["raft", "zab", "kraft"] == options.parse(["--engines", "zab,kraft,raft"]).engines
     assert [] == options.parse(["--only-peers", "--against", "etcd"]).engines
 
 
-def test_an_engine_is_judged_by_its_part_of_rafts_rate_within_each_round() -> None:
+def test_an_engine_is_judged_by_its_fraction_of_rafts_rate_within_each_round() -> None:
     cells = [("quorate", 0, 100.0), ("quorate-zab", 0, 90.0), ("quorate", 1, 1000.0), ("quorate-zab", 1, 720.0), ("quorate-zab", 2, 1.0)]
     found = results.Results(
         [
@@ -87,7 +87,7 @@ def test_an_engine_is_judged_by_its_part_of_rafts_rate_within_each_round() -> No
     assert [("writes at 64: zab at least 80% of Raft", "0.81 x", True)] == [(one.text, one.measured, one.met) for one in judged]
 
 
-def test_the_etcd_port_is_judged_by_its_part_of_etcds_rate() -> None:
+def test_the_etcd_port_is_judged_by_its_fraction_of_etcds_rate() -> None:
     cells = [("etcd", "write", 100.0), ("etcd-api", "write", 60.0), ("etcd", "read", 100.0), ("etcd-api", "read", 40.0)]
     rows = [{"system": system, "op": op, "in_flight": 64, "round": 0, "ops_per_s": rate, "p99_ms": 1.0} for system, op, rate in cells]
 
@@ -152,7 +152,7 @@ def test_the_gap_of_a_failover_is_the_longest_pause_around_the_kill() -> None:
     assert 700.0 == cluster.longest_gap_ms(before + after, killed_at=10.0, ended_at=20.0)
 
 
-def test_writes_that_never_come_back_are_a_gap_up_to_the_end() -> None:
+def test_writes_that_never_resume_are_a_gap_up_to_the_end() -> None:
     assert 9900.0 == cluster.longest_gap_ms([9.0, 9.5, 10.0, 10.1], killed_at=10.0, ended_at=20.0)
 
 
@@ -161,7 +161,7 @@ def test_a_load_that_wrote_nothing_before_the_kill_measures_nothing() -> None:
         cluster.longest_gap_ms([10.1, 11.0], killed_at=10.0, ended_at=20.0)
 
 
-async def test_a_contest_measures_each_library_in_each_round_and_tells_whether_the_target_is_reached(
+async def test_a_contest_measures_each_library_in_each_round_and_reports_whether_the_target_is_reached(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def work(count: int) -> None:

@@ -105,7 +105,7 @@ def test_a_second_timeout_fails(run):
     [("smoke", "AssertionError", "-q"), ("deterministic", "TimeoutError", "-q"), ("smoke", "TimeoutError", "-x")],
     ids=["a failed assertion", "a deterministic test", "a run that stopped early"],
 )
-def test_there_is_no_rerun_of(run, stage, error, option):
+def test_an_ineligible_failure_is_not_rerun(run, stage, error, option):
     code, summary = run({f"{stage}/test_a.py": FAILS_ONCE.format(error=error)}, f"tests/{stage}", option)
 
     assert 1 == code

@@ -88,7 +88,7 @@ def test_threads_that_share_a_watch_get_each_change_once(client: Client, name: s
         assert sorted(revisions) == sorted(reader.result(PATIENCE_S).revision for reader in readers)
 
 
-def test_an_iteration_that_is_given_up_leaves_no_task(client: Client) -> None:
+def test_an_abandoned_iteration_leaves_no_task(client: Client) -> None:
     before = background_tasks()
     for leadership in client.leadership():
         assert leadership.term

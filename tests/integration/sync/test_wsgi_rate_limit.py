@@ -25,7 +25,7 @@ def browser(app, address: str = "127.0.0.1") -> httpx.Client:
 
 
 @pytest.mark.parametrize("draft_headers", [False, True])
-def test_the_responses_are_those_of_the_asgi_middleware(draft_headers):
+def test_the_responses_match_the_asgi_middleware(draft_headers):
     asgi = FastAPI()
     asgi.get("/")(lambda: "hello")
     asgi_limiter = quorate.RateLimiter("api", rate="2/min", clock=ManualClock())

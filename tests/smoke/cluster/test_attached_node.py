@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.support.cluster.processes import running_cluster
 
 
-def test_a_node_that_ends_with_its_starter_still_stops_in_good_order(tmp_path: Path) -> None:
+def test_an_attached_node_still_shuts_down_gracefully(tmp_path: Path) -> None:
     """The thread that waits for the end of standard input must leave the signal to the node."""
     with running_cluster(tmp_path, nodes=1) as cluster:
         cluster.stop()

@@ -47,7 +47,7 @@ def written_end(path: Path) -> int:
     return len(path.read_bytes().rstrip(b"\0"))
 
 
-async def test_a_torn_tail_is_cut_and_reported(cluster: LocalCluster) -> None:
+async def test_a_torn_tail_is_truncated_and_reported(cluster: LocalCluster) -> None:
     await fill(cluster)
     cluster.kill("n2")
     segment = last_segment(cluster, "n2")

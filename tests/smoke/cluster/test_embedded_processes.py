@@ -55,7 +55,7 @@ async def read(data: Path, key: str) -> str | None:
         return item and item.text
 
 
-async def test_a_killed_program_keeps_every_write_that_was_answered(tmp_path: Path) -> None:
+async def test_a_killed_program_keeps_every_write_that_was_acknowledged(tmp_path: Path) -> None:
     with start(WRITER, tmp_path) as program:
         assert program.stdout is not None
         for line in program.stdout:
@@ -68,14 +68,14 @@ async def test_a_killed_program_keeps_every_write_that_was_answered(tmp_path: Pa
     assert int(last) + 1 <= kept.total <= int(last) + 2
 
 
-def test_a_program_that_never_closes_it_ends_quietly_and_loses_nothing(tmp_path: Path) -> None:
+def test_a_program_that_never_closes_its_node_exits_quietly_and_loses_nothing(tmp_path: Path) -> None:
     told = start(NEVER_CLOSES, tmp_path).communicate()
 
     assert ("", "") == told
     assert "kept" == asyncio.run(read(tmp_path / "data", "k"))
 
 
-async def test_a_second_process_is_refused_and_told_who_has_the_directory(tmp_path: Path) -> None:
+async def test_a_second_process_is_refused_with_the_owner_of_the_directory(tmp_path: Path) -> None:
     async with embedded(tmp_path / "data"):
         _, told = await asyncio.to_thread(start(WRITER, tmp_path).communicate)
 

@@ -43,7 +43,7 @@ async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_
     assert len(told(cluster, successor, "became leader")) > elected[successor]
 
 
-async def test_all_stopped_in_turn_end_cleanly_and_start_again(cluster: LocalCluster) -> None:
+async def test_nodes_stopped_in_turn_shut_down_cleanly_and_restart(cluster: LocalCluster) -> None:
     """The last ones have nobody to hand over to, and no quorum: they must not wait for it."""
     await put_many(cluster, "stopped-", 20)
     await asyncio.to_thread(cluster.stop)

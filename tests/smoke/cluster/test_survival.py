@@ -24,7 +24,7 @@ def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
 
 @pytest.mark.every_engine
 @pytest.mark.failover
-async def test_killing_the_leader_again_and_again_loses_nothing(cluster: LocalCluster) -> None:
+async def test_repeatedly_killing_the_leader_loses_no_data(cluster: LocalCluster) -> None:
     async with Workload(cluster.endpoints) as load:
         for _ in range(3):
             await load.progress(200)
@@ -40,7 +40,7 @@ async def test_killing_the_leader_again_and_again_loses_nothing(cluster: LocalCl
 
 
 @pytest.mark.every_engine
-async def test_killing_all_at_once_loses_nothing(cluster: LocalCluster) -> None:
+async def test_killing_every_node_at_once_loses_no_write(cluster: LocalCluster) -> None:
     async with Workload(cluster.endpoints) as load:
         for _ in range(2):
             await load.progress(300)
@@ -53,7 +53,7 @@ async def test_killing_all_at_once_loses_nothing(cluster: LocalCluster) -> None:
         assert [] == await load.verify()
 
 
-async def test_without_fdatasync_killing_all_loses_acknowledged_writes(cluster: LocalCluster) -> None:
+async def test_without_fdatasync_killing_all_nodes_loses_acknowledged_writes(cluster: LocalCluster) -> None:
     """The control: the same crash with the safeguard off must be seen, or the tests above would prove nothing."""
     async with Workload(cluster.endpoints) as load:
         await load.progress(100)

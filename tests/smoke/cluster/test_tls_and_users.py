@@ -13,7 +13,7 @@ __all__ = ["cluster", "strangers", "terminal"]
 
 
 @pytest.mark.failover
-def test_openssl_is_served_at_each_port_as_its_certificate_deserves(cluster, strangers):
+def test_each_port_accepts_or_refuses_openssl_according_to_its_certificate(cluster, strangers):
     node = cluster.record.nodes["n1"]
     hello = [5, cluster.record.cluster, "n2", "n1", 1, "disk", [], node.peer, "raft", {}]
     ports = {  # what is no request makes the node close the connection

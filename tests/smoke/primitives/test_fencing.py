@@ -7,7 +7,7 @@ import sys
 from tests.support.paths import ROOT
 
 
-def test_the_write_of_a_paused_holder_is_refused_by_the_fenced_cell_alone() -> None:
+def test_the_write_of_a_paused_holder_is_refused_only_by_the_fenced_cell() -> None:
     done = subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "primitives" / "fencing.py")], capture_output=True, text=True, timeout=120
     )

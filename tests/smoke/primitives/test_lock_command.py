@@ -7,7 +7,7 @@ from tests.support.waiting import wait_until
 __all__ = ["shell"]
 
 
-def test_a_killed_holder_takes_all_its_processes_along(shell: Terminal) -> None:
+def test_killing_a_holder_kills_all_its_processes(shell: Terminal) -> None:
     """The TTL outlasts the test, so only the death of the holder can end the processes."""
     holder = Holder(shell, "lock", "killed", "--ttl", "600")
     child = holder.child

@@ -29,7 +29,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.parametrize("shop", ["postgresql"], indirect=True)  # it takes seconds until a process counts as dead
-async def test_what_a_killed_process_had_committed_is_undone_by_one_that_only_finishes_branches(shop: Shop) -> None:
+async def test_a_recovery_worker_undoes_the_local_commit_of_a_killed_process(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     command = [sys.executable, "-c", PROCESS, str(shop.data), shop.url]
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)

@@ -4,7 +4,7 @@ from quorate.errors import Unavailable
 from tests.support.transactions.live_bank import SECOND, Bank
 
 
-async def test_the_next_leader_has_the_rest_of_phase_two_done(bank: Bank) -> None:
+async def test_the_next_leader_completes_phase_two(bank: Bank) -> None:
     async def fail() -> None:
         await bank.kill_leader()
         raise Unavailable("the database is away")

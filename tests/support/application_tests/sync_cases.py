@@ -235,7 +235,7 @@ class TestAnAsyncioCoordinatorThatOutlivesTheTests:
             yield lambda: portal.call(transact)
 
     @pytest.mark.parametrize("repetition", range(2))
-    def test_it_forgets_the_previous_cluster(self, transact, quorate_cluster, repetition):
+    def test_the_coordinator_forgets_the_previous_cluster(self, transact, quorate_cluster, repetition):
         for _ in range(2):
             assert transact() < clock.unix_ms() + 60_000
             quorate_cluster.advance(70)

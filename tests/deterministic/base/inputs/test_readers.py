@@ -36,7 +36,7 @@ def test_every_form_of_a_value_means_the_same(reader, expected: object, forms: l
 
 
 @pytest.mark.parametrize("reader", NUMERIC)
-def test_what_is_no_finite_number_of_64_bits_is_refused(reader) -> None:
+def test_anything_but_a_finite_64_bit_number_is_refused(reader) -> None:
     for wrong in (
         True,
         "true",

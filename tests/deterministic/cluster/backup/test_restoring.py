@@ -59,7 +59,7 @@ def held(data: Path) -> list[str]:
     return sorted(set(os.listdir(data)) - {"lock"}) if data.exists() else []
 
 
-async def test_what_is_restored_has_the_keys_and_no_sessions_or_history(tmp_path: Path) -> None:
+async def test_a_restored_store_has_the_keys_and_no_sessions_or_history(tmp_path: Path) -> None:
     restore(BytesIO(backup()).read, "b", config(tmp_path))
 
     assert ["identity.json", "restored.backup"] == held(tmp_path)
@@ -144,7 +144,7 @@ async def test_a_directory_that_an_older_release_prepared_begins_at_the_index_th
     assert {"default": (STEP, 1)} == await first_start(config(tmp_path), NOW_MS)
 
 
-def test_renumbering_the_bytes_gives_the_state_that_begins_anew() -> None:
+def test_renumbering_snapshot_bytes_equals_renumbering_the_machine() -> None:
     machine, copy = KeyValueMachine(), KeyValueMachine()
     operations = [commands.lease_grant(9_000), commands.put("k", "v", lease=1), commands.prepare("branch", 1, [], [], [(b"w", b"v", 0)])]
     for index, operation in enumerate([*operations, commands.limit_history(500_000, 1 << 30)], 1):
@@ -178,7 +178,7 @@ def test_the_new_cluster_has_the_same_machines(tmp_path: Path) -> None:
     assert [] == held(tmp_path)
 
 
-def test_a_directory_that_holds_anything_is_refused_and_stays_as_it_is(tmp_path: Path) -> None:
+def test_a_nonempty_directory_is_refused_and_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "identity.json").write_text("mine")
     with pytest.raises(WrongDirectory, match="only into an empty directory"):
         restore(BytesIO(backup()).read, "b", config(tmp_path))
@@ -192,7 +192,7 @@ def test_a_node_does_not_start_empty_where_a_restoration_was_interrupted(tmp_pat
         DataDirectory.open(tmp_path, cluster="new", node="n1", engine="raft")
 
 
-async def test_a_first_start_that_crashed_on_its_way_is_done_again(tmp_path: Path) -> None:
+async def test_a_restore_is_repeated_after_a_crash_during_the_first_start(tmp_path: Path) -> None:
     restore(BytesIO(backup()).read, "b", config(tmp_path))
     kept = (tmp_path / "restored.backup").read_bytes()
     first = await first_start(config(tmp_path), NOW_MS)

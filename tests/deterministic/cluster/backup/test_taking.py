@@ -13,7 +13,7 @@ from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.deterministic.cluster.node.steps import do
 
 
-def test_a_backup_waits_for_a_node_that_stands_still_for_less_than_the_timeout() -> None:
+def test_a_backup_waits_for_a_node_that_is_paused_for_less_than_the_timeout() -> None:
     with quiet_cluster(1) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())
         assert cluster.run_until(cluster.has_converged, 30 * SECOND)

@@ -43,7 +43,7 @@ def check(data: bytes) -> list[str]:
     return [group.header.group for group in verify(BytesIO(data).read, "b").groups]
 
 
-def test_a_whole_backup_has_all_groups_with_their_digests() -> None:
+def test_a_complete_backup_has_all_groups_with_their_digests() -> None:
     found = verify(BytesIO(backup(state(b"a"), state(b"b" * 1_000_000, b"c" * 1_000_000))).read, "b")
 
     assert HEADER == found.header
@@ -64,14 +64,14 @@ def test_a_state_machine_need_not_look_for_the_end_of_its_state() -> None:
     assert ["keyvalue", "topics"] == check(b"".join(written))
 
 
-def test_a_backup_that_was_cut_anywhere_is_refused() -> None:
+def test_a_backup_truncated_anywhere_is_refused() -> None:
     whole = backup(state(b"a"), state(b"b", b"c"))
     for size in range(len(whole)):
         with pytest.raises(DamagedBackup, match="b is not a valid backup: "):
             check(whole[:size])
 
 
-def test_a_backup_with_another_byte_anywhere_is_refused() -> None:
+def test_a_backup_with_any_corrupted_byte_is_refused() -> None:
     whole, rng = backup(state(b"a"), state(b"b", b"c")), Random(17)
     for at in range(len(whole)):
         changed = bytearray(whole)
@@ -80,7 +80,7 @@ def test_a_backup_with_another_byte_anywhere_is_refused() -> None:
             check(bytes(changed))
 
 
-def test_a_backup_that_goes_on_or_lacks_a_group_is_refused() -> None:
+def test_a_backup_with_trailing_data_or_a_missing_group_is_refused() -> None:
     one, two = backup(state(b"a")), backup(state(b"a"), state(b"b"))
     with pytest.raises(DamagedBackup, match="trailing data after the end"):
         check(one + b"x")

@@ -51,7 +51,7 @@ def refused(path: Path, **flags: object) -> str:
     return error.value.message
 
 
-def test_a_file_gives_a_node_and_the_defaults_for_the_rest(path: Path) -> None:
+def test_settings_missing_from_the_file_get_their_defaults(path: Path) -> None:
     config = load(path)
 
     assert ("demo", "n1", Path("/var/lib/quorate")) == (config.cluster, config.node, config.data)
@@ -72,7 +72,7 @@ def test_the_environment_wins_over_the_file_and_flags_over_both(path: Path, monk
     assert "from-environment" == load(path).cluster
 
 
-def test_an_empty_variable_counts_as_none_and_a_stranger_is_no_setting(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_and_unrelated_environment_variables_are_ignored(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORATE_CLUSTER", "")
     monkeypatch.setenv("QUORATE_ENDPOINTS", "127.0.0.1:7001")
 
@@ -115,13 +115,13 @@ def test_a_node_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"members": {"n2": {"number": 256}}}, ["members.n2.number", "255"]),
     ],
 )
-def test_every_mistake_is_named_with_what_is_accepted(path: Path, flags: dict[str, object], words: list[str]) -> None:
+def test_every_invalid_setting_is_reported_with_the_accepted_values(path: Path, flags: dict[str, object], words: list[str]) -> None:
     said = refused(path, **flags)
 
     assert all(word in said for word in (str(path), *words)), said
 
 
-def test_all_mistakes_are_told_at_once(path: Path) -> None:
+def test_all_configuration_errors_are_reported_together(path: Path) -> None:
     said = refused(path, colour=1, log={"snapshot_mib": 0})
 
     assert "colour" in said and "snapshot_mib" in said
@@ -140,7 +140,7 @@ def test_a_variable_that_cannot_be_read_is_an_error_of_that_setting(path: Path, 
     assert "members" in refused(path)
 
 
-def test_files_that_are_none_are_named(tmp_path: Path) -> None:
+def test_unusable_configuration_files_are_named_in_the_error(tmp_path: Path) -> None:
     assert "specify an existing file" in refused(tmp_path / "no-such.toml")
 
     (tmp_path / "broken.toml").write_text("cluster = ")
@@ -162,18 +162,18 @@ def test_an_address_is_a_host_and_a_port(address: str, parts: tuple[str, int]) -
 
 
 @pytest.mark.parametrize("address", ["", "h", "h:", "h:x", "h:-1", "h:65536", "h:1:", "80"])
-def test_what_is_no_address_is_refused(address: str) -> None:
+def test_an_invalid_address_is_refused(address: str) -> None:
     with pytest.raises(ValueError, match="host:port"):
         split_address(address)
 
 
-def test_others_are_told_the_advertised_address(path: Path) -> None:
+def test_the_advertised_address_is_the_one_published(path: Path) -> None:
     config: NodeConfig = load(path, {"peer": {"listen": "0.0.0.0:7101", "advertise": "n1.example:7101"}})
 
     assert ("n1.example:7101", "127.0.0.1:7001") == (config.peer_address, config.client_address)
 
 
-def test_an_address_that_means_every_machine_is_not_told_to_others(path: Path) -> None:
+def test_a_wildcard_address_is_not_advertised(path: Path) -> None:
     wild = {"peer": {"listen": "0.0.0.0:7101"}, "client": {"listen": "[::]:7001"}}
     config = load(path, wild)
 
@@ -183,7 +183,7 @@ def test_an_address_that_means_every_machine_is_not_told_to_others(path: Path) -
     assert "client.advertise: required" in refused(path, node="n3", join=True, client={"listen": ":7001"})
 
 
-def test_a_mistyped_variable_is_told_with_the_nearest_setting() -> None:
+def test_a_mistyped_variable_is_reported_with_the_nearest_setting() -> None:
     given = {"QUORATE_ENGIN": "zab", "QUORATE_LOG_SEGMENT_MIB": "8", "quorate_engine": "zab", "QUORATE_ENDPOINTS": "n1:1", "PATH": "/bin"}
 
     assert [
@@ -192,7 +192,7 @@ def test_a_mistyped_variable_is_told_with_the_nearest_setting() -> None:
     ] == list(unknown_variables(given))
 
 
-def test_what_kubernetes_sets_for_a_service_is_no_mistyped_variable() -> None:
+def test_kubernetes_service_variables_are_not_reported_as_typos() -> None:
     service = {"SERVICE_HOST": "10.0.0.1", "SERVICE_PORT": "7001", "SERVICE_PORT_CLIENT": "7001", "PORT": "tcp://10.0.0.1:7001"}
     port = {"PORT_7001_TCP": "tcp://10.0.0.1:7001", "PORT_7001_TCP_PROTO": "tcp", "PORT_7001_TCP_ADDR": "10.0.0.1"}
 
@@ -209,14 +209,16 @@ def test_what_kubernetes_sets_for_a_service_is_no_mistyped_variable() -> None:
         (["members.n2.peer=10.0.0.2:7101"], "cannot reach n1 at 127.0.0.1:7101; set peer.advertise"),
     ],
 )
-def test_a_check_fails_on_every_doubt(path: Path, capsys: pytest.CaptureFixture[str], settings: list[str], words: str) -> None:
+def test_the_configuration_check_fails_on_any_warning(
+    path: Path, capsys: pytest.CaptureFixture[str], settings: list[str], words: str
+) -> None:
     options = [option for setting in settings for option in ("--set", setting)]
 
     assert 2 == main(["node", "--check", "--config", str(path), *options])
     assert words in capsys.readouterr().err
 
 
-def test_a_check_of_a_right_configuration_says_so_and_starts_nothing(
+def test_checking_a_valid_configuration_succeeds_and_starts_nothing(
     path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert 0 == main(["node", "--check", "--config", str(path)])
@@ -228,7 +230,7 @@ def test_a_check_of_a_right_configuration_says_so_and_starts_nothing(
     assert "the closest match is QUORATE_ENGINE" in capsys.readouterr().err
 
 
-def test_groups_are_names_or_tables_and_take_what_they_leave_out_from_the_node(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_groups_are_names_or_tables_and_inherit_the_nodes_settings(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = load(path, {"priority": 1, "target_priority": 9, "groups": {"orders": {"priority": 9, "machine": "words"}, "users": {}}})
 
     assert ("orders", "users") == tuple(config.groups)
@@ -262,11 +264,11 @@ def test_groups_are_names_or_tables_and_take_what_they_leave_out_from_the_node(p
         ({"orders": {"priority": 5}}, "groups.orders.target_priority: -1 is below this node's priority 5"),
     ],
 )
-def test_a_wrong_group_is_named_with_what_is_accepted(path: Path, groups: object, words: str) -> None:
+def test_an_invalid_group_is_reported_with_the_accepted_values(path: Path, groups: object, words: str) -> None:
     assert words in refused(path, groups=groups)
 
 
-def test_priorities_of_a_group_are_refused_where_the_engine_knows_none(path: Path) -> None:
+def test_priorities_of_a_group_are_refused_if_the_engine_does_not_support_them(path: Path) -> None:
     assert "groups.orders.priority: not supported, because zab elects" in refused(
         path, engine="zab", groups={"orders": {"priority": 1, "target_priority": 1}}
     )

@@ -85,7 +85,7 @@ def nested(names: tuple[str, ...], value: object) -> dict[str, object]:
     return {names[0]: nested(names[1:], value) if names[1:] else value}
 
 
-def test_no_numeric_setting_accepts_what_is_no_number_of_its_range() -> None:
+def test_numeric_settings_accept_only_numbers_in_their_range() -> None:
     numeric = [(model, names, kind) for model, names, kind in SETTINGS if kind in (int, float)]
     for model, names, kind in numeric:
         ambiguous = [WrittenFloat("1.000"), "1.000"] if kind is int else []

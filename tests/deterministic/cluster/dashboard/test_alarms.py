@@ -127,7 +127,7 @@ def test_a_single_voter_is_not_an_alarm(voter_count, alarm_count):
     assert alarm_count == len(alarms(cluster(leader=members, follower=members), {}))
 
 
-def test_there_is_no_alarm_up_to_the_thresholds_or_for_what_is_long_past():
+def test_there_is_no_alarm_up_to_the_thresholds_or_for_old_events():
     assert [] == alarms(cluster(), counted(failed_handshake_count=30, refusal_count=30))
     assert [] == alarms(cluster(last_backup_unix_ms=0), counted(300_000, failed_handshake_count=99, refusal_count=99))
 

@@ -113,7 +113,7 @@ def split(random: Random, body: bytes) -> list[bytes]:
 
 
 @pytest.mark.parametrize(("seed", "count"), SEEDS)
-def test_the_requests_of_a_stream_are_found_however_the_body_is_cut(seed: int, count: int) -> None:
+def test_the_requests_of_a_stream_are_found_however_the_body_is_split(seed: int, count: int) -> None:
     random = Random(seed)
     for _ in range(10 * count):
         texts = [to_json(random_message(random, random.choice([pb.AuthenticateRequest, pb.WatchRequest]))) for _ in range(5)]

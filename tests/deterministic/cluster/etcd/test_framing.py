@@ -38,7 +38,7 @@ def test_requests_that_differ_only_in_their_timeout_share_their_headers(huffman:
     assert found[1] is found[2] is found[3]
 
 
-def test_a_value_that_looks_like_a_timeout_is_not_taken_for_one() -> None:
+def test_a_value_that_looks_like_a_timeout_is_not_mistaken_for_one() -> None:
     encoder, decoder = encoder_without_table(), HeaderDecoder()
     for secret in ("1S", "2S", "3S"):
         token = f"@\x0cgrpc-timeout\x02{secret}"

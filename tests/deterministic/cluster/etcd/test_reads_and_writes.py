@@ -175,7 +175,7 @@ async def test_a_grant_whose_barrier_fails_is_not_reported_as_definite(node):
         (Overloaded(low_on_disk="n1, n2"), status.NO_SPACE),
     ],
 )
-async def test_only_a_write_that_had_no_effect_is_told_no_leader(node, error, expected):
+async def test_only_a_write_that_had_no_effect_gets_the_no_leader_error(node, error, expected):
     call = await node.call("Put", key=b"a")
     node.leader.proposals[0][1].set_exception(error)
     await settle()
@@ -287,7 +287,7 @@ async def test_a_read_is_not_built_while_its_client_has_no_room(node):
     assert call.is_ended
 
 
-async def test_a_large_range_is_whole_and_from_one_revision_although_the_store_changes(node):
+async def test_a_large_range_is_complete_and_from_one_revision_although_the_store_changes(node):
     store = node.machine.store
     for number in range(6_000):
         store.put_each([(1, b"k%05d" % number, b"v" * 300)])
@@ -304,7 +304,7 @@ async def test_a_large_range_is_whole_and_from_one_revision_although_the_store_c
     assert (1, []) == (call.large_count, store.views)
 
 
-async def test_a_range_above_the_size_limit_is_refused_and_not_cut(node, monkeypatch):
+async def test_a_range_above_the_size_limit_is_refused_and_not_truncated(node, monkeypatch):
     monkeypatch.setattr(keys, "RESPONSE_BYTES_MAX", 1_000)
     await node.do(commands.put("a", "x" * 600), commands.put("b", "x" * 600))
     call = await node.call("Range", key=b"a", range_end=b"c", serializable=True)
@@ -417,7 +417,7 @@ async def test_a_cancelled_retry_of_a_lock_call_gives_up_its_place_although_the_
     assert [b"lock/1"] == list(node.machine.store.records)
 
 
-async def test_a_lock_call_whose_key_is_written_is_not_told_no_leader(node):
+async def test_a_lock_call_whose_key_is_written_does_not_get_the_no_leader_error(node):
     await node.do(commands.lease_grant_with_id(60_000, 1))
     call = await node.call("Lock", name=b"lock", lease=1)
     await node.commit_forwarded()

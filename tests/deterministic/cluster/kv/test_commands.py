@@ -78,7 +78,7 @@ def test_a_prefix_is_a_range(beginning: bytes, expected: tuple[bytes, bytes]) ->
 
 
 @given(st.binary(max_size=4), st.binary(max_size=5))
-def test_a_range_made_of_a_prefix_holds_exactly_the_keys_that_begin_so(beginning: bytes, key: bytes) -> None:
+def test_a_prefix_range_contains_exactly_the_keys_with_that_prefix(beginning: bytes, key: bytes) -> None:
     start, end = prefix(beginning)
 
     assert key.startswith(beginning) == (start <= key and (not end or key < end))
@@ -92,7 +92,7 @@ def test_a_range_made_of_a_key_holds_just_this_key(key: bytes, other: bytes) -> 
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x90", b"\x01", b"\x91\xa1x", b"\x93\x01"])
-def test_what_is_no_command_does_not_decode(data: bytes) -> None:
+def test_a_malformed_command_does_not_decode(data: bytes) -> None:
     with pytest.raises(ValueError):
         decode(data)
 
@@ -144,7 +144,7 @@ ITEM = KeyValue(b"k", b"v", 1, 2, 3, 4)
         ),
     ],
 )
-def test_a_result_with_one_field_more_decodes(decode_result: Callable[[bytes], object], newer: list[object], expected: object) -> None:
+def test_a_result_with_an_additional_field_decodes(decode_result: Callable[[bytes], object], newer: list[object], expected: object) -> None:
     assert expected == decode_result(packb(newer))
 
 

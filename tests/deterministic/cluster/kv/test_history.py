@@ -30,7 +30,7 @@ def filled(sizes: list[int]) -> tuple[History, list[Event]]:
 
 @settings(max_examples=60)
 @given(st.lists(st.sampled_from([1, 1, 2, 300, 1_500]), max_size=30), st.integers(0, 31), st.integers(0, 31))
-def test_what_follows_a_revision_is_all_of_it_and_no_more(sizes: list[int], since: int, compacted: int) -> None:
+def test_reading_after_a_revision_returns_exactly_the_later_events(sizes: list[int], since: int, compacted: int) -> None:
     history, events = filled(sizes)
     history.compact(min(compacted, len(sizes)))
     since = max(since, history.compacted)
@@ -51,7 +51,7 @@ def test_what_follows_a_revision_is_all_of_it_and_no_more(sizes: list[int], sinc
         assert (then, len(then)) == ({key: past.record(key) for key in then}, past.changed_count)
 
 
-def test_compaction_drops_what_is_old_and_keeps_the_rest() -> None:
+def test_compaction_drops_old_revisions_and_keeps_the_rest() -> None:
     history, events = filled([1] * 5_000)
     history.compact(4_000)
 
@@ -79,7 +79,7 @@ def test_one_revision_larger_than_the_bound_is_not_kept() -> None:
     assert history.byte_count == 0
 
 
-def test_reading_below_what_is_kept_is_a_mistake_of_the_caller() -> None:
+def test_reading_a_compacted_revision_is_a_caller_error() -> None:
     history, _ = filled([1] * 10)
     history.compact(5)
 
@@ -87,7 +87,7 @@ def test_reading_below_what_is_kept_is_a_mistake_of_the_caller() -> None:
         list(history.since(4))
 
 
-def test_a_frozen_history_does_not_change_and_loads_as_it_was() -> None:
+def test_a_frozen_history_does_not_change_and_loads_unchanged() -> None:
     history, events = filled([700] * 10)
     frozen = history.freeze()
     record(history, (11, b"later", None, None))

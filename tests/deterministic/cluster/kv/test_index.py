@@ -25,7 +25,7 @@ small = st.binary(max_size=2)
 
 @settings(max_examples=200)
 @given(st.lists(small, unique=True), small, small)
-def test_a_range_is_half_open_and_an_empty_end_is_no_bound(keys: list[bytes], start: bytes, end: bytes) -> None:
+def test_a_range_is_half_open_and_an_empty_end_is_unbounded(keys: list[bytes], start: bytes, end: bytes) -> None:
     index = filled(keys)
     expected = sorted(key for key in keys if start <= key and (not end or key < end))
 
@@ -86,7 +86,7 @@ def test_a_frozen_index_does_not_change() -> None:
     assert list(index.ascending(b"", b"")) == sorted(keys[3_000:])
 
 
-def test_sorted_keys_are_appended_as_a_snapshot_brings_them() -> None:
+def test_sorted_keys_from_a_snapshot_are_appended() -> None:
     keys = [b"%06d" % number for number in range(3_000)]
     index = KeyIndex()
     for start in range(0, 3_000, 700):

@@ -39,7 +39,7 @@ async def expired(served: Served) -> None:
     await served.world.commit(Entry(served.world.core.commit + 1, served.world.core.term, 0, Kind.COMMAND, command))
 
 
-async def test_a_lease_that_is_kept_alive_lives_on_and_one_that_is_not_is_proposed_to_end(served: Served, keep_alives: KeepAlives) -> None:
+async def test_expiry_is_proposed_only_for_a_lease_that_is_not_kept_alive(served: Served, keep_alives: KeepAlives) -> None:
     client = Client()
     for id in range(3):
         served.world.pass_time(TTL_MS - 1_000)
@@ -55,7 +55,7 @@ async def test_a_lease_that_is_kept_alive_lives_on_and_one_that_is_not_is_propos
     assert 1 == len(expiries(served))
 
 
-async def test_nobody_is_told_of_a_renewal_before_the_barrier(served: Served, keep_alives: KeepAlives) -> None:
+async def test_a_renewal_is_not_confirmed_before_the_read_barrier(served: Served, keep_alives: KeepAlives) -> None:
     client = Client()
     keep_alives.keep_alive(client.connection, 1, LEASE)
     await served.world.turn()
@@ -74,14 +74,14 @@ async def test_a_deposed_leader_renews_nothing(served: Served, keep_alives: Keep
     assert isinstance(client.errors[1], NotLeader)
 
 
-async def test_who_does_not_lead_or_has_not_caught_up_renews_nothing(served: Served, keep_alives: KeepAlives) -> None:
+async def test_a_follower_or_a_lagging_leader_renews_no_lease(served: Served, keep_alives: KeepAlives) -> None:
     for leader, term in (("n2", 1), ("n1", 2)):
         served.world.core.leader, served.world.core.term = leader, term
         with pytest.raises(NotLeader):
             keep_alives.keep_alive(Client().connection, 1, LEASE)
 
 
-async def test_once_the_end_is_proposed_the_answer_waits_for_the_log(served: Served, keep_alives: KeepAlives) -> None:
+async def test_a_keep_alive_waits_for_a_proposed_expiry_to_commit(served: Served, keep_alives: KeepAlives) -> None:
     client = Client()
     served.world.pass_time(TTL_MS)
     keep_alives.keep_alive(client.connection, 1, LEASE)
@@ -97,7 +97,7 @@ async def test_once_the_end_is_proposed_the_answer_waits_for_the_log(served: Ser
     assert isinstance(client.errors[1], LeaseNotFound)
 
 
-async def test_who_waits_for_the_log_is_answered_when_another_leads_or_the_disk_fails(tmp_path: Path) -> None:
+async def test_a_waiting_keep_alive_is_answered_on_a_leader_change_or_a_disk_failure(tmp_path: Path) -> None:
     errors: list[QuorateError] = []
     for number in (1, 2):
         served = await Served(tmp_path / str(number)).begin()
@@ -118,7 +118,7 @@ async def test_who_waits_for_the_log_is_answered_when_another_leads_or_the_disk_
     assert [NotLeader, Unavailable] == [type(error) for error in errors]
 
 
-async def test_a_lease_that_nobody_granted_is_not_found(served: Served, keep_alives: KeepAlives) -> None:
+async def test_an_unknown_lease_is_not_found(served: Served, keep_alives: KeepAlives) -> None:
     client = Client()
     keep_alives.keep_alive(client.connection, 1, LEASE + 1)
     await served.barrier()
@@ -137,7 +137,7 @@ async def test_a_change_of_leader_only_lengthens_a_lease(served: Served, keep_al
     assert 1 == len(served.machine.leases)
 
 
-async def test_a_clock_that_jumps_ahead_ends_a_lease_early_by_that_much_and_no_more(served: Served, keep_alives: KeepAlives) -> None:
+async def test_a_forward_clock_jump_shortens_a_lease_by_at_most_the_jump(served: Served, keep_alives: KeepAlives) -> None:
     """The documented bound: a lease relies on the leader's clock, and a jump of it counts as time."""
     client = Client()
     keep_alives.keep_alive(client.connection, 1, LEASE)

@@ -71,7 +71,7 @@ steps = st.lists(operations.writes | operations.compactions | operations.reads, 
 
 @settings(max_examples=400)
 @given(steps, st.integers(0, 50))
-def test_every_result_is_that_of_a_naive_store(run: list[Operation], restored_after: int) -> None:
+def test_every_result_matches_a_naive_store(run: list[Operation], restored_after: int) -> None:
     """The naive store keeps a full copy of all keys per revision. Somewhere the machine is replaced by its own snapshot."""
     world, model = World(), Model()
     for position, operation in enumerate(run):
@@ -93,7 +93,7 @@ def test_every_result_is_that_of_a_naive_store(run: list[Operation], restored_af
 
 @settings(max_examples=100)
 @given(steps)
-def test_sizes_are_those_of_what_is_there(run: list[Operation]) -> None:
+def test_reported_sizes_match_the_stored_data(run: list[Operation]) -> None:
     world = World()
     for operation in run:
         world.do(operation)
@@ -227,7 +227,7 @@ def test_a_malformed_query_is_refused(world: World, query: Operation) -> None:
 
 @settings(max_examples=300)
 @given(st.binary(max_size=40))
-def test_any_bytes_have_an_answer(data: bytes) -> None:
+def test_arbitrary_bytes_produce_a_result(data: bytes) -> None:
     machine = KeyValueMachine()
 
     assert machine.apply(entry(1, data))
@@ -243,7 +243,7 @@ anything = st.recursive(
 
 @settings(max_examples=500)
 @given(st.integers(1, 20), st.lists(anything, max_size=5))
-def test_any_arguments_have_an_answer_and_refusals_change_nothing(number: int, arguments: list[object]) -> None:
+def test_arbitrary_arguments_produce_a_result_and_refusals_change_nothing(number: int, arguments: list[object]) -> None:
     machine = KeyValueMachine()
     before = digest(machine)
     data = encode([number, *arguments])

@@ -52,7 +52,7 @@ def world() -> World:
     return World()
 
 
-def test_a_lease_that_nobody_renews_takes_its_keys_with_it(world: World) -> None:
+def test_an_unrenewed_lease_expires_and_deletes_its_keys(world: World) -> None:
     world.grant(1_000, b"b", b"a")
     world.do(commands.put(b"c", b""))
 
@@ -62,7 +62,7 @@ def test_a_lease_that_nobody_renews_takes_its_keys_with_it(world: World) -> None
     assert sorted(world.machine.store.records) == [b"c"]
 
 
-def test_the_keys_of_a_lease_go_in_one_revision_in_order(world: World) -> None:
+def test_the_keys_of_a_lease_are_deleted_in_one_revision_in_order(world: World) -> None:
     keys = [b"%d" % number for number in range(50)]
     id = world.grant(1_000, *reversed(keys))
     world.do(commands.lease_revoke(id))
@@ -71,7 +71,7 @@ def test_the_keys_of_a_lease_go_in_one_revision_in_order(world: World) -> None:
     assert {event[0] for event in world.machine.history.since(50)} == {51}
 
 
-def test_a_ttl_counts_from_the_leaders_first_look_never_from_before(world: World) -> None:
+def test_a_ttl_starts_when_the_leader_first_sees_the_lease(world: World) -> None:
     """The machine has no clock: a lease granted between two looks lives from the later one."""
     world.due(0)
     world.grant(1_000)
@@ -81,7 +81,7 @@ def test_a_ttl_counts_from_the_leaders_first_look_never_from_before(world: World
     assert len(world.due(1_100)) == 1
 
 
-def test_a_renewal_lets_the_ttl_run_anew(world: World) -> None:
+def test_a_renewal_restarts_the_ttl(world: World) -> None:
     id = world.grant(1_000)
     world.due(0)
     for now_ms in range(900, 10_000, 900):
@@ -92,7 +92,7 @@ def test_a_renewal_lets_the_ttl_run_anew(world: World) -> None:
     assert len(world.due(10_900)) == 1
 
 
-def test_a_renewal_before_the_first_look_counts(world: World) -> None:
+def test_a_renewal_before_the_first_expiry_check_counts(world: World) -> None:
     id = world.grant(1_000)
 
     assert world.renew(id, 5_000) is Renewal.RENEWED
@@ -120,7 +120,7 @@ def test_a_lost_expiry_is_proposed_again_and_the_lease_stays_pending(world: Worl
     assert world.renew(id, 6_000) is Renewal.PENDING
 
 
-def test_a_new_term_starts_all_ttls_anew_and_forgets_what_was_pending(world: World) -> None:
+def test_a_new_term_restarts_all_ttls_and_clears_pending_expiries(world: World) -> None:
     id = world.grant(1_000)
     world.due(0)
     assert len(world.due(1_000)) == 1
@@ -142,7 +142,7 @@ def test_an_expiry_is_void_in_another_term(world: World) -> None:
     assert sorted(world.machine.store.records) == [b"k"]
 
 
-def test_a_node_that_no_longer_leads_judges_nothing(world: World) -> None:
+def test_a_former_leader_expires_no_lease(world: World) -> None:
     id = world.grant(1_000)
     world.due(0, term=3)
 
@@ -166,7 +166,7 @@ def test_an_expiry_does_not_end_a_later_lease_of_the_same_id(world: World) -> No
     assert world.due(100_000) == []
 
 
-def test_the_latest_lease_of_an_id_is_judged_by_its_own_ttl(world: World) -> None:
+def test_a_regranted_lease_id_uses_the_new_ttl(world: World) -> None:
     own = CHOSEN_LEASE_ID_MIN
     for ttl_ms in (1_000, 5_000, 3_000):
         world.do(commands.lease_grant(ttl_ms, id=own))
@@ -179,7 +179,7 @@ def test_the_latest_lease_of_an_id_is_judged_by_its_own_ttl(world: World) -> Non
     assert world.due(3_000 + RETRY_MS - 1) == []
 
 
-def test_expiries_come_in_bounded_numbers(world: World) -> None:
+def test_the_number_of_expiries_per_round_is_bounded(world: World) -> None:
     count = EXPIRIES_PER_CALL + 10
     for _ in range(count):
         world.grant(1_000)
@@ -213,7 +213,7 @@ def test_a_key_leaves_its_lease_when_it_is_put_without_it(world: World) -> None:
     assert sorted(world.machine.store.records) == [b"a", b"b"]
 
 
-def test_a_revoked_lease_is_gone_for_good(world: World) -> None:
+def test_a_revocation_is_permanent(world: World) -> None:
     id = world.grant(1_000)
 
     assert world.do(commands.lease_revoke(id)) == LeaseRevoked(0, 0)
@@ -223,7 +223,7 @@ def test_a_revoked_lease_is_gone_for_good(world: World) -> None:
     assert world.due(10_000) == []
 
 
-def test_restored_leases_have_their_keys_and_run_anew(world: World) -> None:
+def test_restored_leases_keep_their_keys_and_restart_their_ttls(world: World) -> None:
     id = world.grant(1_000, b"a", b"b")
     world.due(0)
     other = World()

@@ -61,7 +61,7 @@ def test_the_largest_value_depends_on_the_version_of_the_log(
     assert digest(world.machine) == digest(copied(world.machine))
 
 
-def test_during_an_upgrade_too_many_keys_to_delete_at_once_are_refused_and_go_in_pieces(world: World) -> None:
+def test_during_an_upgrade_an_oversized_deletion_is_refused_and_succeeds_in_parts(world: World) -> None:
     world.machine.version = 3
     for number in range(DELETED_KEYS_MAX + 5):
         world.apply(commands.put(b"%06d" % number, b""))
@@ -76,7 +76,7 @@ def test_during_an_upgrade_too_many_keys_to_delete_at_once_are_refused_and_go_in
     assert world.do(commands.delete_range(b"", b"")) == DeleteResult(revision + 2, 5, False)
 
 
-def test_a_long_range_comes_in_pages_that_lose_nothing(world: World) -> None:
+def test_a_long_range_is_paginated_without_losing_keys(world: World) -> None:
     expected = [b"%04d" % number for number in range(40)]
     for key in expected:
         world.apply(commands.put(key, bytes(100_000)))
@@ -125,7 +125,7 @@ def test_keys_on_one_lease_are_bounded(world: World) -> None:
     assert ended.deleted == limits.LEASE_KEYS_MAX
 
 
-def test_history_is_bounded_and_says_so(world: World) -> None:
+def test_history_is_bounded_and_reports_compaction(world: World) -> None:
     data = encode(commands.put(b"k", b"v"))
     for index in range(1, limits.HISTORY_EVENTS_MAX + 3_000):
         world.machine.apply(entry(index, data))

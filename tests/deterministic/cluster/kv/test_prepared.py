@@ -76,9 +76,7 @@ WRITES_OF_B = [
         prepare("t1", ranges=[(b"a", b"c", 3, 2)]),
     ],
 )
-def test_whoever_writes_what_a_branch_has_read_or_will_write_is_refused_until_it_is_finished(
-    world: World, held: Operation, write: Operation
-) -> None:
+def test_writes_to_the_keys_of_a_prepared_branch_are_refused_until_it_finishes(world: World, held: Operation, write: Operation) -> None:
     assert world.do(held) is None
     before = digest(world.machine)
 
@@ -98,7 +96,7 @@ def test_a_branch_that_has_read_what_another_will_write_is_not_prepared(world: W
     assert world.do(prepare("t2", reads=[(b"a", 1)], ranges=[(b"c", b"d", 3, 1)])) is None
 
 
-def test_branches_may_have_read_the_same(world: World) -> None:
+def test_two_branches_may_read_the_same_key(world: World) -> None:
     assert world.do(prepare("t1", reads=[(b"b", 2)])) is None
     assert world.do(prepare("t2", reads=[(b"b", 2)], ranges=[(b"", b"", 3, 3)])) is None
     world.apply(finish("t1"))
@@ -107,7 +105,7 @@ def test_branches_may_have_read_the_same(world: World) -> None:
     assert world.do(commands.put(b"b", b"new")) == PutResult(4)
 
 
-def test_reads_see_the_old_values_until_the_branch_is_committed_and_then_all_of_it_at_once(world: World) -> None:
+def test_the_writes_of_a_branch_become_visible_atomically_at_commit(world: World) -> None:
     world.apply(prepare("t1", (b"a", b"1", 0), (b"b", None, 0), (b"new", b"2", 0)))
 
     assert [b"old", b"old", None] == [value(world, key) for key in (b"a", b"b", b"new")]
@@ -144,7 +142,7 @@ def test_an_absent_key_that_was_read_must_still_be_absent(world: World) -> None:
     assert world.do(prepare("t2", reads=[(b"x", 0)])) is KeyChanged
 
 
-def test_each_command_may_be_repeated_and_answers_the_same(world: World) -> None:
+def test_branch_commands_are_idempotent(world: World) -> None:
     write = prepare("t1", (b"a", b"1", 0))
     assert [None, None] == [world.do(write), world.do(write)]
     assert [FinishResult(COMMITTED, 4)] * 2 == [world.do(finish()), world.do(finish())]
@@ -193,7 +191,7 @@ def test_from_version_4_a_forgotten_rollback_from_the_future_does_not_affect_oth
     assert world.do(prepare("remembered")) is Refused
 
 
-def test_a_commit_of_what_was_never_prepared_is_told(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_commit_of_an_unprepared_branch_is_reported(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "ENDED_MAX", 1)
     for id in "t1", "t2":
         world.apply(prepare(id, began=5))
@@ -296,7 +294,7 @@ class WithoutMemory(Rules):
         return False
 
 
-def test_without_the_memory_of_rollbacks_a_late_preparation_leaves_a_lock_for_ever() -> None:
+def test_without_rollback_records_a_late_prepare_leaks_a_lock() -> None:
     found = {}
     for rules in Rules(), WithoutMemory():
         world = World(KeyValueMachine(rules))

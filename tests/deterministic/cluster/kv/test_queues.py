@@ -19,7 +19,7 @@ def change(rng: Random, lease: int) -> commands.Operation:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_they_are_the_oldest_and_the_newest_key_with_a_lease_and_a_value(seed: int) -> None:
+def test_the_queue_ends_are_the_oldest_and_newest_keys_with_a_lease_and_a_value(seed: int) -> None:
     rng, world = Random(seed), World()
     lease = world.do(commands.lease_grant(60_000)).id
     for _ in range(300):

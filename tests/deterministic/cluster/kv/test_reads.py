@@ -51,7 +51,7 @@ def test_a_small_read_never_pauses(store: Store, operation: tuple[Any, ...]) -> 
     ("operation", "pair_count"),
     [(select(), COUNT), (select(sort=4), COUNT), (select(sort=3, limit=1), 1), (select(revision=1), 1)],
 )
-def test_a_large_read_pauses_often_and_is_never_cut(store: Store, operation: tuple[Any, ...], pair_count: int) -> None:
+def test_a_large_read_pauses_often_and_is_never_truncated(store: Store, operation: tuple[Any, ...], pair_count: int) -> None:
     selected, pause_count = finished(read_in_slices(store, operation, BYTES_MAX))
 
     assert pair_count == len(selected.pairs)
@@ -77,7 +77,7 @@ def test_a_read_that_is_closed_or_dropped_releases_its_view(store: Store) -> Non
     assert [] == store.views
 
 
-def test_a_read_goes_on_after_its_store_was_replaced_by_a_snapshot() -> None:
+def test_a_read_continues_after_its_store_was_replaced_by_a_snapshot() -> None:
     store = Store()
     store.put_each((codes.PUT, b"%05d" % number, b"") for number in range(3_000))
     read = read_in_slices(store, select(), BYTES_MAX)

@@ -175,7 +175,7 @@ def test_without_one_of_the_rules_some_order_of_steps_is_not_serializable(rules:
     assert Validity.INVALID in answers
 
 
-def test_without_the_memory_of_rollbacks_late_preparations_leave_locks() -> None:
+def test_without_rollback_records_late_prepares_leak_locks() -> None:
     cluster = Cluster(SEEDS[0], WithoutMemory())
     cluster.run()
 

@@ -45,7 +45,7 @@ def test_a_view_keeps_only_what_it_has_yet_to_read(machine: KeyValueMachine) -> 
     assert not machine.store.views
 
 
-def test_a_frozen_state_that_nobody_reads_is_let_go(machine: KeyValueMachine) -> None:
+def test_an_unread_frozen_state_is_released(machine: KeyValueMachine) -> None:
     encode_it = machine.freeze()
     assert len(machine.store.views) == 1
     del encode_it
@@ -57,7 +57,7 @@ def test_a_frozen_state_that_nobody_reads_is_let_go(machine: KeyValueMachine) ->
     assert not machine.store.views
 
 
-def test_a_deleted_key_that_comes_back_is_frozen_as_it_was(machine: KeyValueMachine) -> None:
+def test_a_frozen_state_keeps_the_old_value_of_a_deleted_and_recreated_key(machine: KeyValueMachine) -> None:
     before = image(machine)
     slices = machine.freeze()
     machine.apply(entry(1, encode(commands.delete(b"%06d" % 4_000))))
@@ -100,7 +100,7 @@ def test_a_store_that_grows_copies_no_more_than_a_few_keys_at_once(machine: KeyV
     assert COUNT // 50 > max(map(len, machine.store.records.shards))
 
 
-def test_slices_are_counted_alike_wherever_a_key_came_from(machine: KeyValueMachine) -> None:
+def test_snapshot_slices_do_not_depend_on_insertion_order(machine: KeyValueMachine) -> None:
     """The lists of the index depend on the order of insertion; the bytes and their cuts must not."""
     copy = KeyValueMachine()
     restore(copy, [image(machine)])
@@ -112,7 +112,7 @@ def test_slices_are_counted_alike_wherever_a_key_came_from(machine: KeyValueMach
         assert len(fields) != 2 or type(fields[1]) is not list or len(fields[1]) <= 4 * SLICE_ITEMS
 
 
-def test_equal_states_have_equal_digests_and_others_not(machine: KeyValueMachine) -> None:
+def test_digests_are_equal_only_for_equal_states(machine: KeyValueMachine) -> None:
     copy = KeyValueMachine()
     restore(copy, [image(machine)])
     same = digest(copy)
@@ -137,7 +137,7 @@ def test_equal_states_have_equal_digests_and_others_not(machine: KeyValueMachine
         b"",
     ],
 )
-def test_what_is_no_snapshot_is_refused_and_the_state_stays(machine: KeyValueMachine, data: bytes) -> None:
+def test_an_invalid_snapshot_is_refused_and_the_state_is_unchanged(machine: KeyValueMachine, data: bytes) -> None:
     before = digest(machine)
     with pytest.raises(ValueError):
         restore(machine, [data])

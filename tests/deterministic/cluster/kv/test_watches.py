@@ -19,7 +19,7 @@ def world() -> World:
     return World()
 
 
-def test_a_watch_from_now_sees_what_comes_and_nothing_before(world: World) -> None:
+def test_a_watch_without_a_start_revision_sees_only_later_changes(world: World) -> None:
     world.puts(3)
     client, _ = world.watch()
     world.do(commands.put(b"a", b"1"), commands.put(b"a", b"2"), commands.delete(b"a"))
@@ -33,7 +33,7 @@ def test_a_watch_from_now_sees_what_comes_and_nothing_before(world: World) -> No
     assert (deleted.current, deleted.previous) == (None, changed.current)
 
 
-def test_a_watch_from_a_past_revision_begins_there_and_goes_on(world: World) -> None:
+def test_a_watch_from_a_past_revision_replays_history_and_continues(world: World) -> None:
     world.puts(10)
     client, _ = world.watch(from_revision=4)
     world.settle()
@@ -43,7 +43,7 @@ def test_a_watch_from_a_past_revision_begins_there_and_goes_on(world: World) -> 
     assert client.seen == [(revision, b"k") for revision in range(4, 13)]
 
 
-def test_a_watch_from_a_revision_to_come_waits_for_it(world: World) -> None:
+def test_a_watch_from_a_future_revision_waits_for_it(world: World) -> None:
     """As after a failover, on a node that has applied less than the one before."""
     world.puts(2)
     client, _ = world.watch(from_revision=5)
@@ -79,7 +79,7 @@ def test_a_watch_sees_its_range_only(world: World, bounds: tuple[bytes, bytes], 
     assert late.events == live.events
 
 
-def test_previous_values_come_only_if_asked_for(world: World) -> None:
+def test_previous_values_are_sent_only_on_request(world: World) -> None:
     client, _ = world.watch(previous=False)
     world.puts(2)
     world.settle()
@@ -103,7 +103,7 @@ def test_a_full_sink_gets_nothing_until_it_resumes_and_then_everything(world: Wo
     assert client.seen == [(revision, b"k") for revision in range(1, 8)]
 
 
-def test_a_slow_client_whose_history_is_gone_is_told_so(world: World) -> None:
+def test_a_slow_client_is_notified_when_its_history_is_compacted(world: World) -> None:
     client, _ = world.watch(room=1)
     world.puts(10)
     world.settle()
@@ -135,7 +135,7 @@ def test_eviction_under_a_slow_client_is_an_error_not_a_gap(world: World) -> Non
     assert len(client.seen) == 1
 
 
-def test_a_watch_below_what_is_kept_is_refused_with_the_oldest_that_is(world: World) -> None:
+def test_a_watch_from_a_compacted_revision_is_refused_with_the_oldest_revision(world: World) -> None:
     world.puts(10)
     world.do(commands.compact(6))
     with pytest.raises(Compacted) as caught:
@@ -147,7 +147,7 @@ def test_a_watch_below_what_is_kept_is_refused_with_the_oldest_that_is(world: Wo
     assert client.seen == [(revision, b"k") for revision in range(7, 11)]
 
 
-def test_a_watch_that_keeps_up_never_minds_compaction(world: World) -> None:
+def test_compaction_does_not_affect_an_up_to_date_watch(world: World) -> None:
     client, _ = world.watch()
     other, _ = world.watch(commands.single(b"quiet"))
     for _ in range(20):
@@ -174,7 +174,7 @@ def test_progress_tells_an_idle_watch_where_to_resume(world: World) -> None:
     assert client.batches == [WatchBatch(10, ())]
 
 
-def test_progress_of_a_watch_that_is_behind_comes_when_it_has_caught_up(world: World) -> None:
+def test_a_lagging_watch_reports_progress_after_catching_up(world: World) -> None:
     world.puts(3 * WATCH_SCAN_MAX)
     client, watcher = world.watch(commands.single(b"quiet"), from_revision=1)
     client.request_progress(watcher)
@@ -254,7 +254,7 @@ def test_batches_are_bounded_in_bytes(world: World) -> None:
         assert sizes <= WATCH_BYTES_MAX
 
 
-def test_watches_survive_a_snapshot_put_in_place_of_the_state(world: World) -> None:
+def test_watches_survive_a_snapshot_installation(world: World) -> None:
     """1 two watches keep up; 2 a snapshot from a node further on is installed; 3 what it keeps of history closes the gap."""
     near, _ = world.watch()
     world.puts(5)
@@ -288,7 +288,7 @@ def test_a_snapshot_that_keeps_too_little_history_ends_the_watch(world: World) -
     assert "revision 6 " in quiet.error.message, "up to revision 5 it had missed nothing"
 
 
-def test_a_state_that_is_rolled_back_ends_the_watches_that_were_told_of_more(world: World) -> None:
+def test_a_state_rollback_ends_the_watches_that_saw_later_revisions(world: World) -> None:
     """Log shipping: what was told never happened, and other changes will have those revisions."""
     world.puts(3)
     image = list(world.machine.freeze()())

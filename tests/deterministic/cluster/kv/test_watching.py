@@ -35,7 +35,7 @@ def puts(count: int) -> list[commands.Operation]:
     return [commands.put(b"k", b"%d" % i) for i in range(count)]
 
 
-async def test_a_watch_from_now_begins_after_a_barrier_and_says_where(served: Served, watching: GroupWatches) -> None:
+async def test_a_new_watch_starts_after_a_barrier_and_reports_its_revision(served: Served, watching: GroupWatches) -> None:
     await served.do(*puts(2))
     client = Client()
     watching.watch(client.connection, 1, 7, every())
@@ -92,7 +92,7 @@ async def test_a_watch_from_a_revision_that_does_not_exist_anywhere_is_refused(s
     assert 2 == len(watching.hub)
 
 
-async def test_a_watch_that_is_ended_before_its_barrier_does_not_begin(served: Served, watching: GroupWatches) -> None:
+async def test_a_watch_that_is_cancelled_before_its_barrier_does_not_begin(served: Served, watching: GroupWatches) -> None:
     """As when its reader is cancelled: nobody would end it later."""
     client = Client()
     watching.watch(client.connection, 1, 7, every())
@@ -106,7 +106,7 @@ async def test_a_watch_that_is_ended_before_its_barrier_does_not_begin(served: S
     assert 1 == len(watching.hub)
 
 
-async def test_one_id_names_one_watch_of_a_connection_even_when_two_wait_together(served: Served, watching: GroupWatches) -> None:
+async def test_a_watch_id_is_unique_per_connection_even_while_two_watches_are_starting(served: Served, watching: GroupWatches) -> None:
     """The first would go on for ever, with nobody who could end it."""
     client, other = Client(), Client()
     watching.watch(client.connection, 1, 7, every())
@@ -124,7 +124,7 @@ async def test_one_id_names_one_watch_of_a_connection_even_when_two_wait_togethe
     assert 0 == len(watching.hub)
 
 
-async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_from_history(served: Served, watching: GroupWatches) -> None:
+async def test_a_stalled_client_blocks_no_others_and_catches_up_from_history(served: Served, watching: GroupWatches) -> None:
     slow, quick = Client(), Client()
     for client in (slow, quick):
         watching.watch(client.connection, 1, 7, every(1))
@@ -141,7 +141,7 @@ async def test_a_client_that_takes_nothing_holds_up_only_itself_and_reads_on_fro
     assert [1, 2, 3, 4, 5, 6] == slow.revisions
 
 
-async def test_a_client_that_was_away_for_longer_than_history_is_told_so(served: Served, watching: GroupWatches) -> None:
+async def test_a_client_that_falls_behind_the_retained_history_is_notified(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every(1))
     client.stop_reading()
@@ -158,7 +158,7 @@ async def test_a_client_that_was_away_for_longer_than_history_is_told_so(served:
     assert 0 == len(watching.hub)
 
 
-async def test_after_an_installed_snapshot_a_watch_goes_on_without_a_gap(served: Served, watching: GroupWatches) -> None:
+async def test_after_an_installed_snapshot_a_watch_continues_without_a_gap(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, every(1))
     await served.do(*puts(2))
@@ -176,7 +176,7 @@ async def test_after_an_installed_snapshot_a_watch_goes_on_without_a_gap(served:
     assert [1, 2, 3, 4, 5] == client.revisions
 
 
-async def test_unwatch_ends_it_and_a_closed_connection_ends_all_of_its_own(served: Served, watching: GroupWatches) -> None:
+async def test_unwatch_cancels_one_watch_and_closing_a_connection_cancels_all_its_watches(served: Served, watching: GroupWatches) -> None:
     client = Client()
     for id in (7, 8):
         watching.watch(client.connection, id, id, every(1))
@@ -221,7 +221,7 @@ async def test_a_connection_that_closes_before_its_watch_begins_leaves_nothing(s
     assert 0 == len(watching.hub)
 
 
-async def test_progress_is_told_when_asked_for(served: Served, watching: GroupWatches) -> None:
+async def test_progress_is_reported_on_request(served: Served, watching: GroupWatches) -> None:
     client = Client()
     watching.watch(client.connection, 1, 7, commands.encode(commands.watch(b"other", b"other\0", from_revision=1)))
     await served.do(*puts(3))
@@ -235,7 +235,7 @@ async def test_progress_is_told_when_asked_for(served: Served, watching: GroupWa
 
 
 @pytest.mark.parametrize("request_bytes", [b"", b"\xc1", b"\x90", b"\x93\xc4\x00\xc4\x00\x01", b"\x94\xc4\x00\xc4\x00\xa1x\xc3"])
-async def test_what_is_no_watch_is_refused(watching: GroupWatches, request_bytes: bytes) -> None:
+async def test_a_malformed_watch_request_is_refused(watching: GroupWatches, request_bytes: bytes) -> None:
     with pytest.raises(BadRequest):
         watching.watch(Client().connection, 1, 7, request_bytes)
 

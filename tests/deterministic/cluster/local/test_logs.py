@@ -13,11 +13,11 @@ def test_a_json_line_becomes_one_readable_line() -> None:
     assert "15:30:02.000 n1   warning stopped  why='told to'" == readable("n1", LATE)
 
 
-def test_a_line_that_is_no_json_is_shown_as_it_is() -> None:
+def test_a_non_json_line_is_shown_unchanged() -> None:
     assert "n2   Traceback (most recent call last):" == readable("n2", "Traceback (most recent call last):").strip()
 
 
-def test_lines_of_several_nodes_come_in_the_order_of_time_and_a_traceback_stays_behind_its_line() -> None:
+def test_logs_are_merged_by_time_and_a_traceback_stays_with_its_line() -> None:
     found = merged({"n1": [LATE], "n2": [EARLY, "Traceback", "  more"]})
 
     assert [("n2", EARLY), ("n2", "Traceback"), ("n2", "  more"), ("n1", LATE)] == [(entry.node, entry.text) for entry in found]
@@ -32,7 +32,7 @@ def test_tail_gives_the_last_lines_also_of_a_long_file(tmp_path: Path) -> None:
     assert [] == tail(tmp_path / "nothing", 5)
 
 
-def test_a_line_that_is_being_written_is_left_out_and_the_last_words_of_a_dead_process_are_not(tmp_path: Path) -> None:
+def test_an_incomplete_line_is_omitted_unless_its_process_is_dead(tmp_path: Path) -> None:
     path = tmp_path / "log"
 
     path.write_text(EARLY + "\n" + LATE[:20])
@@ -43,7 +43,7 @@ def test_a_line_that_is_being_written_is_left_out_and_the_last_words_of_a_dead_p
     assert [EARLY, "Segmentation fault"] == tail(path, 5)
 
 
-def test_follow_gives_whole_lines_as_they_come_and_survives_a_log_begun_anew(tmp_path: Path) -> None:
+def test_follow_yields_complete_lines_and_survives_a_restarted_log(tmp_path: Path) -> None:
     path = tmp_path / "log"
     path.write_text("before\n")
     following = follow({"n1": path})

@@ -29,11 +29,13 @@ FOUR = MEMBERS.with_member(N4)
         (FOUR.without("n1"), FOUR.without("n2"), AddLearner(replace(MEMBERS.members[0], number=5, voter=False, promote=True))),
     ],
 )
-def test_one_change_follows_another_until_both_are_the_same(members: Configuration, default: Configuration, change: object) -> None:
+def test_changes_are_applied_in_sequence_until_the_memberships_match(
+    members: Configuration, default: Configuration, change: object
+) -> None:
     assert change == next_change(members, default)
 
 
-def test_any_two_become_the_same_and_somebody_votes_all_the_while() -> None:
+def test_any_two_memberships_converge_and_always_keep_a_voter() -> None:
     members, default = MEMBERS, Configuration((N4, replace(N4, name="n5", number=5), replace(MEMBERS.members[2], storage="new disk")))
     changes = 0
     while (change := next_change(members, default)) is not None:

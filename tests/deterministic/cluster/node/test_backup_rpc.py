@@ -10,7 +10,7 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster
 
 
 @pytest.mark.parametrize(("applied_count", "pause_ms"), [(BUSY_ENTRIES - 1, 0), (BUSY_ENTRIES, 30)])
-def test_a_busy_node_pauses_between_pieces(applied_count: int, pause_ms: int) -> None:
+def test_a_busy_node_pauses_between_backup_chunks(applied_count: int, pause_ms: int) -> None:
     state = FrozenState(iter([bytes(CHUNK_BYTES)] * 2), count(step=applied_count).__next__, cpu_s=count(step=0.001).__next__)
 
     async def read() -> object:

@@ -125,7 +125,7 @@ async def test_a_flood_of_requests_is_served_in_order_over_many_iterations(metho
     assert all(list(range(count)) == [frame[1] for frame in each.frames] and each.is_read for each in clients)
 
 
-async def test_a_crowd_is_written_to_and_disconnected_over_many_iterations() -> None:
+async def test_many_clients_are_written_to_and_disconnected_over_many_iterations() -> None:
     node = Node()
     clients = [Client(node) for _ in range(2 * FLUSHES_MAX)]
     for client in clients:

@@ -88,7 +88,7 @@ async def serving(tmp_path: Path) -> Serving:
     return Serving(await World(tmp_path).begin())
 
 
-async def test_a_node_answers_who_and_how_it_is(serving: Serving) -> None:
+async def test_a_node_reports_its_identity_and_status(serving: Serving) -> None:
     serving.ask(1, "ping")
     serving.ask(2, "identity")
     serving.ask(3, "status")
@@ -108,7 +108,7 @@ async def test_a_snapshot_that_the_disk_refuses_is_an_error_of_that_request(tmp_
     assert "" == serving.world.replica.failure
 
 
-async def test_a_snapshot_is_answered_by_what_it_holds(serving: Serving) -> None:
+async def test_a_snapshot_request_returns_the_snapshots_position(serving: Serving) -> None:
     await serving.world.commit_words(b"a")
     serving.ask(1, "snapshot", "default")
     await serving.finish()
@@ -118,7 +118,7 @@ async def test_a_snapshot_is_answered_by_what_it_holds(serving: Serving) -> None
     assert (1, 1, 2) == (answer["index"], answer["term"], answer["size"])
 
 
-async def test_a_command_beyond_the_limit_and_a_read_of_no_known_promise_are_refused(serving: Serving) -> None:
+async def test_an_oversized_command_and_an_unknown_read_consistency_are_refused(serving: Serving) -> None:
     with pytest.raises(TooLarge):
         serving.ask(1, "propose", "default", bytes(3 << 20))
     with pytest.raises(BadRequest, match="0 linearizable, 1 leader, 2 local"):
@@ -127,7 +127,7 @@ async def test_a_command_beyond_the_limit_and_a_read_of_no_known_promise_are_ref
         serving.ask(3, "propose", "other", b"")
 
 
-async def test_a_transfer_to_nobody_in_particular_goes_to_the_best_successor(serving: Serving) -> None:
+async def test_a_transfer_without_a_target_goes_to_the_best_successor(serving: Serving) -> None:
     with pytest.raises(BadRequest, match="no other voter"):
         serving.ask(1, "transfer", "default", "")
 
@@ -158,7 +158,7 @@ def test_membership_changes_are_read_from_their_rows() -> None:
         ([], "invalid membership change"),
     ],
 )
-def test_a_member_that_makes_no_sense_never_reaches_the_log(row: list[object], complaint: str) -> None:
+def test_an_invalid_member_never_reaches_the_log(row: list[object], complaint: str) -> None:
     """Every node would read it for ever: a number out of range ended the node of that name, an address its link."""
     with pytest.raises(BadRequest, match=complaint):
         decode_change(row)

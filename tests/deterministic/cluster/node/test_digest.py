@@ -41,7 +41,7 @@ async def test_a_state_that_came_as_a_snapshot_has_the_digest_of_its_log(tmp_pat
     assert (await digest(one))["digest"] == (await digest(other))["digest"]
 
 
-async def test_a_replica_that_stopped_gives_none(tmp_path: Path) -> None:
+async def test_a_stopped_replica_returns_no_digest(tmp_path: Path) -> None:
     replica = await replica_of(tmp_path / "1", b"a")
     replica.stop()
     with pytest.raises(Unavailable):

@@ -247,7 +247,7 @@ def test_a_replica_is_rebuilt_from_a_large_state_after_the_others_have_compacted
     assert "equal" == world.check().result
 
 
-def test_the_wording_of_a_stored_result_is_no_difference(world: World) -> None:
+def test_a_differently_worded_stored_result_is_not_a_divergence(world: World) -> None:
     [session] = world.replica(world.follower).applier.machine
     session.results[max(session.results)] = b"an error as another version of Python words it"
 

@@ -25,20 +25,20 @@ def config(engine: str, **more: object) -> NodeConfig:
     return NodeConfig(**fields, engine=engine, **more)  # type: ignore[arg-type]
 
 
-def test_the_engine_that_is_configured_is_made() -> None:
+def test_the_configured_engine_is_created() -> None:
     members = Configuration((Member("n1", 1),))
     made = [type(make_core(config(engine), members, Random(1), 1, Recovered())) for engine in ENGINES]
 
     assert [Raft, Zab, KRaft, MultiPaxos, FastPaxos, Logship] == made
 
 
-def test_the_log_of_another_engine_is_not_taken() -> None:
+def test_the_log_of_another_engine_is_refused() -> None:
     with pytest.raises(TypeError, match="this log was written by another engine: its hard state has type HardState"):
         make_core(config("zab"), Configuration(), Random(1), 2, Recovered(promise=HardState(1, "")))
 
 
 @pytest.mark.parametrize("engine", [one for one in ENGINES if one != "logship"])
-def test_log_shipping_and_the_others_take_each_others_logs_for_what_they_are(engine: str) -> None:
+def test_log_shipping_and_the_consensus_engines_refuse_each_others_logs(engine: str) -> None:
     with pytest.raises(TypeError, match="this log was written by another engine: its hard state has type Tenure"):
         make_core(config(engine), Configuration(), Random(1), 2, Recovered(promise=Tenure(1001, "n1", "")))
     with pytest.raises(TypeError, match="this log was written by another engine: its hard state has type HardState"):

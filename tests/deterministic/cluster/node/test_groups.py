@@ -51,9 +51,7 @@ def frames(cluster: SimulatedCluster) -> dict[NodeId, int]:
 
 
 @pytest.mark.parametrize("groups", [0, 1, 30])
-def test_idle_groups_cost_a_frame_to_and_fro_for_each_pair_of_nodes_however_many_they_are(
-    groups: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_any_number_of_idle_groups_cost_one_frame_each_way_per_node_pair(groups: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.peers.clocks.INTERVAL_S", 3_600)  # These frames belong to no group.
     with quiet_cluster(1, RunSettings(groups=groups)) as cluster:
         assert cluster.run_until(lambda: all_led(cluster), 5 * SECOND)
@@ -109,7 +107,7 @@ def test_many_reads_share_one_round_and_lease_reads_need_none() -> None:
     assert leased <= 1, "at most a heartbeat fell into this time"
 
 
-def test_the_loss_of_a_node_that_leads_many_groups_finds_all_of_them_successors_as_soon_as_one() -> None:
+def test_many_groups_fail_over_as_fast_as_one() -> None:
     """All elections go on at once: their votes share log writes, and no group waits for another's."""
     took = {}
     for groups in (1, 40):

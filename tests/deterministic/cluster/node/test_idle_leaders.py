@@ -8,7 +8,7 @@ from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 
 
 @pytest.mark.parametrize("engine", CONSENSUS)
-def test_a_new_leader_lets_leases_expire_though_nobody_writes(engine: str) -> None:
+def test_a_new_leader_expires_leases_without_client_writes(engine: str) -> None:
     with quiet_cluster(1, RunSettings(engine=engine)) as cluster:
         client, process = cluster.client("c1")
 

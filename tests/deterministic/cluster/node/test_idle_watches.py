@@ -56,7 +56,7 @@ def _watch_count(node) -> float:
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(("count", "size"), [pytest.param(70, 1, id="many changes"), pytest.param(9, 90_000, id="large changes")])
-def test_it_survives_the_loss_of_its_node_right_after_a_burst(nodes: int, count: int, size: int) -> None:
+def test_an_idle_watch_survives_the_loss_of_its_node_right_after_a_burst(nodes: int, count: int, size: int) -> None:
     with watching(nodes) as (cluster, client, watch):
         began_ns = cluster.loop.now_ns
         do(cluster, write(client, count, size))
@@ -66,7 +66,7 @@ def test_it_survives_the_loss_of_its_node_right_after_a_burst(nodes: int, count:
         assert b"quiet" == do(cluster, next_key(client, watch))
 
 
-def test_it_survives_a_restart_right_after_a_compaction() -> None:
+def test_an_idle_watch_survives_a_restart_right_after_a_compaction() -> None:
     with watching(1) as (cluster, client, watch):
         do(cluster, client.compact(do(cluster, write(client, 5))))
         kill_its_node(cluster)
@@ -74,7 +74,7 @@ def test_it_survives_a_restart_right_after_a_compaction() -> None:
         assert b"quiet" == do(cluster, next_key(client, watch))
 
 
-def test_its_revision_follows_a_single_change_and_an_idle_store_sends_nothing() -> None:
+def test_an_idle_watch_advances_after_a_single_change_and_an_idle_store_sends_nothing() -> None:
     with watching(1) as (cluster, client, watch):
         batches: list[object] = []
         revision = do(cluster, write(client, 1))
@@ -94,7 +94,7 @@ def test_a_watch_from_an_old_revision_is_brought_up_to_date() -> None:
         assert cluster.run_until(lambda: late.revision == revision, SECOND)
 
 
-def test_a_change_that_left_the_history_while_it_was_disconnected_is_not_skipped() -> None:
+def test_a_change_that_left_the_history_while_the_watch_was_disconnected_is_not_skipped() -> None:
     with watching(1) as (cluster, client, watch):
         cluster.hosts["n1"].crash(power_loss=False)
         cluster.hosts["n1"].start()
@@ -106,7 +106,7 @@ def test_a_change_that_left_the_history_while_it_was_disconnected_is_not_skipped
 
 
 @pytest.mark.full
-def test_with_log_shipping_it_does_not_advance_over_revisions_that_a_failover_reuses() -> None:
+def test_with_log_shipping_an_idle_watch_does_not_advance_over_revisions_that_a_failover_reuses() -> None:
     with quiet_cluster(1, RunSettings(engine="logship", timeout_ms=20_000)) as cluster:
         old = cluster.hosts[cluster.leader()]
         new = next(name for name in cluster.hosts if name != old.name)

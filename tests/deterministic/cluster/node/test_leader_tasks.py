@@ -98,7 +98,7 @@ async def led(tmp_path: Path) -> Led:
     return Led(await World(tmp_path).begin())
 
 
-async def test_the_work_begins_after_a_barrier_and_is_cancelled_with_the_leadership(led: Led) -> None:
+async def test_a_leader_task_starts_after_a_barrier_and_is_cancelled_when_leadership_ends(led: Led) -> None:
     await led.leader("n1", 2)
     assert [] == led.service.said
     await led.barrier()
@@ -110,7 +110,7 @@ async def test_the_work_begins_after_a_barrier_and_is_cancelled_with_the_leaders
     assert not led.world.replica.is_leader
 
 
-async def test_a_new_term_starts_it_again_once_the_last_one_has_ended(led: Led) -> None:
+async def test_a_new_term_restarts_the_task_after_the_previous_run_has_ended(led: Led) -> None:
     await led.leader("n1", 2)
     await led.barrier()
     led.service.may_end.clear()
@@ -126,7 +126,7 @@ async def test_a_new_term_starts_it_again_once_the_last_one_has_ended(led: Led) 
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), asyncio.CancelledError()])
-async def test_after_an_error_it_starts_again(led: Led, error: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_task_restarts_after_an_error(led: Led, error: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_tasks, "RESTART_S", 0)
     led.service.errors.append(error)
     await led.leader("n1", 2)
@@ -138,7 +138,7 @@ async def test_after_an_error_it_starts_again(led: Led, error: BaseException, mo
 
 
 @pytest.mark.parametrize("end", ["fail", "stop"])
-async def test_a_replica_that_stops_ends_it(led: Led, end: str) -> None:
+async def test_stopping_the_replica_cancels_the_leader_task(led: Led, end: str) -> None:
     await led.leader("n1", 2)
     await led.barrier()
     if end == "fail":

@@ -146,7 +146,7 @@ def return_last(cluster):
 
 
 @pytest.mark.parametrize(("story", "engine"), STORIES)
-def test_no_write_is_lost_and_the_cluster_becomes_whole_without_an_operator(story, engine):
+def test_no_write_is_lost_and_the_cluster_recovers_without_an_operator(story, engine):
     with running(engine=engine) as cluster:
         story(cluster)
         return_last(cluster)
@@ -209,7 +209,7 @@ def test_the_leader_notices_that_a_disk_has_dropped_its_very_last_write():
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_clone_exits_for_good_and_the_original_stays(is_damaged):
+def test_a_clone_exits_permanently_and_the_original_stays(is_damaged):
     with running() as cluster:
         n1, n2, n3 = cluster.hosts.values()
         before, copy = storage(n2), clone(cluster, n2, n2.disk.image())

@@ -24,7 +24,7 @@ def leave_free(cluster: SimulatedCluster, mib: int, *names: str) -> None:
 
 
 @pytest.mark.parametrize("engine", CONSENSUS)
-def test_one_low_node_hands_over_all_groups_and_stops_nothing(engine: str) -> None:
+def test_one_node_with_low_disk_space_transfers_its_leaderships_and_writes_continue(engine: str) -> None:
     with quiet_cluster(1, RunSettings(engine=engine, reserve_mib=256)) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())
         assert cluster.run_until(cluster.has_converged, 30 * SECOND)
@@ -36,7 +36,7 @@ def test_one_low_node_hands_over_all_groups_and_stops_nothing(engine: str) -> No
 
 
 @pytest.mark.parametrize("low", [("n1", "n2"), ("n1", "n2", "n3")])
-def test_a_low_majority_refuses_new_data_until_there_is_room(low: tuple[str, ...]) -> None:
+def test_a_majority_with_low_disk_space_refuses_new_data_until_space_is_freed(low: tuple[str, ...]) -> None:
     with quiet_cluster(1, RunSettings(reserve_mib=256)) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())
         do(cluster, client.put("old", "value"))
@@ -58,7 +58,7 @@ def test_a_low_majority_refuses_new_data_until_there_is_room(low: tuple[str, ...
         assert do(cluster, client.put("new", "value")).revision
 
 
-def test_what_is_deleted_meanwhile_leaves_the_disk() -> None:
+def test_deletions_free_disk_space_while_writes_are_refused() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, reserve_mib=256)) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())
         do(cluster, client.put("large", bytes(1 << 20)))
@@ -73,7 +73,7 @@ def test_what_is_deleted_meanwhile_leaves_the_disk() -> None:
         assert next(cluster.replicas()).snapshots.newest.size < 1_000
 
 
-def test_machines_tell_what_adds_data_from_what_removes_or_finishes() -> None:
+def test_machines_distinguish_commands_that_add_data_from_those_that_do_not() -> None:
     put, delete = commands.put("k", "v"), commands.delete("k")
     keys, coordinator, topics = KeyValueMachine(), CoordinatorMachine(), TopicsMachine()
     for machine, adding, other in (

@@ -39,7 +39,7 @@ def is_at(cluster: SimulatedCluster, name: str, port: int) -> bool:
 
 
 @pytest.mark.parametrize("engine", [each if each == "raft" else pytest.param(each, marks=pytest.mark.full) for each in CONSENSUS])
-def test_one_member_moves_and_then_all_at_once(engine: str) -> None:
+def test_one_member_and_then_all_members_change_their_addresses(engine: str) -> None:
     with settled(engine) as cluster:
         client, _ = cluster.client("c1")
         do(cluster, client.put("x", "1"))
@@ -77,7 +77,7 @@ def test_two_members_that_move_at_once_find_each_other_through_the_third() -> No
         assert cluster.run_until(lambda: all(is_at(cluster, host.name, 8000) for host in moving) and is_quiet(cluster), LIMIT)
 
 
-def test_a_move_by_hand_reaches_all_groups_and_holds_until_the_member_starts_again() -> None:
+def test_a_manual_move_reaches_all_groups_and_lasts_until_the_member_restarts() -> None:
     with settled() as cluster:
         client, _ = cluster.client("c1")
         name = min(cluster.hosts.keys() - {cluster.leader()})

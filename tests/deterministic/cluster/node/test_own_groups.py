@@ -21,7 +21,7 @@ def names(cluster: SimulatedCluster, group: str) -> dict[NodeId, tuple[NodeId, .
 
 
 @pytest.mark.parametrize("engine", CONSENSUS)
-def test_a_group_founded_after_the_members_changed_begins_with_the_present_ones(install_words, engine: str) -> None:
+def test_a_group_created_after_a_membership_change_starts_with_the_current_members(install_words, engine: str) -> None:
     """The nodes ran without the service first; it is installed while they stand still."""
     with quiet_cluster(1, RunSettings(engine=engine, joining=1)) as cluster:
         client, _ = cluster.client("c1")
@@ -38,7 +38,7 @@ def test_a_group_founded_after_the_members_changed_begins_with_the_present_ones(
 
 
 @pytest.mark.parametrize("steps", range(14))
-def test_power_that_fails_while_a_group_is_founded_leaves_one_group(install_words, steps: int) -> None:
+def test_a_power_failure_during_group_creation_leaves_exactly_one_group(install_words, steps: int) -> None:
     """Each node's disk stops after so many steps from the moment at which the first one knows that the group is founded."""
     install_words()
     with SimulatedCluster(steps, RunSettings()) as cluster:
@@ -59,7 +59,7 @@ def test_power_that_fails_while_a_group_is_founded_leaves_one_group(install_word
         assert 3 == len(names(cluster, GROUP)), "hosted at once, without waiting for the default group's leader"
 
 
-def test_its_members_follow_those_of_the_default_group(install_words) -> None:
+def test_a_service_group_follows_the_membership_of_the_default_group(install_words) -> None:
     install_words()
     with quiet_cluster(1, RunSettings(joining=1)) as cluster:
         client, _ = cluster.client("c1")
@@ -96,7 +96,7 @@ def test_an_unknown_command_is_refused_and_changes_no_node() -> None:
 
 
 @pytest.mark.parametrize("written", [version_mark(COMMANDS_VERSION + 1, 0), plain(encode((99, b"key")))])
-def test_what_a_newer_release_wrote_stops_the_nodes_that_apply_it_and_changes_none(written: bytes) -> None:
+def test_an_entry_from_a_newer_release_stops_the_nodes_that_apply_it_and_changes_no_state(written: bytes) -> None:
     """The last one has nobody left with whom to commit, so it never applies it."""
     with quiet_cluster(1) as cluster:
         assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)

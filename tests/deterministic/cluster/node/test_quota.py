@@ -264,7 +264,7 @@ def test_trimming_does_not_undo_a_concurrent_change_of_retention() -> None:
         assert (0, 7) == (len(topic.messages), topic.kept_count)
 
 
-def test_a_transaction_that_is_under_way_finishes_and_a_new_one_is_refused() -> None:
+def test_a_transaction_in_progress_finishes_and_a_new_one_is_refused() -> None:
     async def work(client: Client) -> None:
         tx, done = coordinator(client), []
 
@@ -290,7 +290,7 @@ def test_a_transaction_that_is_under_way_finishes_and_a_new_one_is_refused() -> 
         do(cluster, work(client))
 
 
-def test_large_arguments_of_a_transaction_that_is_under_way_are_bounded_by_the_reserve() -> None:
+def test_large_arguments_of_a_transaction_in_progress_are_bounded_by_the_reserve() -> None:
     async def work(client: Client) -> None:
         tx, done = coordinator(client), []
 

@@ -76,7 +76,7 @@ def test_a_new_cluster_is_ready_only_once_its_built_in_groups_have_leaders(engin
 @EVERY_ENGINE
 @pytest.mark.parametrize("by", ["log", "snapshot"])
 @pytest.mark.parametrize("group", ["default", pytest.param("g1", marks=pytest.mark.full)])
-def test_a_restarted_node_is_ready_only_once_it_has_what_it_missed(engine: str, by: str, group: str) -> None:
+def test_a_restarted_node_is_ready_only_once_it_has_caught_up(engine: str, by: str, group: str) -> None:
     with SimulatedCluster(1, RunSettings(engine=engine, groups=1)) as cluster:
         for host in cluster.hosts.values():
             log = host.config.log.model_copy(update={"snapshot_mib": 1 if by == "snapshot" else 64})
@@ -159,7 +159,7 @@ def test_a_node_that_was_replaced_only_in_the_default_group_is_ready_at_once(eng
 
 @EVERY_ENGINE
 @pytest.mark.parametrize("fault", ["cut off", "unheard", "paused"])
-def test_a_follower_that_loses_touch_is_not_ready_until_it_has_caught_up_again(engine: str, fault: str) -> None:
+def test_a_follower_that_loses_contact_is_not_ready_until_it_has_caught_up_again(engine: str, fault: str) -> None:
     with ready_cluster(RunSettings(engine=engine)) as (cluster, client, follower):
         if fault == "paused":
             follower.pause()

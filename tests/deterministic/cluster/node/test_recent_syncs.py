@@ -4,7 +4,7 @@ from quorate.cluster.node.monitoring.metrics import RECENT_MS, RecentSyncs
 from quorate.cluster.storage.commit import SYNC_NS_BOUNDS, Counters
 
 
-def test_what_was_long_ago_does_not_count() -> None:
+def test_old_syncs_are_not_counted() -> None:
     counters = Counters()
     recent = RecentSyncs(counters)
     nothing = recent.p99_us(0)

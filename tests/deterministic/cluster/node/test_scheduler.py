@@ -55,7 +55,7 @@ async def test_owners_get_the_same_time_and_not_the_same_number_of_jobs() -> Non
 
 
 @pytest.mark.parametrize("owner", ["light", "new", "node"])
-async def test_a_crowd_of_heavy_connections_delays_others_by_one_step(owner: str) -> None:
+async def test_many_heavy_connections_delay_others_by_only_one_step(owner: str) -> None:
     machine = Machine()
     await machine.connect("light", 0.00005)
     machine.add("light", 0.05)  # The process is paused once.
@@ -141,7 +141,7 @@ async def test_a_computation_and_its_owner_are_freed_without_the_cyclic_collecto
         gc.enable()
 
 
-async def test_a_light_connection_works_off_a_backlog_without_joining_the_heavy_crowd() -> None:
+async def test_a_light_connection_clears_a_backlog_without_being_classified_as_heavy() -> None:
     machine = Machine()
     for number in range(30):
         await machine.connect(number, 0.004)

@@ -8,7 +8,7 @@ from quorate.protocols.core import Progress
 from tests.support.cluster.node.world import World
 
 
-async def test_a_status_is_plain_enough_for_the_wire_and_names_members_and_leader(tmp_path: Path) -> None:
+async def test_a_status_is_serializable_and_names_members_and_leader(tmp_path: Path) -> None:
     world = await World(tmp_path).begin()
     world.core.leader = "n2"
     world.core.progress = {"n2": Progress(5, "replicate")}
@@ -23,7 +23,7 @@ async def test_a_status_is_plain_enough_for_the_wire_and_names_members_and_leade
     assert 5 == members[1]["match"] and "match" not in members[0]
 
 
-async def test_a_replica_that_stopped_says_failed_and_why(tmp_path: Path) -> None:
+async def test_a_stopped_replica_reports_failure_with_the_reason(tmp_path: Path) -> None:
     world = await World(tmp_path).begin()
     world.replica.fail(OSError("the disk is gone"))
     status = group_status(world.replica)

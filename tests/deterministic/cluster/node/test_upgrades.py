@@ -119,7 +119,7 @@ def test_the_writes_of_a_connected_client_are_batched_only_after_an_upgrade_from
         assert 1 == batch_count()
 
 
-def test_a_new_cluster_is_finished_and_who_joins_it_learns_that_and_its_id_for_good() -> None:
+def test_a_new_cluster_is_fully_upgraded_and_a_joiner_persists_that_and_the_cluster_id() -> None:
     with quiet_cluster(1, RunSettings(nodes=1, joining=1)) as cluster:
         client, _ = cluster.client("c1")
         [cluster_id] = told(cluster, "cluster_id") - {""}

@@ -31,7 +31,7 @@ def hello(**changes: object) -> Hello:
     return Hello(**(fields | changes))  # type: ignore[arg-type]
 
 
-def test_a_known_member_with_its_own_disk_is_let_in() -> None:
+def test_a_known_member_with_its_own_disk_is_accepted() -> None:
     assert "disk-1" == identity().welcome(hello()).storage
 
 
@@ -45,19 +45,19 @@ def test_a_known_member_with_its_own_disk_is_let_in() -> None:
         ({"storage": "disk-9"}, ["disk-9", "disk-2", "quorate member replace n2"]),
     ],
 )
-def test_a_stranger_is_refused_with_an_error_that_names_both_sides(changes: dict[str, object], both_sides: list[str]) -> None:
+def test_a_foreign_peer_is_refused_with_an_error_that_names_both_sides(changes: dict[str, object], both_sides: list[str]) -> None:
     with pytest.raises(BadRequest) as refused:
         identity().welcome(hello(**changes))
 
     assert all(side in refused.value.message for side in both_sides), refused.value.message
 
 
-def test_a_replaced_member_is_let_in_by_a_node_whose_configuration_is_older_than_the_replacement() -> None:
+def test_a_replaced_member_is_accepted_by_a_node_whose_configuration_is_older_than_the_replacement() -> None:
     """Else the replaced node could lead and never reach those that lag behind its replacement."""
     assert identity().welcome(hello(storage="disk-9", claim=[0, 41])).storage
 
 
-def test_a_change_that_was_never_committed_does_not_keep_out_a_member_replaced_since() -> None:
+def test_an_uncommitted_change_does_not_exclude_a_member_that_was_replaced_later() -> None:
     """It may stand further on in our log than the replacement does in the others'."""
     stale = KNOWN.proposed_in(3)
 
@@ -80,7 +80,7 @@ def test_a_joiner_answers_the_leader_whose_former_disk_its_old_log_names() -> No
         joiner.check_storage("n2", "disk-8")
 
 
-def test_what_a_peer_claimed_counts_no_longer_once_we_know_as_much() -> None:
+def test_a_peers_claim_is_ignored_once_the_local_configuration_has_caught_up() -> None:
     configuration = KNOWN
     joiner = PeerIdentity("demo", "n1", "disk-1", 7, "127.0.0.1:7101", lambda: configuration, engine="raft")
     joiner.welcome(hello(storage="disk-9", claim=[0, 41]))
@@ -105,7 +105,7 @@ def test_a_newcomer_that_no_configuration_names_may_connect() -> None:
     assert identity().welcome(hello(source="n4", storage="disk-4"))
 
 
-def test_a_disk_that_the_door_lets_in_already_is_not_heard_in_a_group_that_still_counts_the_lost_one() -> None:
+def test_an_accepted_disk_is_ignored_by_a_group_that_still_lists_the_lost_disk() -> None:
     """1. n2's disk is lost. 2. It is replaced in the default group, so that n2 is let in with its new one. 3. In "orders" its name still
     stands for the lost disk, which may have voted there: the new one must not vote again. 4. "users" knows it already."""
     known = Configuration((Member("n2", 2, "disk-2"),), index=5)
@@ -119,7 +119,7 @@ def test_a_disk_that_the_door_lets_in_already_is_not_heard_in_a_group_that_still
     assert set() == node.unrecognized_in(hello(source="n3", storage="disk-3")), "whom a group does not know it may come to know"
 
 
-def test_a_group_hears_a_disk_that_a_newer_configuration_than_ours_names() -> None:
+def test_a_group_accepts_a_disk_named_by_a_newer_configuration() -> None:
     """A joiner reads old configurations in the log, and must still hear the leader that gives it the log."""
     old = Configuration((Member("n2", 2, "disk-2"),), index=5)
     joiner = PeerIdentity("demo", "n1", "disk-1", 7, "h:1", Configuration, engine="raft", groups=lambda: {"orders": old})
@@ -139,7 +139,7 @@ def test_a_hello_claims_only_configurations_that_name_our_disk() -> None:
     assert {"orders": [0, 3]} == node.hello_to("n2").group_claims
 
 
-def test_the_highest_common_version_is_spoken_and_the_older_one_only_until_the_upgrade_is_finished() -> None:
+def test_the_highest_common_version_is_used_and_the_older_one_only_until_the_upgrade_is_finished() -> None:
     node = identity()
     later = from_row(Hello, [*to_row(hello(protocol=PROTOCOL_VERSION + 1, oldest_protocol=PROTOCOL_VERSION)), "a later field"])
     assert PROTOCOL_VERSION == node.welcome(later).protocol
@@ -175,7 +175,7 @@ def test_a_member_of_an_unknown_cluster_is_refused_during_a_rolling_upgrade() ->
         node.welcome(hello(source="n4", storage="disk-9", claim=[7, 99]))
 
 
-def test_the_cluster_id_is_learned_from_a_member_alone() -> None:
+def test_the_cluster_id_is_learned_only_from_a_member() -> None:
     joiner = identity()
     joiner.welcome(hello(source="n4", cluster_id="a stranger's"))
     joiner.welcome(hello(cluster_id="ours"))

@@ -67,7 +67,7 @@ async def test_a_query_that_fails_harms_only_its_caller(world: World) -> None:
     assert "" == world.replica.failure
 
 
-async def test_who_does_not_take_answers_gets_a_later_state_and_holds_up_nobody(world: World) -> None:
+async def test_a_client_that_does_not_read_replies_gets_a_later_state_and_blocks_no_others(world: World) -> None:
     slow, quick = Answers(), Answers()
     slow.takes_more = False
     await world.commit_words(b"a")
@@ -89,7 +89,7 @@ async def test_a_configuration_entry_is_remembered_as_of_its_index(world: World)
     assert 2 == world.applier.configuration.index
 
 
-async def test_an_installed_snapshot_takes_the_place_of_what_was_queued(world: World) -> None:
+async def test_an_installed_snapshot_replaces_queued_entries(world: World) -> None:
     snapshot = world.written(5, b"v", b"w")
     answers = Answers()
     await world.install(snapshot)
@@ -110,7 +110,7 @@ async def test_a_snapshot_that_is_behind_what_is_committed_changes_nothing(world
     assert [b"a", b"b"] == world.words.words
 
 
-async def test_a_proposal_passed_over_by_a_snapshot_is_uncertain_at_once(world: World) -> None:
+async def test_a_proposal_skipped_by_a_snapshot_is_uncertain_at_once(world: World) -> None:
     answers = Answers()
     world.replica.propose_for(answers, 1, b"mine")
     await world.install(world.written(5, b"v"))
@@ -119,7 +119,7 @@ async def test_a_proposal_passed_over_by_a_snapshot_is_uncertain_at_once(world: 
     await world.finish()
 
 
-async def test_of_two_snapshots_installed_one_after_the_other_the_newer_one_stays(world: World) -> None:
+async def test_the_newer_of_two_consecutively_installed_snapshots_wins(world: World) -> None:
     """
     1. A long snapshot (index 5) is being restored, step by step.
     2. Meanwhile the core accepts a short newer one (index 9), whose restoration would be done first.
@@ -164,7 +164,7 @@ async def test_the_state_that_a_snapshot_replaces_is_freed_step_by_step_while_en
     assert 3 == machine.freed
 
 
-async def test_while_paused_nothing_is_applied_and_nothing_is_lost(world: World) -> None:
+async def test_a_paused_applier_applies_nothing_and_loses_nothing(world: World) -> None:
     async with world.applier.paused():
         await world.commit_words(b"a")
 
@@ -175,7 +175,7 @@ async def test_while_paused_nothing_is_applied_and_nothing_is_lost(world: World)
     assert [b"a"] == world.words.words
 
 
-async def test_who_waits_for_a_pause_is_told_when_the_replica_stops(world: World) -> None:
+async def test_a_task_waiting_for_a_pause_is_notified_when_the_replica_stops(world: World) -> None:
     """Else the node would wait for that task for ever when it stops."""
 
     async def pause() -> None:

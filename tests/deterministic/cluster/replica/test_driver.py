@@ -88,7 +88,7 @@ def batch(serial: int, *, write: bool, now: Message | None = None, after: Messag
     )
 
 
-async def test_sends_leave_at_once_and_answers_only_after_the_sync() -> None:
+async def test_messages_are_sent_at_once_and_acknowledgements_only_after_the_sync() -> None:
     world = World()
     await world.turn(batch(1, write=True, now=EARLY, after=LATE))
 
@@ -112,7 +112,7 @@ async def test_a_follower_acknowledges_before_it_applies() -> None:
     assert 1 == world.apply_count
 
 
-async def test_a_follower_whose_disk_stands_still_applies_in_every_other_turn() -> None:
+async def test_a_follower_whose_disk_is_stalled_applies_in_every_other_turn() -> None:
     world = World()
     await world.turn(*(replace(batch(serial, write=True, after=LATE), committed=[ENTRY]) for serial in range(1, 7)))
 
@@ -173,7 +173,7 @@ async def test_the_clock_is_read_after_the_sockets_and_before_the_reads() -> Non
 
 
 @pytest.mark.parametrize(("steps", "ticks"), [([9, 1], [1]), ([25, 25], [2, 3]), ([-50, 20], [2]), ([60_000], [6000])])
-async def test_all_time_that_passed_is_ticked_once_and_a_clock_set_back_is_no_time(steps: list[int], ticks: list[int]) -> None:
+async def test_elapsed_time_is_ticked_once_and_a_backward_clock_jump_adds_no_ticks(steps: list[int], ticks: list[int]) -> None:
     world = World()
     for step in steps:
         world.clock.pass_ms(step)

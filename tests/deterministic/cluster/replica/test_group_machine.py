@@ -103,13 +103,13 @@ def test_an_unknown_command_is_refused_before_it_is_proposed(enveloped) -> None:
         machine.check(enveloped(UNKNOWN))
 
 
-def test_a_client_cannot_mark_the_log_nor_found_a_group() -> None:
+def test_a_client_cannot_mark_the_log_or_create_a_group() -> None:
     for envelope in (MARK, create_group_envelope("_own", MEMBERS), bytes((99,))):
         with pytest.raises(BadRequest, match="clients cannot propose internal commands"):
             GroupMachine(Words()).check(envelope)
 
 
-def test_what_the_check_lets_through_never_stops_a_replica() -> None:
+def test_a_command_that_passes_validation_never_stops_a_replica() -> None:
     """Whoever got such a command into the log would stop all nodes."""
     machine = GroupMachine(KeyValueMachine())
     machine.apply(entry(1, MARK))
@@ -195,7 +195,7 @@ def test_a_machine_that_had_no_versions_keeps_version_0_until_the_upgrade_is_fin
     machine.check(plain(b"new"))
 
 
-def test_the_leader_marks_the_log_then_founds_what_is_missing_with_the_members_of_that_moment() -> None:
+def test_the_leader_marks_the_log_and_then_creates_missing_groups_with_the_current_members() -> None:
     present = [MEMBERS]
     told: list[str] = []
     machine = GroupMachine(Words(), ("_a", "_b"), lambda: present[0], lambda: told.append("founded"))
@@ -213,7 +213,7 @@ def test_the_leader_marks_the_log_then_founds_what_is_missing_with_the_members_o
     assert [] == list(machine.due(RETRY_MS, 2))
 
 
-def test_a_snapshot_carries_the_version_and_the_founded_groups_and_an_old_one_opens() -> None:
+def test_a_snapshot_carries_the_version_and_the_created_groups_and_an_old_one_opens() -> None:
     machine = GroupMachine(KeyValueMachine())
     run(machine, [MARK, create_group_envelope("_own", MEMBERS), plain(encode(put("x", "1")))])
     old = released()

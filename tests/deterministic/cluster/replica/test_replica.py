@@ -65,14 +65,14 @@ async def test_a_proposal_is_answered_by_the_result_of_its_own_entry(world: Worl
     assert {1: b"2"} == answers.replies
 
 
-async def test_origins_name_the_node_and_its_life_and_are_never_given_twice(world: World, answers: Answers) -> None:
+async def test_origins_contain_the_node_and_incarnation_and_are_unique(world: World, answers: Answers) -> None:
     world.replica.propose_for(answers, 1, b"a")
     world.replica.propose_for(answers, 2, b"b")
 
     assert [origin(1, 7, 1), origin(1, 7, 2)] == [token for _, token in world.core.all("propose")]
 
 
-async def test_when_the_counter_is_used_up_a_new_life_begins(world: World, answers: Answers) -> None:
+async def test_an_exhausted_counter_starts_a_new_incarnation(world: World, answers: Answers) -> None:
     world.replica._origins._next = origin(1, 7, COUNTER_MAX)
     world.replica.propose_for(answers, 1, b"a")
 
@@ -116,7 +116,7 @@ async def test_a_refusal_of_the_core_is_a_definite_error(world: World, answers: 
     assert answers.errors[1].definite
 
 
-async def test_a_change_that_can_be_made_in_a_moment_is_refused_with_the_time_to_wait(world: World, answers: Answers) -> None:
+async def test_a_temporarily_impossible_change_is_refused_with_a_retry_delay(world: World, answers: Answers) -> None:
     for id, reason in enumerate((Reason.CHANGE_IN_FLIGHT, Reason.NOT_CAUGHT_UP)):
         world.replica.reconfigure_for(answers, id, RemoveMember("n3"))
         await refuse(world, reason, world.core.token())
@@ -124,7 +124,7 @@ async def test_a_change_that_can_be_made_in_a_moment_is_refused_with_the_time_to
     assert [CHANGE_RETRY_S, None] == [error.retry_after for error in answers.errors.values() if isinstance(error, ChangeRefused)]
 
 
-async def test_who_asks_a_follower_is_told_where_the_leader_is(world: World, answers: Answers) -> None:
+async def test_a_follower_redirects_clients_to_the_leader(world: World, answers: Answers) -> None:
     world.core.leader = "n2"
     world.replica.propose_for(answers, 1, b"a")
     await refuse(world, Reason.NOT_LEADER, world.core.token())
@@ -134,7 +134,7 @@ async def test_who_asks_a_follower_is_told_where_the_leader_is(world: World, ans
     assert ("n2", "n2:80") == (error.leader, error.address)
 
 
-async def test_a_proposal_without_an_outcome_is_uncertain_in_the_end_and_answered_once(world: World, answers: Answers) -> None:
+async def test_a_proposal_without_an_outcome_becomes_uncertain_and_is_answered_once(world: World, answers: Answers) -> None:
     world.replica.propose_for(answers, 1, b"a")
     token = world.core.token()
     for _ in range(PROPOSAL_MS_MAX // 1_000):
@@ -157,9 +157,7 @@ async def leads(world: World, leader: str) -> None:
     await world.turn(effects)
 
 
-async def test_what_a_deposed_leader_had_proposed_is_soon_called_uncertain_unless_it_commits_under_the_next(
-    world: World, answers: Answers
-) -> None:
+async def test_a_deposed_leaders_proposal_soon_becomes_uncertain_unless_it_commits(world: World, answers: Answers) -> None:
     """A client behind a cut-off leader tries again where somebody leads, instead of waiting for its own deadline."""
     await leads(world, "n1")
     world.replica.propose_for(answers, 1, b"a")
@@ -179,7 +177,7 @@ async def test_what_a_deposed_leader_had_proposed_is_soon_called_uncertain_unles
     assert isinstance(answers.errors[2], Uncertain)
 
 
-async def test_a_clock_set_back_does_not_stop_the_waiting_from_ending(world: World, answers: Answers) -> None:
+async def test_requests_still_time_out_after_a_backward_clock_jump(world: World, answers: Answers) -> None:
     world.replica.propose_for(answers, 1, b"a")
     world.pass_time(-3_600_000)
     for _ in range(PROPOSAL_MS_MAX // 1_000 + 2):
@@ -188,7 +186,7 @@ async def test_a_clock_set_back_does_not_stop_the_waiting_from_ending(world: Wor
     assert isinstance(answers.errors[1], Uncertain)
 
 
-async def test_a_node_with_too_much_waiting_is_overloaded_at_once(world: World, answers: Answers) -> None:
+async def test_a_node_with_too_many_pending_requests_is_overloaded_at_once(world: World, answers: Answers) -> None:
     for id in range(WAITING_MAX):
         world.replica.propose_for(answers, id, b"a")
     with pytest.raises(Overloaded):
@@ -225,7 +223,7 @@ async def test_reads_of_one_turn_share_one_barrier_and_wait_for_its_index(world:
     assert {1: b"a b", 2: b"a b"} == answers.replies
 
 
-async def test_a_lease_read_says_so_and_a_local_one_asks_nobody(world: World, answers: Answers) -> None:
+async def test_a_lease_read_is_flagged_and_a_local_read_needs_no_barrier(world: World, answers: Answers) -> None:
     await world.commit_words(b"a")
     world.replica.read_for(answers, 1, b"", Consistency.LOCAL)
     world.replica.read_for(answers, 2, b"", Consistency.LEADER)
@@ -245,7 +243,7 @@ async def test_a_refused_barrier_refuses_all_its_reads(world: World, answers: An
     assert 0 == world.replica._read_count
 
 
-async def test_too_many_reads_are_refused_and_places_become_free_again(world: World, answers: Answers) -> None:
+async def test_excess_reads_are_refused_until_slots_are_free(world: World, answers: Answers) -> None:
     for id in range(WAITING_MAX):
         world.replica.read_for(answers, id, b"", Consistency.LINEARIZABLE)
     with pytest.raises(Overloaded):
@@ -258,7 +256,7 @@ async def test_too_many_reads_are_refused_and_places_become_free_again(world: Wo
     await until(lambda: WAITING_MAX == len(answers.errors))
 
 
-async def test_reads_that_passed_their_barrier_and_wait_for_the_state_count_too(world: World, answers: Answers) -> None:
+async def test_reads_that_wait_to_be_applied_count_towards_the_limit(world: World, answers: Answers) -> None:
     """While a snapshot is restored barriers go on being passed; what waits behind the restoration must be bounded as well."""
     for id in range(WAITING_MAX):
         world.replica.read_for(answers, id, b"", Consistency.LINEARIZABLE)
@@ -287,7 +285,7 @@ async def test_a_change_is_answered_when_it_took_effect(world: World, answers: A
     assert {1: None} == answers.replies
 
 
-async def test_a_change_that_the_core_forgot_is_uncertain_in_the_end(world: World, answers: Answers) -> None:
+async def test_a_change_that_the_core_forgot_eventually_becomes_uncertain(world: World, answers: Answers) -> None:
     """A deposed leader whose log a snapshot replaces has no outcome to tell."""
     world.replica.reconfigure_for(answers, 1, RemoveMember("n3"))
     for _ in range(PROPOSAL_MS_MAX // 1_000 + 2):
@@ -296,7 +294,7 @@ async def test_a_change_that_the_core_forgot_is_uncertain_in_the_end(world: Worl
     assert isinstance(answers.errors[1], Uncertain)
 
 
-async def test_the_successor_is_the_other_voter_with_most_of_the_log(world: World) -> None:
+async def test_the_successor_is_the_other_voter_with_the_longest_log(world: World) -> None:
     world.core.configuration = Configuration((*MEMBERS.members, Member("n4", 4, voter=False)))
     world.core.progress = {name: Progress(match, "replicate") for name, match in (("n1", 99), ("n2", 5), ("n3", 7), ("n4", 99))}
 
@@ -307,7 +305,7 @@ async def test_the_successor_is_the_other_voter_with_most_of_the_log(world: Worl
         world.replica.successor()
 
 
-async def test_who_does_not_lead_hands_nothing_over(world: World) -> None:
+async def test_a_follower_does_not_transfer_leadership(world: World) -> None:
     world.core.leader = "n2"
     await world.replica.hand_over(1.0, lambda peer: True)
 

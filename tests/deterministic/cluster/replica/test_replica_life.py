@@ -30,7 +30,7 @@ def answers() -> Answers:
     return Answers()
 
 
-async def test_what_waits_when_the_replica_stops_is_told_that_the_outcome_is_open(world: World, answers: Answers) -> None:
+async def test_pending_requests_become_uncertain_when_the_replica_stops(world: World, answers: Answers) -> None:
     world.replica.propose_for(answers, 1, b"a")
     world.replica.reconfigure_for(answers, 2, RemoveMember("n3"))
     world.replica.read_for(answers, 3, b"", Consistency.LINEARIZABLE)
@@ -43,7 +43,7 @@ async def test_what_waits_when_the_replica_stops_is_told_that_the_outcome_is_ope
     assert all(not error.definite for error in answers.errors.values())
 
 
-async def test_a_failed_replica_answers_nothing_but_why(world: World, answers: Answers) -> None:
+async def test_a_failed_replica_answers_every_request_with_the_failure_reason(world: World, answers: Answers) -> None:
     told: list[str] = []
     world.replica.on_failed.append(told.append)
     world.replica.propose_for(answers, 1, b"a")
@@ -87,7 +87,7 @@ async def test_a_core_or_machine_that_breaks_its_rules_stops_the_replica_at_once
     assert all(isinstance(error, Uncertain) for error in answers.errors.values())
 
 
-async def test_what_is_due_is_proposed_only_by_a_leader_that_has_applied_an_entry_of_its_term(world: World) -> None:
+async def test_due_commands_are_proposed_only_by_a_leader_that_has_applied_an_entry_of_its_term(world: World) -> None:
     world.words.overdue = [b"expire"]
     world.pass_time()
 
@@ -120,7 +120,7 @@ async def test_a_local_caller_gets_the_result_of_its_command(world: World) -> No
     assert b"result" == await calling
 
 
-async def test_a_local_caller_is_told_of_every_change_of_leadership(world: World) -> None:
+async def test_a_local_caller_is_notified_of_every_change_of_leadership(world: World) -> None:
     seen = []
 
     async def watch() -> None:

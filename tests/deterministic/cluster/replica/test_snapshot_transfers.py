@@ -31,7 +31,7 @@ async def pair(tmp_path: Path) -> Pair:
     return await Pair(tmp_path).begin()
 
 
-async def test_a_snapshot_is_pulled_in_chunks_verified_and_told_to_both_cores(pair: Pair) -> None:
+async def test_a_snapshot_is_pulled_in_chunks_verified_and_reported_to_both_cores(pair: Pair) -> None:
     pair.offer()
     kinds = await pair.pass_all()
 
@@ -44,7 +44,7 @@ async def test_a_snapshot_is_pulled_in_chunks_verified_and_told_to_both_cores(pa
 
 
 @pytest.mark.parametrize("at", range(8))
-async def test_whatever_message_is_lost_the_transfer_goes_on(pair: Pair, at: int) -> None:
+async def test_a_transfer_survives_the_loss_of_any_message(pair: Pair, at: int) -> None:
     pair.offer()
     for _ in range(at):
         pair.pass_one()
@@ -73,7 +73,7 @@ async def test_a_chunk_that_comes_twice_or_late_is_written_once(pair: Pair) -> N
     assert [("n1", pair.snapshot)] == pair.received()
 
 
-async def test_a_receiver_that_starts_a_new_life_goes_on_where_it_was(pair: Pair, tmp_path: Path) -> None:
+async def test_a_restarted_receiver_resumes_the_transfer(pair: Pair, tmp_path: Path) -> None:
     pair.offer()
     for _ in range(3):
         pair.pass_one()
@@ -98,7 +98,7 @@ async def test_another_sender_of_the_same_snapshot_is_asked_for_the_rest(pair: P
     assert ("n3", Pull(pair.snapshot.id, CHUNK_BYTES), []) == (to, pull, rest)
 
 
-async def test_a_sender_that_died_gives_way_to_the_next_leader(pair: Pair, tmp_path: Path) -> None:
+async def test_the_next_leader_replaces_a_dead_sender(pair: Pair, tmp_path: Path) -> None:
     """The new leader has a snapshot of its own at the same index: without that, nothing moves until the first is given up."""
     pair.offer()
     pair.pass_one()
@@ -118,7 +118,7 @@ async def test_a_sender_that_died_gives_way_to_the_next_leader(pair: Pair, tmp_p
     assert [("n3", Pull(theirs.id, 0))] == pair.receiver.sent
 
 
-async def test_a_newer_snapshot_takes_the_place_of_one_being_received(pair: Pair) -> None:
+async def test_a_newer_snapshot_replaces_one_being_received(pair: Pair) -> None:
     pair.offer()
     for _ in range(3):
         pair.pass_one()
@@ -131,7 +131,7 @@ async def test_a_newer_snapshot_takes_the_place_of_one_being_received(pair: Pair
     assert [("n1", newer)] == pair.received()
 
 
-async def test_a_snapshot_older_than_ours_is_taken_without_being_sent(pair: Pair) -> None:
+async def test_a_snapshot_older_than_the_local_one_is_accepted_without_a_transfer(pair: Pair) -> None:
     await pair.receiver.commit_words(*BIG, b"more")
     await pair.receiver.work.take()
     pair.offer()
@@ -141,7 +141,7 @@ async def test_a_snapshot_older_than_ours_is_taken_without_being_sent(pair: Pair
     assert [] == pair.received()
 
 
-async def test_a_damaged_chunk_is_found_before_the_core_hears_of_it(pair: Pair) -> None:
+async def test_a_corrupt_chunk_is_detected_before_the_core_is_notified(pair: Pair) -> None:
     pair.offer()
     pair.pass_one()
     pair.pass_one()
@@ -168,7 +168,7 @@ async def test_a_chunk_longer_than_the_snapshot_ends_the_transfer(pair: Pair) ->
     assert [("n1", Taken(pair.snapshot.id, False))] == pair.receiver.sent
 
 
-async def test_a_disk_that_takes_no_chunk_ends_the_transfer_and_nothing_else(tmp_path: Path, pair: Pair) -> None:
+async def test_a_chunk_write_failure_aborts_only_the_transfer(tmp_path: Path, pair: Pair) -> None:
     files = FaultyFiles(RealFiles())
     pair.receiver = await World(tmp_path / "full", files=files).begin()
     pair.offer()
@@ -181,7 +181,7 @@ async def test_a_disk_that_takes_no_chunk_ends_the_transfer_and_nothing_else(tmp
     assert "" == pair.receiver.replica.failure
 
 
-async def test_a_snapshot_that_the_sender_cannot_read_any_more_is_not_asked_for_for_ever(pair: Pair) -> None:
+async def test_an_unreadable_snapshot_is_not_requested_forever(pair: Pair) -> None:
     pair.offer()
     pair.pass_one()
     files_of(pair.sender)[0].write_bytes(b"")
@@ -191,7 +191,7 @@ async def test_a_snapshot_that_the_sender_cannot_read_any_more_is_not_asked_for_
     assert [("n2", pair.snapshot, False)] == pair.transferred()
 
 
-async def test_a_transfer_that_does_not_move_is_given_up_on_both_sides(pair: Pair) -> None:
+async def test_a_stalled_transfer_is_aborted_on_both_sides(pair: Pair) -> None:
     pair.offer()
     for _ in range(3):
         pair.pass_one()
@@ -204,7 +204,7 @@ async def test_a_transfer_that_does_not_move_is_given_up_on_both_sides(pair: Pai
     assert pair.receiver.work._transfers._incoming is None
 
 
-async def test_messages_of_no_transfer_are_ignored(pair: Pair) -> None:
+async def test_messages_of_an_unknown_transfer_are_ignored(pair: Pair) -> None:
     stray: Iterator[Message] = iter((Pull("no-such", 0), Chunk("no-such", 0, b"x"), Taken("no-such", True)))
     for message in stray:
         pair.sender.replica.receive("n2", message)
@@ -213,7 +213,7 @@ async def test_messages_of_no_transfer_are_ignored(pair: Pair) -> None:
     assert [] == pair.transferred()
 
 
-async def test_an_id_that_is_no_file_name_is_refused(pair: Pair) -> None:
+async def test_an_id_that_is_not_a_valid_file_name_is_refused(pair: Pair) -> None:
     pair.receiver.replica.receive("n1", Offer(Snapshot("../../etc/passwd", 10_000, 1, MEMBERS, 10, 1)))
 
     assert [("n1", Taken("../../etc/passwd", False))] == pair.receiver.sent

@@ -38,7 +38,7 @@ async def test_a_snapshot_holds_exactly_what_was_applied_when_it_was_taken(world
     assert [(snapshot,)] == world.core.all("compact")
 
 
-async def test_a_snapshot_waits_until_what_it_holds_is_durable_here(world: World) -> None:
+async def test_a_snapshot_waits_until_its_entries_are_locally_durable(world: World) -> None:
     """A node takes a snapshot only at an index that is durable on its own disk, even if other nodes have committed further."""
     world.core.durable = 1
     await world.commit_words(b"a", b"b")
@@ -55,7 +55,7 @@ async def test_a_snapshot_waits_until_what_it_holds_is_durable_here(world: World
     assert 2 == snapshot.index
 
 
-async def test_a_snapshot_is_taken_by_itself_once_the_log_has_grown(world: World) -> None:
+async def test_a_snapshot_is_taken_automatically_once_the_log_has_grown(world: World) -> None:
     await world.commit_words(b"a")
     world.work.logged(SNAPSHOT_BYTES - 1)
 
@@ -71,7 +71,7 @@ async def test_a_snapshot_is_taken_by_itself_once_the_log_has_grown(world: World
     assert 1 == world.work.index
 
 
-async def test_what_the_log_held_at_the_start_counts(tmp_path: Path) -> None:
+async def test_recovered_entries_count_towards_the_snapshot_threshold(tmp_path: Path) -> None:
     """A node that restarts before every snapshot would let its log grow for ever."""
     world = World(tmp_path)
     await world.work.attach(world.replica, None, SNAPSHOT_BYTES)
@@ -82,7 +82,7 @@ async def test_what_the_log_held_at_the_start_counts(tmp_path: Path) -> None:
     assert 1 == world.work.index
 
 
-async def test_a_snapshot_waits_until_the_log_of_an_earlier_life_is_applied(tmp_path: Path) -> None:
+async def test_a_snapshot_waits_until_the_log_of_an_earlier_incarnation_is_applied(tmp_path: Path) -> None:
     """Found by a chaos run: a node that was killed again and again took one snapshot at each start, of the first entries that it had
     applied again, and then none for a whole length of log. So its log grew, in memory and on the disk."""
     world = World(tmp_path)
@@ -99,7 +99,7 @@ async def test_a_snapshot_waits_until_the_log_of_an_earlier_life_is_applied(tmp_
     assert 3 == world.work.index
 
 
-async def test_a_snapshot_that_the_core_passes_over_is_followed_by_another_before_the_log_has_grown_as_much_again(world: World) -> None:
+async def test_a_snapshot_that_the_core_ignores_is_retried_early(world: World) -> None:
     """Multi-Paxos cuts no log by a snapshot from within alpha slots of a membership change."""
     await world.commit_words(b"a")
     world.work.logged(SNAPSHOT_BYTES)
@@ -124,7 +124,7 @@ async def test_a_snapshot_that_the_core_passes_over_is_followed_by_another_befor
     assert [] == world.tasks, "whoever holds two back needs no third"
 
 
-async def test_a_snapshot_that_the_core_cut_its_log_by_is_followed_by_none_until_the_log_has_grown(world: World) -> None:
+async def test_after_compaction_no_snapshot_is_taken_until_the_log_has_grown(world: World) -> None:
     await world.commit_words(b"a")
     world.work.logged(SNAPSHOT_BYTES)
     await world.finish()
@@ -139,7 +139,7 @@ async def test_a_snapshot_that_the_core_cut_its_log_by_is_followed_by_none_until
     assert [] == world.tasks
 
 
-async def test_two_snapshots_at_once_are_refused_and_one_of_nothing_is_too(world: World) -> None:
+async def test_concurrent_and_empty_snapshots_are_refused(world: World) -> None:
     with pytest.raises(ChangeRefused):
         await world.work.take()
 
@@ -152,7 +152,7 @@ async def test_two_snapshots_at_once_are_refused_and_one_of_nothing_is_too(world
     assert (await first) == (await world.work.take()), "nothing was applied since"
 
 
-async def test_a_newcomer_that_knows_no_members_yet_takes_no_snapshot_and_goes_on(world: World) -> None:
+async def test_a_joiner_without_a_configuration_skips_the_snapshot_and_keeps_running(world: World) -> None:
     world.applier.configuration = Configuration()
     await world.commit_words(b"a")
     world.work.logged(SNAPSHOT_BYTES)
@@ -162,7 +162,7 @@ async def test_a_newcomer_that_knows_no_members_yet_takes_no_snapshot_and_goes_o
     assert "" == world.replica.failure
 
 
-async def test_a_full_disk_fails_the_snapshot_only_and_it_is_tried_again(tmp_path: Path) -> None:
+async def test_a_full_disk_fails_only_the_snapshot_which_is_retried(tmp_path: Path) -> None:
     files = FaultyFiles(RealFiles())
     world = await World(tmp_path, files=files).begin()
     await world.commit_words(b"a")
@@ -186,7 +186,7 @@ async def test_a_full_disk_fails_the_snapshot_only_and_it_is_tried_again(tmp_pat
     assert 1 == world.work.index
 
 
-async def test_a_snapshot_under_way_ends_when_the_replica_stops(world: World) -> None:
+async def test_a_snapshot_in_progress_is_aborted_when_the_replica_stops(world: World) -> None:
     await world.commit_words(*BIG)
     taking = asyncio.create_task(world.work.take())
     await asyncio.sleep(0)
@@ -197,7 +197,7 @@ async def test_a_snapshot_under_way_ends_when_the_replica_stops(world: World) ->
     assert [] == files_of(world), "and leaves nothing"
 
 
-async def test_a_snapshot_overtaken_by_an_installed_one_is_not_told_to_the_core(world: World) -> None:
+async def test_a_snapshot_overtaken_by_an_installed_one_is_not_reported_to_the_core(world: World) -> None:
     await world.commit_words(*BIG)
     newer = world.written(len(BIG) + 9, b"v")
     taking = asyncio.create_task(world.work.take())
@@ -211,7 +211,7 @@ async def test_a_snapshot_overtaken_by_an_installed_one_is_not_told_to_the_core(
     assert [b"v"] == world.words.words
 
 
-async def test_the_image_of_a_store_is_of_one_moment_even_when_another_takes_its_place(tmp_path: Path) -> None:
+async def test_a_snapshot_stays_consistent_when_the_store_is_replaced_during_encoding(tmp_path: Path) -> None:
     """
     1. A store of many keys is being encoded, slice by slice.
     2. A peer's snapshot is restored in its place, and writes go on upon that.

@@ -188,7 +188,7 @@ def no_threads_or_timers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-async def test_acknowledged_words_are_everywhere_once_and_reads_see_them(tmp_path: Path, seed: int) -> None:
+async def test_acknowledged_writes_are_applied_once_on_every_replica_and_are_visible_to_reads(tmp_path: Path, seed: int) -> None:
     together = await Together(tmp_path, seed).begin()
     await together.run()
     words = [seat.words.words for seat in together.seats.values()]

@@ -7,7 +7,7 @@ from quorate.protocols.core import Note, PromoteLearner
 from tests.support.cluster.node.world import Answers, World
 
 
-async def test_whoever_asked_for_a_transfer_is_answered_when_the_heir_is_heard_however_late_that_is(tmp_path: Path) -> None:
+async def test_a_transfer_request_is_answered_however_late_the_new_leader_appears(tmp_path: Path) -> None:
     """1. n1 leads, and is to hand over to n2. 2. A vote deposes it. 3. A busy machine lets n2's first word wait. Whoever asked for a
     change of members meanwhile is told that its outcome is open."""
     world, answers = await World(tmp_path).begin(), Answers()

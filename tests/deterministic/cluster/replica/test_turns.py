@@ -101,7 +101,7 @@ async def test_the_groups_of_a_turn_all_work_before_anything_is_written_and_appl
     assert ["a works", "b works", "flush", "a applies", "b applies", "flush"] == world.diary
 
 
-async def test_whom_the_slice_of_time_does_not_reach_applies_first_in_the_next_turn() -> None:
+async def test_a_group_that_misses_the_time_slice_applies_first_in_the_next_turn() -> None:
     """A group with much to apply must not starve the others: a takes 1.5 ms each time, as do b and c."""
     world = World()
     groups = [world.group(name) for name in ("a", "b", "c")]
@@ -173,7 +173,7 @@ async def test_a_resting_core_gets_no_second_turn_for_a_batch_that_only_sends() 
     assert 1 == world.diary.count("a works")
 
 
-async def test_a_core_that_says_nothing_of_idleness_is_ticked_with_every_tick() -> None:
+async def test_a_core_that_reports_no_idle_time_receives_every_tick() -> None:
     world = World()
     group = world.group("a")
     group.driver.start()
@@ -183,7 +183,7 @@ async def test_a_core_that_says_nothing_of_idleness_is_ticked_with_every_tick() 
     assert [1] * 5 == [fed[1] for fed in group.core.fed if fed[0] == "tick"]
 
 
-async def test_an_idle_core_is_left_alone_until_something_is_due_and_told_of_all_ticks_then() -> None:
+async def test_an_idle_core_receives_its_ticks_together_when_something_is_due() -> None:
     world = World()
     group = world.group("a", due_ticks=4)
     group.driver.start()
@@ -193,7 +193,7 @@ async def test_an_idle_core_is_left_alone_until_something_is_due_and_told_of_all
     assert [("tick", 1, 1), ("tick", 4, 4), ("tick", 4, 4)] == [fed for fed in group.core.fed if fed[0] == "tick"]
 
 
-async def test_what_arrives_meanwhile_finds_the_core_as_if_it_had_been_ticked_all_along() -> None:
+async def test_an_idle_core_catches_up_on_ticks_before_it_handles_an_event() -> None:
     """Else its election timer would count from too early, and fire while the leader is heard."""
     world = World()
     group = world.group("a", due_ticks=100)
@@ -226,7 +226,7 @@ async def test_a_stall_counts_for_an_idle_core_as_one_turn_and_all_its_ticks() -
     assert [("tick", 203, 4)] == [fed for fed in group.core.fed if fed[0] == "tick"]
 
 
-async def test_every_group_checks_its_deadlines_once_in_so_many_ticks_and_not_all_at_once() -> None:
+async def test_groups_check_their_deadlines_periodically_and_at_different_ticks() -> None:
     world = World()
     groups = [world.group(f"g{number}", due_ticks=1_000) for number in range(2 * CHECK_INTERVAL)]
     for group in groups:

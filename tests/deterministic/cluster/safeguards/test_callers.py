@@ -26,7 +26,7 @@ def test_a_seed_fails_without_the_rule(name):
 
 
 @pytest.mark.parametrize(("run", "seed"), seeds_of(ABLATIONS))
-def test_the_same_seed_holds_with_all_rules_and_both_serves_and_refuses(run, seed):
+def test_the_same_seed_passes_with_all_rules_and_both_serves_and_refuses(run, seed):
     outcome, (served, refused) = run(seed), SERVED_AND_REFUSED[run]
 
     assert (set(), set()) == (served - set(+outcome.served), refused - set(+outcome.refused))

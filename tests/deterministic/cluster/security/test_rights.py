@@ -80,7 +80,7 @@ def test_no_command_breaks_the_accounts_a_refused_one_changes_nothing_and_a_snap
     assert set(Change) - {Change.LIMIT, Change.REVOKE} <= done
 
 
-def test_a_node_that_has_not_caught_up_serves_its_administrators_alone():
+def test_a_node_that_has_not_caught_up_serves_only_administrators():
     audit = Audit("n1", lambda: 0)
     control = AccessControl(
         is_required=True, administrators=["ada"], audit=audit, audits_writes=False, is_node=bool, now_ms=int, connections_max=1
@@ -102,7 +102,7 @@ def test_a_new_leader_does_not_take_an_unknown_lease_with_a_small_id_for_an_expi
     assert [] == list(permissions_to_use_lease(replica, 7))
 
 
-def test_a_rate_lets_through_the_requests_of_a_second_at_once_and_then_evenly():
+def test_a_rate_limit_allows_a_burst_of_one_second_and_then_a_steady_rate():
     principal, passed = Principal("shop", User((), rate_max=10), []), []
     for now_ms in [5_000] * 20 + [5_500] * 20:
         try:
@@ -125,7 +125,7 @@ def test_a_flood_of_refusals_is_counted_in_the_audit_log_and_hides_no_other_user
     assert [("shop", None), ("", 7)] == [(line["user"], line.get("refusals_left_out")) for line in lines[REFUSALS_PER_S_MAX:]]
 
 
-async def test_a_crowd_with_one_password_shares_one_check_whichever_way_accents_are_composed():
+async def test_concurrent_logins_share_one_password_check_regardless_of_unicode_normalization():
     checker, digest = PasswordChecker(), password_digest("caf\u00e9 au lait, please")
 
     assert all(await asyncio.gather(*(checker.matches("cafe\u0301 au lait, please", digest) for _ in range(10 * CHECKS_MAX))))
@@ -135,7 +135,7 @@ async def test_a_crowd_with_one_password_shares_one_check_whichever_way_accents_
 
 
 @pytest.mark.full
-async def test_only_so_many_passwords_wait_and_one_that_was_proven_does_not():
+async def test_pending_password_checks_are_bounded_and_a_verified_password_does_not_wait():
     checker, digest = PasswordChecker(), password_digest("the right password")
     await checker.matches("the right password", digest)
 

@@ -136,13 +136,13 @@ def test_the_workload_reaches_every_part_of_the_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("tear", [False, True])
-def test_a_crash_at_any_step_loses_nothing_that_was_told_durable(tmp_path: Path, step_count: int, tear: bool) -> None:
+def test_a_crash_at_any_step_loses_nothing_that_was_reported_durable(tmp_path: Path, step_count: int, tear: bool) -> None:
     for crash_at in range(step_count):
         life(tmp_path / f"{crash_at}", 7, crash_at, tear=tear)
 
 
 @pytest.mark.parametrize("seed", [7, 8])
-def test_a_disk_that_fails_from_any_step_on_loses_nothing_that_was_told_durable(tmp_path: Path, step_count: int, seed: int) -> None:
+def test_a_disk_that_fails_from_any_step_on_loses_nothing_that_was_reported_durable(tmp_path: Path, step_count: int, seed: int) -> None:
     for fail_at in range(step_count):
         life(tmp_path / f"{fail_at}", seed, None, fail_at=fail_at)
 

@@ -26,7 +26,7 @@ def opened(path: Path, files: Files | None = None, *, cluster: str = "test", nod
     return DataDirectory.open(path, cluster=cluster, node=node, engine=engine, files=files or FaultyFiles(RealFiles(), sync_below=False))
 
 
-def test_a_storage_id_is_made_once_and_incarnations_count_up(tmp_path: Path) -> None:
+def test_a_storage_id_is_created_once_and_incarnations_count_up(tmp_path: Path) -> None:
     lives: list[tuple[str, int]] = []
     for _ in range(3):
         with opened(tmp_path / "data") as directory:
@@ -40,7 +40,7 @@ def test_a_storage_id_is_made_once_and_incarnations_count_up(tmp_path: Path) -> 
     assert other.storage != lives[0][0]
 
 
-def test_a_new_incarnation_can_be_drawn_while_running(tmp_path: Path) -> None:
+def test_a_new_incarnation_can_be_started_while_running(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as directory:
         drawn = directory.next_incarnation()
     with opened(tmp_path / "data") as again:
@@ -54,7 +54,7 @@ def test_the_last_incarnation_is_refused_rather_than_wrapped(tmp_path: Path) -> 
             directory.next_incarnation()
 
 
-def test_a_directory_of_another_cluster_engine_or_node_is_refused_saying_whose_it_is(tmp_path: Path) -> None:
+def test_a_directory_of_another_cluster_engine_or_node_is_refused_naming_its_owner(tmp_path: Path) -> None:
     opened(tmp_path / "data").close()
     with pytest.raises(WrongDirectory, match="belongs to cluster 'test', but this node is configured for cluster 'production'"):
         opened(tmp_path / "data", cluster="production")
@@ -64,7 +64,7 @@ def test_a_directory_of_another_cluster_engine_or_node_is_refused_saying_whose_i
         opened(tmp_path / "data", node="n2")
 
 
-def test_a_newer_format_is_refused_naming_both(tmp_path: Path) -> None:
+def test_a_newer_format_is_refused_naming_both_formats(tmp_path: Path) -> None:
     opened(tmp_path / "data").close()
     path = tmp_path / "data" / "identity.json"
     path.write_text(json.dumps({**json.loads(path.read_text()), "format": 6}))
@@ -114,7 +114,7 @@ def test_the_bootstrap_is_recorded_once(tmp_path: Path) -> None:
         assert CONFIGURATION == again.bootstrap
 
 
-def test_a_clean_shutdown_holds_the_next_start_to_the_end_of_the_log(tmp_path: Path) -> None:
+def test_after_a_clean_shutdown_the_next_start_requires_the_complete_log(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as directory:
         journal = directory.open_journal(HandLoop(), OPTIONS)
         journal.group("g").write(batch(1, entry(1, 1, b"x" * 100)), nobody)
@@ -201,7 +201,7 @@ def first_life(path: Path, files: FaultyFiles, seen: dict[str, object]) -> None:
 
 
 @pytest.mark.parametrize("seed", [None, 1, 2, 3])
-def test_a_crash_at_any_step_of_the_first_life_forgets_nothing_that_others_were_told(tmp_path: Path, seed: int | None) -> None:
+def test_a_crash_during_the_first_start_loses_nothing_that_peers_have_seen(tmp_path: Path, seed: int | None) -> None:
     files = FaultyFiles(RealFiles(), sync_below=False)
     first_life(tmp_path / "whole", files, {})
     for crash_at in range(files.step_count):
@@ -256,7 +256,7 @@ def test_a_data_directory_of_format_1_opens(tmp_path: Path) -> None:
         assert [(1, 9)] == [(e.index, e.term) for e in other.entries]
 
 
-def test_the_log_goes_on_in_a_directory_of_format_1(tmp_path: Path) -> None:
+def test_the_log_can_be_appended_to_in_a_directory_of_format_1(tmp_path: Path) -> None:
     shutil.copytree(FIXTURE, tmp_path / "data")
     for life in range(3):
         with opened(tmp_path / "data", cluster="fixture") as directory:

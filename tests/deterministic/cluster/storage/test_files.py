@@ -19,7 +19,7 @@ def files(request: pytest.FixtureRequest) -> Files:
     return RealFiles() if request.param == "real" else FaultyFiles(RealFiles(), sync_below=False)
 
 
-def test_what_was_written_is_read_at_its_offset(files: Files, tmp_path: Path) -> None:
+def test_written_data_is_read_back_at_its_offset(files: Files, tmp_path: Path) -> None:
     file = files.create(str(tmp_path / "a"))
     file.write((b"one", bytearray(b"two")), 0)
     file.write_synced((memoryview(b"three"),), 10)
@@ -29,14 +29,14 @@ def test_what_was_written_is_read_at_its_offset(files: Files, tmp_path: Path) ->
     assert (b"TWO", b"", 15) == (file.read(3, 3), file.read(15, 5), file.size())
 
 
-def test_many_pieces_are_one_write(files: Files, tmp_path: Path) -> None:
+def test_several_buffers_are_written_in_one_call(files: Files, tmp_path: Path) -> None:
     file = files.create(str(tmp_path / "a"))
     file.write([b"%d," % number for number in range(PIECES_MAX * 3)], 0)
 
     assert b"".join(b"%d," % number for number in range(PIECES_MAX * 3)) == file.read(0, 1 << 20)
 
 
-def test_files_are_allocated_cut_and_grown(files: Files, tmp_path: Path) -> None:
+def test_files_are_allocated_truncated_and_extended(files: Files, tmp_path: Path) -> None:
     file = files.create(str(tmp_path / "a"))
     file.allocate(5000)
     allocated = file.size()
@@ -47,7 +47,7 @@ def test_files_are_allocated_cut_and_grown(files: Files, tmp_path: Path) -> None
     assert (5000, 50, b"x" * 50) == (allocated, file.size(), file.read(0, 100))
 
 
-def test_names_are_made_changed_and_removed(files: Files, tmp_path: Path) -> None:
+def test_files_are_created_renamed_and_removed(files: Files, tmp_path: Path) -> None:
     directory = str(tmp_path / "d")
     files.make_directory(directory)
     files.create(f"{directory}/a").write((b"a",), 0)
@@ -65,7 +65,7 @@ def test_names_are_made_changed_and_removed(files: Files, tmp_path: Path) -> Non
         files.create(f"{directory}/c")
 
 
-def test_a_file_is_replaced_as_a_whole(files: Files, tmp_path: Path) -> None:
+def test_a_file_is_replaced_atomically(files: Files, tmp_path: Path) -> None:
     path = str(tmp_path / "a")
     replace_file(files, path, b"long old contents")
     (tmp_path / "a.partial").write_bytes(b"left by a crash")
@@ -75,7 +75,7 @@ def test_a_file_is_replaced_as_a_whole(files: Files, tmp_path: Path) -> None:
     assert ["a"] == files.list(str(tmp_path))
 
 
-def test_writes_sync_by_themselves_only_where_the_file_system_is_known_to_do_it() -> None:
+def test_synchronous_writes_are_used_only_on_file_systems_known_to_support_them() -> None:
     assert "RWF_DSYNC on tmpfs" == RealFiles().sync_method("/dev/shm")
     assert "fdatasync on proc" == RealFiles().sync_method("/proc")
 
@@ -93,7 +93,7 @@ def small_files() -> Iterator[None]:
         signal.signal(signal.SIGXFSZ, handler)
 
 
-def test_a_short_write_is_gone_on_with_until_the_system_says_why(tmp_path: Path) -> None:
+def test_a_short_write_is_continued_until_the_system_reports_an_error(tmp_path: Path) -> None:
     file = RealFiles().create(str(tmp_path / "a"))
     with small_files(), pytest.raises(OSError) as caught:
         file.write_synced((b"x" * 700, b"y" * 800), 0)
@@ -130,7 +130,7 @@ def test_unsynced_contents_are_lost_with_the_synced_name(tmp_path: Path) -> None
     assert (b"synced not", b"synced ") == (seen, durable(tmp_path / "a"))
 
 
-def test_an_unsynced_rename_or_removal_never_was(tmp_path: Path) -> None:
+def test_an_unsynced_rename_or_removal_is_lost_in_a_crash(tmp_path: Path) -> None:
     files = FaultyFiles(RealFiles())
     for name in "ab":
         replace_file(files, str(tmp_path / name), name.encode())
@@ -142,7 +142,7 @@ def test_an_unsynced_rename_or_removal_never_was(tmp_path: Path) -> None:
     assert (["c"], ["a", "b"]) == (seen, files.list(str(tmp_path)))
 
 
-def test_a_tear_persists_whole_sectors_in_any_combination(tmp_path: Path) -> None:
+def test_a_torn_write_persists_whole_sectors_in_any_combination(tmp_path: Path) -> None:
     seen: set[bytes] = set()
     for seed in range(60):
         files = FaultyFiles(RealFiles(), sync_below=False)
@@ -157,7 +157,7 @@ def test_a_tear_persists_whole_sectors_in_any_combination(tmp_path: Path) -> Non
     assert {b".....", b".xxx.", b".x...", b"..x..", b"...x."} <= seen
 
 
-def test_what_failed_to_sync_is_durable_only_if_it_is_written_again(tmp_path: Path) -> None:
+def test_data_that_failed_to_sync_is_durable_only_if_it_is_written_again(tmp_path: Path) -> None:
     files = FaultyFiles(RealFiles())
     file = files.create(str(tmp_path / "a"))
     files.sync_directory(str(tmp_path))

@@ -26,7 +26,7 @@ def faulty(directory: Path) -> tuple[JournalWorld, FaultyFiles]:
     return JournalWorld(str(directory), files), files
 
 
-def test_all_that_gathered_during_a_sync_shares_the_next(tmp_path: Path) -> None:
+def test_writes_queued_during_a_sync_share_the_next_sync(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
     told: list[tuple[str, int]] = []
 
@@ -63,7 +63,7 @@ def test_a_batch_larger_than_a_segment_gets_a_larger_segment(tmp_path: Path) -> 
     assert 50_000 == len(world.storage("g").load().entries[0].data)
 
 
-def test_the_entries_go_to_the_disk_as_the_blob_that_they_came_in(tmp_path: Path) -> None:
+def test_packed_entries_are_written_without_repacking(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
     effects = batch(1, entry(1, 1, b"packed once"), entry(2))
     world.storage("g").write(effects, nobody)
@@ -81,7 +81,7 @@ def test_entries_that_came_without_a_blob_are_packed(tmp_path: Path) -> None:
     assert [(1, 1)] == indexes(world.storage("g").load())
 
 
-def test_a_barrier_behind_a_sync_is_told_with_it_and_not_with_the_next(tmp_path: Path) -> None:
+def test_a_barrier_behind_a_sync_completes_with_that_sync(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
     told: list[int] = []
     world.storage("g").write(batch(1, entry(1)), told.append)
@@ -97,7 +97,7 @@ def test_a_barrier_behind_a_sync_is_told_with_it_and_not_with_the_next(tmp_path:
     assert [2, 4] == told
 
 
-def test_segments_that_nobody_needs_are_recycled_and_the_log_stays_small(tmp_path: Path) -> None:
+def test_unused_segments_are_recycled_and_the_log_stays_small(tmp_path: Path) -> None:
     """Also when a group writes in every batch, and made its promise long ago."""
     world = JournalWorld(str(tmp_path))
     fill(world, 1, 200)
@@ -235,7 +235,7 @@ def test_a_group_that_still_writes_is_reported_and_not_copied(tmp_path: Path) ->
     assert [{"large": 3 * 4096}, {"large": 4 * 4096}] == reports[:2]
 
 
-def test_a_group_that_writes_seldom_and_takes_no_snapshot_is_copied_in_the_end(tmp_path: Path) -> None:
+def test_a_rarely_written_group_without_snapshots_is_eventually_copied(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
     for index in range(1, 40):
         world.storage("seldom").write(batch(index, entry(index)), nobody)
@@ -246,7 +246,7 @@ def test_a_group_that_writes_seldom_and_takes_no_snapshot_is_copied_in_the_end(t
     assert [(index, 1) for index in range(1, 40)] == indexes(world.storage("seldom").load())
 
 
-def test_a_rewriting_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> None:
+def test_a_rewrite_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> None:
     """1. the log asks for the rewriting; 2. the group writes; 3. the rewriting, now wrong, comes to the log."""
     world = JournalWorld(str(tmp_path))
     world.storage("idle").write(batch(1, entry(1), entry(2), promise=Promised(1, None)), nobody)
@@ -264,7 +264,7 @@ def test_a_rewriting_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("entries", [0, 1])
-def test_a_write_that_came_while_the_segment_was_changed_counts_more_than_the_rewriting(tmp_path: Path, entries: int) -> None:
+def test_a_write_during_a_segment_roll_takes_precedence_over_the_rewrite(tmp_path: Path, entries: int) -> None:
     """1. the log's thread opens a segment; 2. meanwhile the group writes; 3. the thread queues the rewriting behind it: one batch."""
     world, files = faulty(tmp_path)
     newest = rolls = 0
@@ -289,7 +289,7 @@ def test_a_write_that_came_while_the_segment_was_changed_counts_more_than_the_re
 @pytest.mark.parametrize(
     "faults", [Faults(fail_write=EIO), Faults(fail_sync=EIO), Faults(fail_write=ENOSPC), Faults(fail_sync=ENOSPC)], ids=repr
 )
-def test_after_a_failed_write_or_sync_nothing_is_told_nor_written(tmp_path: Path, faults: Faults) -> None:
+def test_after_a_failed_write_or_sync_nothing_is_acknowledged_or_written(tmp_path: Path, faults: Faults) -> None:
     world, files = faulty(tmp_path)
     failures: list[LogFailed] = []
     told: list[int] = []
@@ -321,7 +321,7 @@ def test_after_a_failed_write_or_sync_nothing_is_told_nor_written(tmp_path: Path
     assert [(1, 1)] == indexes(world.storage("g").load())
 
 
-def test_a_full_disk_shows_when_the_next_segment_is_made_and_before_anything_is_told(tmp_path: Path) -> None:
+def test_a_full_disk_is_detected_at_segment_creation_before_any_acknowledgement(tmp_path: Path) -> None:
     world, files = faulty(tmp_path)
     failures: list[LogFailed] = []
     told: list[int] = []
@@ -350,7 +350,7 @@ def test_a_stalled_sync_delays_the_answer_and_nothing_else(tmp_path: Path) -> No
     assert [0.25] == naps
 
 
-async def test_with_threads_every_write_is_told_and_comes_back(tmp_path: Path) -> None:
+async def test_with_threads_every_write_is_acknowledged_and_recovered(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     options = JournalOptions(segment_bytes=64 << 10, segments_max=3)
     journal = Journal.open(str(tmp_path / "wal"), loop, fresh=True, options=options)
@@ -382,7 +382,7 @@ async def test_with_threads_every_write_is_told_and_comes_back(tmp_path: Path) -
     assert {group: [(399, 1), (400, 1)] for group in groups} == back
 
 
-async def test_with_threads_a_failure_is_told_in_the_loop(tmp_path: Path) -> None:
+async def test_with_threads_a_failure_is_reported_on_the_event_loop(tmp_path: Path) -> None:
     files = FaultyFiles(RealFiles())
     journal = Journal.open(str(tmp_path / "wal"), asyncio.get_running_loop(), fresh=True, files=files)
     failed: asyncio.Future[LogFailed] = asyncio.get_running_loop().create_future()

@@ -54,7 +54,7 @@ def tear(world: JournalWorld, files: FaultyFiles, index: int, keep: int) -> LogP
 
 
 @pytest.mark.parametrize("keep", [28, 100, 700])
-def test_a_torn_tail_is_cut_and_told_once(tmp_path: Path, keep: int) -> None:
+def test_a_torn_tail_is_truncated_and_reported_once(tmp_path: Path, keep: int) -> None:
     world, files = filled(tmp_path, 10)
     position = tear(world, files, 11, keep)
     journal, entries = reopened(world)
@@ -159,7 +159,7 @@ def test_segments_of_another_log_are_refused(tmp_path: Path) -> None:
     assert segment(world, 2) == caught.value.path
 
 
-def test_exchanged_segments_are_refused(tmp_path: Path) -> None:
+def test_swapped_segments_are_refused(tmp_path: Path) -> None:
     world, _ = filled(tmp_path)
     Path(segment(world, 2)).rename(tmp_path / "aside")
     Path(segment(world, 3)).rename(segment(world, 2))
@@ -169,7 +169,7 @@ def test_exchanged_segments_are_refused(tmp_path: Path) -> None:
         reopened(world)
 
 
-def test_a_segment_of_a_newer_format_is_refused_naming_both(tmp_path: Path) -> None:
+def test_a_segment_of_a_newer_format_is_refused_naming_both_formats(tmp_path: Path) -> None:
     world, files = filled(tmp_path)
     files.flip(segment(world, 2), 8, 1)
 
@@ -206,7 +206,7 @@ def test_stale_batches_of_a_recycled_segment_are_neither_valid_nor_damage(tmp_pa
 
 
 @pytest.mark.parametrize("keep", [0, 20, 28, 300])
-def test_a_torn_tail_before_stale_batches_is_cut(tmp_path: Path, keep: int) -> None:
+def test_a_torn_tail_before_stale_batches_is_truncated(tmp_path: Path, keep: int) -> None:
     world, files, last = recycled(tmp_path)
     position = tear(world, files, last + 1, keep)
     journal, entries = reopened(world)
@@ -216,7 +216,7 @@ def test_a_torn_tail_before_stale_batches_is_cut(tmp_path: Path, keep: int) -> N
     assert (keep >= 20) == (journal.recovery.torn is not None)
 
 
-def test_a_batch_that_a_client_stored_as_a_value_is_not_taken_for_a_batch(tmp_path: Path) -> None:
+def test_a_batch_that_a_client_stored_as_a_value_is_not_mistaken_for_a_batch(tmp_path: Path) -> None:
     """The tail is torn, and the torn value holds whole batches of this very log."""
     world, files = filled(tmp_path, 5)
     position = world.journal.position
@@ -232,7 +232,7 @@ def test_a_batch_that_a_client_stored_as_a_value_is_not_taken_for_a_batch(tmp_pa
     assert journal.recovery.torn is not None
 
 
-def test_the_chain_goes_on_over_a_restart_in_a_new_segment(tmp_path: Path) -> None:
+def test_the_chain_continues_in_a_new_segment_after_a_restart(tmp_path: Path) -> None:
     world, _ = filled(tmp_path, 3)
     for life in range(4, 30):
         world.start()
@@ -243,7 +243,7 @@ def test_the_chain_goes_on_over_a_restart_in_a_new_segment(tmp_path: Path) -> No
     assert list(range(1, 30)) == [each.index for each in entries]
 
 
-def test_a_header_comes_back_as_it_was() -> None:
+def test_a_header_round_trips() -> None:
     header = SegmentHeader(Random(1).getrandbits(64), 3, 1 << 40, 0xFFFFFFFF)
 
     assert header == SegmentHeader.decode(header.encode(), "here")

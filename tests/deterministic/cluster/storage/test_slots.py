@@ -31,7 +31,7 @@ def test_a_later_vote_replaces_the_earlier_and_nothing_above_it(tmp_path: Path) 
     assert [(1, 5, b"a"), (2, 9, b"B"), (3, 5, b"c")] == found
 
 
-def test_slots_out_of_order_and_with_gaps_are_found_again(tmp_path: Path) -> None:
+def test_slots_out_of_order_and_with_gaps_are_recovered(tmp_path: Path) -> None:
     _, found = after_a_crash(
         tmp_path,
         Effects(1, entries=[vote(1, 5, b"a"), vote(4, 5, b"d"), vote(7, 5, b"g")]),
@@ -41,7 +41,7 @@ def test_slots_out_of_order_and_with_gaps_are_found_again(tmp_path: Path) -> Non
     assert [1, 3, 4, 7] == [slot for slot, _, _ in found]
 
 
-def test_an_idle_groups_votes_are_written_anew_with_all_that_counts(tmp_path: Path) -> None:
+def test_rewriting_an_idle_group_keeps_all_its_current_votes(tmp_path: Path) -> None:
     """1. Slots 1 to 4 stand in one segment. 2. Slot 2 is voted for again, in a later segment, which holds nothing higher. 3. Others
     write, and the idle group's votes are gathered into the newest segment: those above slot 2 are still votes."""
     world = JournalWorld(str(tmp_path))

@@ -54,7 +54,7 @@ def snapshots(tmp_path: Path) -> SnapshotStore:
     return store(tmp_path)
 
 
-def test_what_was_written_is_read_and_listed(snapshots: SnapshotStore) -> None:
+def test_a_written_snapshot_can_be_read_and_is_listed(snapshots: SnapshotStore) -> None:
     taken = take(snapshots, 7)
 
     assert (7, 2, CONFIGURATION, len(WHOLE)) == (taken.index, taken.term, taken.configuration, taken.size)
@@ -62,18 +62,18 @@ def test_what_was_written_is_read_and_listed(snapshots: SnapshotStore) -> None:
     assert [taken] == snapshots.list()
 
 
-def test_an_empty_state_is_a_snapshot_too(snapshots: SnapshotStore) -> None:
+def test_an_empty_state_is_a_valid_snapshot(snapshots: SnapshotStore) -> None:
     taken = take(snapshots, 7, ())
 
     assert 0 == taken.size
     assert b"" == b"".join(snapshots.read(taken))
 
 
-def test_two_snapshots_of_one_index_are_two(snapshots: SnapshotStore) -> None:
+def test_two_snapshots_of_one_index_are_distinct(snapshots: SnapshotStore) -> None:
     assert take(snapshots, 7).id != take(snapshots, 7).id
 
 
-def test_one_that_was_not_finished_leaves_nothing(snapshots: SnapshotStore) -> None:
+def test_an_unfinished_snapshot_leaves_no_file(snapshots: SnapshotStore) -> None:
     with pytest.raises(KeyError), snapshots.create(7, 2, CONFIGURATION) as writing:
         writing.write(b"half")
         raise KeyError("the machine cannot be encoded")
@@ -81,7 +81,7 @@ def test_one_that_was_not_finished_leaves_nothing(snapshots: SnapshotStore) -> N
     assert [] == names(snapshots)
 
 
-def test_what_a_crash_left_half_written_is_removed_at_start(tmp_path: Path, snapshots: SnapshotStore) -> None:
+def test_a_partial_snapshot_left_by_a_crash_is_removed_at_startup(tmp_path: Path, snapshots: SnapshotStore) -> None:
     taken = take(snapshots, 7)
     snapshots.create(8, 2, CONFIGURATION).write(b"half")
     again = store(tmp_path)
@@ -98,7 +98,7 @@ def test_chunks_for_a_peer_add_up_to_the_whole(snapshots: SnapshotStore) -> None
     assert b"" == snapshots.read_chunk(taken, taken.size + 5, 1000)
 
 
-def test_one_that_is_being_sent_stays_readable_when_newer_ones_replace_it(snapshots: SnapshotStore) -> None:
+def test_a_snapshot_that_is_being_sent_stays_readable_when_newer_ones_replace_it(snapshots: SnapshotStore) -> None:
     old = take(snapshots, 7)
     begun = snapshots.read_chunk(old, 0, 10)
     for index in range(8, 12):
@@ -119,13 +119,13 @@ def test_a_file_that_was_sent_is_closed_outside_the_event_loop(tmp_path: Path) -
     jobs[0]()
 
 
-def test_without_a_log_to_ask_the_newest_few_are_kept(snapshots: SnapshotStore) -> None:
+def test_without_a_log_only_the_newest_snapshots_are_kept(snapshots: SnapshotStore) -> None:
     taken = [take(snapshots, index) for index in range(1, 10)]
 
     assert taken[-KEEP_COUNT:] == snapshots.list()
 
 
-def test_the_one_that_the_log_begins_after_and_newer_ones_are_kept(tmp_path: Path) -> None:
+def test_the_logs_base_snapshot_and_newer_ones_are_kept(tmp_path: Path) -> None:
     (tmp_path / "snapshots").mkdir()
     marks: list[Snapshot | None] = [None]
     snapshots = store(tmp_path, marked=lambda: marks[0])
@@ -138,7 +138,7 @@ def test_the_one_that_the_log_begins_after_and_newer_ones_are_kept(tmp_path: Pat
     assert [first[3], first[4], last] == snapshots.list()
 
 
-def test_no_file_stays_open_whatever_was_removed(tmp_path: Path) -> None:
+def test_removed_snapshots_leave_no_open_files(tmp_path: Path) -> None:
     """Found by a chaos run: under FaultyFiles a node held the files of all the snapshots that it had removed until it took the next."""
     marks: list[Snapshot] = []
     snapshots = store(tmp_path, faulty(tmp_path), lambda: marks[-1] if marks else None)
@@ -167,7 +167,7 @@ def test_a_flipped_bit_anywhere_is_refused_naming_the_file_and_the_remedy(tmp_pa
 
 
 @pytest.mark.parametrize("size", [0, 10, 1000, 2400])
-def test_a_cut_file_is_refused(snapshots: SnapshotStore, size: int) -> None:
+def test_a_truncated_file_is_refused(snapshots: SnapshotStore, size: int) -> None:
     taken = take(snapshots, 7)
     data = Path(path_of(snapshots, taken)).read_bytes()
     Path(path_of(snapshots, taken)).write_bytes(data[:size])
@@ -193,7 +193,7 @@ def test_another_snapshot_under_the_same_name_is_refused(snapshots: SnapshotStor
         next(snapshots.read(replace(taken, index=8)))
 
 
-def test_an_id_of_a_peer_never_leaves_the_directory(snapshots: SnapshotStore) -> None:
+def test_a_snapshot_id_from_a_peer_cannot_escape_the_directory(snapshots: SnapshotStore) -> None:
     for identity in ("../../etc/passwd", "a/b", "", "A", "x" * 100, "."):
         with pytest.raises(DamagedSnapshot, match="not a valid snapshot id"):
             snapshots.receive(Snapshot(identity, 1, 1, CONFIGURATION))
@@ -207,7 +207,7 @@ def offered(tmp_path: Path) -> Snapshot:
     return take(store(tmp_path / "peer"), 9)
 
 
-def test_a_received_snapshot_is_whole_and_kept_under_the_senders_name(tmp_path: Path, snapshots: SnapshotStore) -> None:
+def test_a_received_snapshot_is_complete_and_kept_under_the_senders_name(tmp_path: Path, snapshots: SnapshotStore) -> None:
     snapshot = offered(tmp_path)
     receiving = snapshots.receive(snapshot)
     for chunk in CHUNKS:
@@ -218,7 +218,7 @@ def test_a_received_snapshot_is_whole_and_kept_under_the_senders_name(tmp_path: 
     assert WHOLE == b"".join(snapshots.read(snapshot))
 
 
-def test_a_broken_transfer_goes_on_where_it_was_also_after_a_restart(tmp_path: Path, snapshots: SnapshotStore) -> None:
+def test_an_interrupted_transfer_resumes_even_after_a_restart(tmp_path: Path, snapshots: SnapshotStore) -> None:
     snapshot = offered(tmp_path)
     receiving = snapshots.receive(snapshot)
     receiving.write(WHOLE[:1000])
@@ -231,7 +231,7 @@ def test_a_broken_transfer_goes_on_where_it_was_also_after_a_restart(tmp_path: P
     assert snapshot == again.finish()
 
 
-def test_the_beginning_of_another_snapshot_is_thrown_away(tmp_path: Path, snapshots: SnapshotStore) -> None:
+def test_a_partial_transfer_of_another_snapshot_is_discarded(tmp_path: Path, snapshots: SnapshotStore) -> None:
     snapshot = offered(tmp_path)
     snapshots.receive(replace(snapshot, id="8-1-abc")).write(b"other")
     receiving = snapshots.receive(snapshot)
@@ -240,7 +240,7 @@ def test_the_beginning_of_another_snapshot_is_thrown_away(tmp_path: Path, snapsh
     assert [f"{snapshot.id}.receiving"] == names(snapshots)
 
 
-def test_bytes_that_are_not_what_was_offered_are_thrown_away(tmp_path: Path, snapshots: SnapshotStore) -> None:
+def test_bytes_that_do_not_match_the_offer_are_discarded(tmp_path: Path, snapshots: SnapshotStore) -> None:
     snapshot = offered(tmp_path)
     receiving = snapshots.receive(snapshot)
     receiving.write(b"x" + WHOLE[1:])
@@ -251,7 +251,7 @@ def test_bytes_that_are_not_what_was_offered_are_thrown_away(tmp_path: Path, sna
     assert 0 == snapshots.receive(snapshot).offset
 
 
-def test_more_than_was_offered_is_refused(tmp_path: Path, snapshots: SnapshotStore) -> None:
+def test_more_data_than_was_offered_is_refused(tmp_path: Path, snapshots: SnapshotStore) -> None:
     receiving = snapshots.receive(offered(tmp_path))
 
     with pytest.raises(ValueError, match="has 2401 bytes"):
@@ -301,7 +301,7 @@ def life(directory: Path, crash_at: int | None, faults: Faults | None = None, se
 
 
 @pytest.mark.parametrize("seed", [None, 1, 2])
-def test_a_crash_at_any_step_leaves_the_old_or_the_new_one_whole(tmp_path: Path, seed: int | None) -> None:
+def test_a_crash_at_any_step_leaves_the_old_or_the_new_snapshot_intact(tmp_path: Path, seed: int | None) -> None:
     steps = life(tmp_path / "whole", None)
     for crash_at in range(steps):
         life(tmp_path / f"{crash_at}", crash_at, seed=seed)
@@ -333,7 +333,7 @@ def test_an_early_sync_that_failed_fails_the_snapshot(tmp_path: Path) -> None:
     assert [] == names(snapshots)
 
 
-def test_what_an_earlier_transfer_left_unsynced_is_durable_once_the_snapshot_is(tmp_path: Path) -> None:
+def test_finishing_a_snapshot_also_syncs_the_data_of_an_earlier_transfer(tmp_path: Path) -> None:
     files = faulty(tmp_path)
     snapshots = store(tmp_path, files)
     whole = bytes(range(256)) * (SYNC_BYTES // 256) + WHOLE
@@ -378,7 +378,7 @@ def test_two_snapshots_may_be_finished_at_the_same_time(tmp_path: Path) -> None:
     assert [10, 11] == [each.index for each in snapshots.list()]
 
 
-def test_a_large_snapshot_is_synced_beside_while_it_is_written(tmp_path: Path, snapshots: SnapshotStore) -> None:
+def test_a_large_snapshot_is_synced_in_the_background_while_it_is_written(tmp_path: Path, snapshots: SnapshotStore) -> None:
     threaded = SnapshotStore(tmp_path / "snapshots" / "large")
     with threaded.create(7, 2, CONFIGURATION) as writing:
         for _ in range(40):

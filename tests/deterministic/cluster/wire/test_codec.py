@@ -51,11 +51,11 @@ DEEP = Deep(SNAPSHOT, None, (1, 2), (("a", b"b"),), Colour.BLUE)
 
 
 @pytest.mark.parametrize("original", [PLAINEST, DEEP, Deep(SNAPSHOT, SNAPSHOT, (), (), Colour.RED), Empty(), One(1 << 63)])
-def test_a_message_comes_back_as_it_was(original: Message) -> None:
+def test_a_message_round_trips(original: Message) -> None:
     assert original == decode(encode(original))
 
 
-def test_a_snapshot_mark_comes_back_as_it_was() -> None:
+def test_a_snapshot_mark_round_trips() -> None:
     assert unpack_value(Snapshot, pack_value(SNAPSHOT)) == SNAPSHOT
 
 
@@ -88,7 +88,7 @@ def test_a_message_is_an_array_of_its_tag_and_fields() -> None:
         ([65004, "x" * 1000], r"One\.term: expected int, got str of length 1000"),
     ],
 )
-def test_a_wrong_message_is_refused_naming_what_came_and_what_was_expected(row: object, says: str) -> None:
+def test_an_invalid_message_is_refused_with_the_actual_and_expected_values(row: object, says: str) -> None:
     with pytest.raises(ValueError, match=says):
         decode(msgpack.packb(row))
 
@@ -110,7 +110,7 @@ def test_an_array_nested_deeper_than_the_interpreter_can_walk_is_refused() -> No
         decode(b"\x92\xcd\xfd\xea" + b"\x91" * 100_000 + b"\x01")
 
 
-def test_a_length_beyond_the_bytes_that_came_is_refused() -> None:
+def test_a_length_beyond_the_received_bytes_is_refused() -> None:
     with pytest.raises(ValueError):
         decode(b"\xdd\xff\xff\xff\xff")
 

@@ -6,7 +6,7 @@ from quorate import Overloaded, QuorateError, Refused, Uncertain
 from quorate.errors import REGISTRY, from_wire, to_wire
 
 
-def test_a_refusal_says_when_to_ask_again():
+def test_a_refusal_says_when_to_retry():
     arrived = from_wire(to_wire(Refused("the card is declined", retry_after=1.5)))
 
     assert (Refused, "the card is declined", True, 1.5) == (type(arrived), arrived.message, arrived.definite, arrived.retry_after)
@@ -21,7 +21,7 @@ def test_two_errors_of_one_name_cannot_be_defined():
     assert Uncertain is type(from_wire(["Uncertain", "perhaps", {}]))
 
 
-def test_an_error_that_a_client_does_not_know_becomes_the_nearest_that_it_knows():
+def test_an_unknown_error_decodes_as_its_nearest_known_base_class():
     """As when a newer node refuses for a new reason."""
     for above, expected in ((Overloaded, Overloaded), (QuorateError, Refused), (Uncertain, Uncertain)):
         made = type("CardDeclined", (above,), {"__module__": "elsewhere"})("the card is declined", retry_after=1.5)

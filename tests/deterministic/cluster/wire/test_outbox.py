@@ -4,7 +4,7 @@ from quorate.cluster.wire.rpc import Outbox, ServerConnection
 from tests.deterministic.cluster.kv.serving import Wire
 
 
-async def test_a_connection_that_was_closed_without_a_word_holds_up_no_other() -> None:
+async def test_a_silently_closed_connection_does_not_block_others() -> None:
     """So uvloop treats one whose dialling is cancelled in its last moment: no `connection_lost`, `is_closing` says no, `write` raises."""
 
     class Dead(Wire):

@@ -93,20 +93,20 @@ def check(pieces: list[bytes]) -> None:
 @given(st.lists(st.binary(max_size=40), max_size=6))
 @example([b"\x94\x00\x01\xa4echo\x91\xc4", b"\x02", b"hi"])
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
-def test_fuzz_bytes_in_any_pieces(pieces: list[bytes]) -> None:
+def test_the_decoder_survives_random_bytes_in_random_chunks(pieces: list[bytes]) -> None:
     check(pieces)
 
 
 @given(st.lists(frames | near_requests, max_size=5), st.integers(1, 50))
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
-def test_fuzz_frames_that_are_nearly_requests(bodies: list[object], cut: int) -> None:
+def test_the_decoder_survives_almost_valid_requests(bodies: list[object], cut: int) -> None:
     data = b"".join(msgpack.packb(body) for body in bodies)
     check([data[at : at + cut] for at in range(0, len(data), cut)])
 
 
 @given(near_requests, st.integers(0, 200), st.integers(0, 255))
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
-def test_fuzz_one_changed_byte(body: tuple[object, ...], at: int, value: int) -> None:
+def test_the_decoder_survives_one_changed_byte(body: tuple[object, ...], at: int, value: int) -> None:
     data = bytearray(msgpack.packb((0, 1, "add", [1, 2])) + msgpack.packb(body) + msgpack.packb((0, 2, "echo", [b"x"])))
     data[at % len(data)] = value
     check([bytes(data)])
@@ -114,7 +114,7 @@ def test_fuzz_one_changed_byte(body: tuple[object, ...], at: int, value: int) ->
 
 @given(frames)
 @settings(max_examples=150)
-def test_fuzz_errors_from_the_wire(body: object) -> None:
+def test_any_error_payload_decodes_as_an_error(body: object) -> None:
     """Whatever comes as an error becomes an error; what is not known is not definite."""
     error = from_wire(body)
 

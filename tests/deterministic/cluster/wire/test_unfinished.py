@@ -71,7 +71,7 @@ def test_a_frame_that_swallows_heartbeats_ends_its_connection() -> None:
     in_virtual_time(work())
 
 
-def test_a_stream_of_whole_frames_and_one_that_is_slow_but_ends_go_on() -> None:
+def test_complete_frames_and_slow_frames_keep_the_connection_open() -> None:
     async def work() -> None:
         stream, wire = await opened()
         half = len(HEARTBEAT) // 2

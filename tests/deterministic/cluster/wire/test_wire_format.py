@@ -45,7 +45,7 @@ def table() -> str:
     return "\n".join(lines) + "\n"
 
 
-def test_tags_and_fields_are_as_they_always_were() -> None:
+def test_tags_and_fields_are_unchanged() -> None:
     assert TABLE.read_text() == table()
 
 

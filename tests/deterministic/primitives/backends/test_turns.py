@@ -78,7 +78,7 @@ def lose_releases(cluster, *holders):
     leader.crash(power_loss=True)
 
 
-def test_the_next_one_is_in_before_the_release_is_committed_and_nobody_else():
+def test_only_the_next_waiter_acquires_before_the_release_is_committed():
     with queue_of_three() as (cluster, holder, second, third):
         releasing = release(holder)
         cluster.run_for(DELAY_NS)
@@ -89,7 +89,7 @@ def test_the_next_one_is_in_before_the_release_is_committed_and_nobody_else():
 
 
 @pytest.mark.parametrize("lost_count", [1, 2])
-def test_after_lost_releases_one_is_in_and_is_shown_as_the_holder(lost_count):
+def test_after_lost_releases_one_contender_holds_the_lock_and_is_listed_as_the_holder(lost_count):
     with queue_of_three() as (cluster, *contenders):
         holder, *waiting = contenders[lost_count:]
         lose_releases(cluster, *contenders[:lost_count])
@@ -111,7 +111,7 @@ def test_a_waiter_leaves_a_leader_that_is_cut_off_before_its_next_renewal(admiss
 
 
 @pytest.mark.parametrize("has_rule", [True, False])
-def test_the_next_one_sees_a_write_that_the_holder_began_and_did_not_wait_for(has_rule, monkeypatch):
+def test_the_next_holder_sees_a_write_that_the_holder_began_and_did_not_wait_for(has_rule, monkeypatch):
     if not has_rule:
         monkeypatch.setattr(rpc_methods, "would_overtake", lambda connection: False)
     with queue_of_three() as (cluster, holder, second, _):
@@ -128,7 +128,7 @@ def test_the_next_one_sees_a_write_that_the_holder_began_and_did_not_wait_for(ha
 
 
 @pytest.mark.parametrize(("client_count", "task_count"), [(2, 1), (5, 1), (1, 5)])
-def test_a_lock_goes_round_in_order_with_one_subscription_for_each_client_and_no_watch_or_read(client_count, task_count, monkeypatch):
+def test_a_lock_is_passed_on_in_order_with_one_subscription_for_each_client_and_no_watch_or_read(client_count, task_count, monkeypatch):
     subscribe, leases, tokens = TurnTracker.subscribe, [], []
     monkeypatch.setattr(TurnTracker, "subscribe", lambda heads, lease, tell: leases.append(lease) or subscribe(heads, lease, tell))
 
@@ -171,7 +171,7 @@ def test_the_leader_keeps_nothing_once_nobody_waits(monkeypatch):
         assert not heads._queues
 
 
-def test_who_gives_up_lets_nobody_in_and_is_not_waited_for():
+def test_a_waiter_that_gives_up_neither_admits_nor_blocks_others():
     with queue_of_three() as (cluster, holder, second, third):
         second.grant.cancel()
         cluster.run_for(SECOND)
@@ -181,7 +181,7 @@ def test_who_gives_up_lets_nobody_in_and_is_not_waited_for():
         assert cluster.run_until(third.grant.done, SECOND)
 
 
-def test_who_waits_too_long_is_told_how_many_are_before_it():
+def test_a_timeout_error_reports_the_number_of_contenders_ahead():
     with queue_of_three() as (cluster, *_):
         late = contend(cluster, "late", lambda client: lock(client, timeout=2))
 
@@ -189,7 +189,7 @@ def test_who_waits_too_long_is_told_how_many_are_before_it():
             cluster.run(late.grant)
 
 
-def test_a_waiter_whose_key_is_deleted_is_told_so_and_the_next_one_follows_the_holder():
+def test_a_waiter_whose_key_is_deleted_is_notified_and_the_next_waiter_follows_the_holder():
     with queue_of_three() as (cluster, holder, second, third):
         delete_key(cluster, 1)
         assert isinstance(second.grant.exception(), LockLost)
@@ -199,7 +199,7 @@ def test_a_waiter_whose_key_is_deleted_is_told_so_and_the_next_one_follows_the_h
         assert cluster.run_until(third.grant.done, SECOND)
 
 
-def test_a_waiter_whose_key_was_deleted_while_it_had_no_subscription_is_told_so():
+def test_a_waiter_whose_key_was_deleted_while_it_had_no_subscription_is_notified():
     with queue_of_three() as (cluster, _, second, _):
         second.process.pause()
         cluster.hosts[cluster.leader()].crash(power_loss=False)
@@ -210,7 +210,7 @@ def test_a_waiter_whose_key_was_deleted_while_it_had_no_subscription_is_told_so(
             cluster.run(second.grant)
 
 
-def test_a_subscription_that_arrives_after_its_repetition_does_not_leave_the_waiter_untold():
+def test_a_waiter_is_notified_although_its_subscription_arrives_after_the_retry():
     with quiet_cluster(1) as cluster:
         holder, link = contend(cluster, "holder"), [("waiter", cluster.leader())]
         client, process = cluster.client("waiter")
@@ -234,14 +234,14 @@ def test_a_subscription_that_arrives_after_its_repetition_does_not_leave_the_wai
         assert cluster.run_until(grant.done, SECOND)
 
 
-def test_the_next_one_is_in_when_an_operator_takes_the_lock_away():
+def test_the_next_waiter_acquires_after_a_force_release():
     with queue_of_three() as (cluster, _, second, third):
         delete_key(cluster, 0)
 
         assert (True, False) == (second.grant.done(), third.grant.done())
 
 
-def test_waiters_are_told_by_the_next_leader_after_a_hand_over():
+def test_the_new_leader_notifies_waiters_after_a_leadership_transfer():
     with queue_of_three() as (cluster, holder, second, _):
         cluster.run(holder.process.spawn(holder.client.transfer_leadership()))
         cluster.run(holder.process.spawn(holder.client.put("at the new leader", "")))
@@ -262,7 +262,7 @@ def test_a_waiter_outlasts_an_outage_that_is_longer_than_the_timeout_of_requests
         assert holder.grant.result().hold.token < cluster.run(second.grant).token
 
 
-def test_a_crowd_outlasts_a_failover_without_reading_the_queue(monkeypatch):
+def test_many_waiters_survive_a_failover_without_reading_the_queue(monkeypatch):
     async def take_turn(client):
         async with semaphore(client):
             pass
@@ -289,7 +289,7 @@ def test_locks_hold_under_faults_on_nodes_of_the_older_release(monkeypatch, perm
     assert run_locks(1, permits, faults=10).entered_count > 10
 
 
-def test_a_seed_finds_two_holders_if_the_leader_goes_by_the_order_of_keys_and_not_of_their_coming(monkeypatch):
+def test_ordering_by_key_instead_of_by_arrival_produces_two_holders(monkeypatch):
     contenders = TurnTracker._contenders
 
     def by_key(*arguments):

@@ -107,7 +107,7 @@ def test_round_robin_is_exactly_proportional(weights):
 
 
 @pytest.mark.parametrize("policy", ["p2c", "random", "least-connections", "peak-ewma"])
-def test_calls_are_shared_out_by_weight(policy):
+def test_calls_are_distributed_by_weight(policy):
     found = shares(make([Instance("a"), Instance("b"), Instance("c", weight=2)], policy=policy))
 
     assert pytest.approx(1500, abs=150) == found["c"]
@@ -121,14 +121,14 @@ def test_a_busy_instance_gets_no_further_call(policy):
         assert {"a", "b"} - {busy.address} == set(shares(balancer, 20))
 
 
-def test_the_least_loaded_has_the_fewest_calls_for_its_weight():
+def test_least_loaded_picks_the_instance_with_the_fewest_calls_per_weight():
     balancer = make([Instance("a"), Instance("b", weight=3)], policy="least-connections")
     calls = [balancer.pick() for _ in range(8)]
 
     assert {"a": 2, "b": 6} == Counter(each.__enter__().address for each in calls)
 
 
-def test_peak_ewma_leaves_a_slow_instance_at_once_and_comes_back_later(clock):
+def test_peak_ewma_avoids_a_slow_instance_at_once_and_retries_it_later(clock):
     balancer = make(["a", "b"], clock, policy="peak-ewma")
 
     def timed():
@@ -148,7 +148,7 @@ def test_peak_ewma_leaves_a_slow_instance_at_once_and_comes_back_later(clock):
     assert {"a", "b"} == {timed() for _ in range(50)}
 
 
-def test_to_peak_ewma_an_instance_that_fails_fast_is_not_fast(clock):
+def test_peak_ewma_does_not_prefer_an_instance_that_fails_fast(clock):
     balancer = make(["a", "b"], clock, policy="peak-ewma", eject_after=0)
     found = Counter()
     for _ in range(200):
@@ -177,7 +177,7 @@ def test_a_key_stays_at_its_instance_and_moves_only_while_that_is_unavailable(po
     assert before == {key: call(balancer, key=key) for key in before}
 
 
-def test_a_bounded_ring_passes_over_whoever_has_a_quarter_more_than_the_average():
+def test_a_bounded_ring_skips_instances_a_quarter_above_the_average_load():
     balancer = make(["a", "b", "c", "d"], policy="bounded-ring")
 
     found = Counter(balancer.pick("hot").__enter__().address for _ in range(40))
@@ -186,7 +186,7 @@ def test_a_bounded_ring_passes_over_whoever_has_a_quarter_more_than_the_average(
 
 
 @pytest.mark.parametrize("policy", BY_KEY)
-def test_a_policy_by_key_needs_one(policy):
+def test_a_key_based_policy_requires_a_key(policy):
     with pytest.raises(BadRequest, match="requires a key"):
         call_without_key = make(["a"], policy=policy).pick()
         call_without_key.__enter__()
@@ -224,7 +224,7 @@ def test_no_more_than_half_of_the_instances_are_ejected():
     assert "3 of 5 instances available" in repr(balancer)
 
 
-def test_a_lone_instance_is_never_ejected():
+def test_the_only_instance_is_never_ejected():
     balancer = make(["a"])
     assert {"a"} == {call(balancer, ConnectionError()) for _ in range(50)}
 
@@ -250,7 +250,7 @@ def test_only_failures_of_the_instance_count():
     assert "1 of 2" in repr(balancer)
 
 
-async def test_if_too_few_are_left_all_get_calls_and_everybody_is_told():
+async def test_panic_mode_uses_all_instances_and_emits_an_event():
     balancer = make(["a", "b", "c", "d", "e"])
 
     events = await told(
@@ -265,14 +265,14 @@ async def test_if_too_few_are_left_all_get_calls_and_everybody_is_told():
     assert set("ade") == set(shares(balancer, 200))
 
 
-def test_without_panic_nobody_is_called_when_none_is_available():
+def test_without_panic_no_instance_is_called_when_none_is_available():
     balancer = make(["a"], panic_below=0)
     balancer.mark("a", healthy=False)
     with pytest.raises(Unavailable, match="0 of 1 instances are available"):
         balancer.pick().__enter__()
 
 
-def test_those_to_avoid_are_taken_only_if_there_is_no_other():
+def test_avoided_instances_are_picked_only_as_a_last_resort():
     balancer = make(["a", "b", "c"])
 
     assert {"c"} == set(shares(balancer, 50, avoid=["a", "b"]))
@@ -310,7 +310,7 @@ def test_a_refused_change_changes_nothing(policy):
     assert {"a", "b", "d"} == {call(balancer, key=str(number)) for number in range(50)}
 
 
-def test_a_health_check_that_comes_after_the_end_of_an_instance_says_nothing_of_the_next_one():
+def test_a_late_health_check_of_a_removed_instance_does_not_affect_its_replacement():
     balancer = make(["a", "b"])
     balancer.remove("a")
     balancer.mark("a", healthy=False)
@@ -319,7 +319,7 @@ def test_a_health_check_that_comes_after_the_end_of_an_instance_says_nothing_of_
     assert {"a", "b"} == set(shares(balancer, 50))
 
 
-def test_the_own_zone_is_preferred_as_far_as_it_can_bear():
+def test_the_local_zone_is_preferred_up_to_its_capacity():
     equal = [Instance(f"{zone}{number}", zone=zone) for zone in "xyz" for number in range(3)]
     assert {"x"} == {address[0] for address in shares(make(equal, zone="x"))}
     assert {"x", "y", "z"} == {address[0] for address in shares(make(equal, zone="elsewhere"))}
@@ -366,7 +366,7 @@ def test_an_added_instance_starts_slowly(clock):
         lambda: Balancer(["web-1", "web-10"]).pick(avoid="web-10").__enter__(),
     ],
 )
-def test_what_cannot_be_is_refused(mistake):
+def test_invalid_arguments_are_refused(mistake):
     with pytest.raises(BadRequest):
         mistake()
 

@@ -23,7 +23,7 @@ def here(clock: ManualClock) -> InMemoryBackend:
     return InMemoryBackend(clock=clock)
 
 
-async def test_all_begin_together_and_end_together_each_round(here: InMemoryBackend) -> None:
+async def test_all_parties_enter_and_leave_each_round_together(here: InMemoryBackend) -> None:
     barrier = Barrier("epoch", parties=4, on=here)
     events: list[tuple[int, str]] = []
     numbers: list[set[int]] = [set(), set(), set()]
@@ -51,7 +51,7 @@ async def test_all_begin_together_and_end_together_each_round(here: InMemoryBack
     assert () == (await here.store.range(prefix="_quorate/barrier/")).items
 
 
-async def test_a_party_too_many_waits_for_the_next_round(here: InMemoryBackend) -> None:
+async def test_an_extra_party_waits_for_the_next_round(here: InMemoryBackend) -> None:
     barrier = Barrier("epoch", parties=2, on=here)
     go_on = asyncio.Event()
     begun: list[str] = []
@@ -70,7 +70,7 @@ async def test_a_party_too_many_waits_for_the_next_round(here: InMemoryBackend) 
     assert ["a", "b", "c", "d"] == sorted(begun)
 
 
-async def test_who_gives_up_breaks_it_for_those_who_wait_and_the_next_round_works(here: InMemoryBackend, clock: ManualClock) -> None:
+async def test_a_party_that_gives_up_breaks_only_the_current_round(here: InMemoryBackend, clock: ManualClock) -> None:
     patient = asyncio.create_task(enter(Barrier("epoch", parties=3, on=here)))
     await spin()
     hasty = asyncio.create_task(enter(Barrier("epoch", parties=3, on=here, timeout=5)))
@@ -84,7 +84,7 @@ async def test_who_gives_up_breaks_it_for_those_who_wait_and_the_next_round_work
     await asyncio.gather(*(enter(Barrier("epoch", parties=3, on=here)) for _ in range(3)))
 
 
-async def test_a_block_that_fails_breaks_the_end_of_the_others(here: InMemoryBackend) -> None:
+async def test_a_failing_block_breaks_the_barrier_for_the_other_parties_on_exit(here: InMemoryBackend) -> None:
     barrier = Barrier("epoch", parties=2, on=here)
 
     async def fail() -> None:
@@ -110,7 +110,7 @@ async def test_a_cancelled_party_leaves_nothing_behind(here: InMemoryBackend, tu
     assert () == (await here.store.range(prefix="_quorate/")).items
 
 
-async def test_a_process_that_is_cut_off_does_not_wait_on(here: InMemoryBackend) -> None:
+async def test_a_disconnected_process_stops_waiting(here: InMemoryBackend) -> None:
     waiting = asyncio.create_task(enter(Barrier("epoch", parties=2, on=here)))
     await spin()
     here.expire_leases()
@@ -119,7 +119,7 @@ async def test_a_process_that_is_cut_off_does_not_wait_on(here: InMemoryBackend)
         await waiting
 
 
-async def test_a_round_is_two_log_entries_for_each_party_and_one_more() -> None:
+async def test_a_round_costs_two_log_entries_for_each_party_and_one_more() -> None:
     place = CountingPlace()
     await place.entries()
     barrier = Barrier("epoch", parties=8, on=place)
@@ -156,7 +156,7 @@ async def enter(barrier: Barrier) -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_large_round_that_an_older_client_removes_ends_well_for_every_party() -> None:
+async def test_a_large_round_that_an_older_client_removes_succeeds_for_every_party() -> None:
     """A client of the previous release deletes the round's keys and leaves the links of the waiters."""
     here, start = InMemoryBackend(), prefix_of("barrier", "x")
     barrier, key = Barrier("x", parties=20, on=here), start + b"older"

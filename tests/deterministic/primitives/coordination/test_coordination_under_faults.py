@@ -45,7 +45,7 @@ def is_absence_of_claim(comparison: tuple[int, bytes, int, bytes | int]) -> bool
 
 
 @pytest.mark.parametrize("seed", first_in_gate([3, 5]))
-def test_each_job_is_done_once_in_its_turn(seed: int) -> None:
+def test_each_job_is_completed_once_and_in_order(seed: int) -> None:
     """The linearizability checker may give up on a long run, so a short one is judged too. Every run has other checks as well."""
     world = run_queue(seed, faults=20)
 
@@ -60,7 +60,7 @@ def test_each_job_is_done_once_or_becomes_a_dead_letter() -> None:
     assert world.revivals
 
 
-def test_parties_begin_and_end_together_or_hear_that_they_cannot() -> None:
+def test_parties_begin_and_end_together_or_get_an_error() -> None:
     world = run_barrier(1, faults=20)
 
     assert world.done_count > 30
@@ -74,13 +74,13 @@ def test_a_counter_is_linearizable() -> None:
 @pytest.mark.full
 @pytest.mark.parametrize("kind", RUNS)
 @pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
-def test_they_do_in_long_runs_too(seed: int, kind: str) -> None:
+def test_the_guarantees_hold_in_long_runs(seed: int, kind: str) -> None:
     assert RUNS[kind](seed, 40).done_count > 30
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("rule", RULES)
-def test_without_any_of_the_rules_a_seed_finds_what_goes_wrong(rule: str) -> None:
+def test_removing_any_rule_causes_a_violation(rule: str) -> None:
     run, keeps, first = RULES[rule]
     for seed in range(first, first + SEEDS):
         try:

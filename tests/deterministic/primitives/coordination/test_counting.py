@@ -28,7 +28,7 @@ async def test_a_latch_opens_for_all_with_the_last_count() -> None:
     assert 0 == await latch.remaining()
 
 
-async def test_who_waits_too_long_for_a_latch_hears_how_many_are_missing() -> None:
+async def test_a_latch_timeout_reports_the_remaining_count() -> None:
     clock = ManualClock()
     latch = Latch("migrated", count=3, on=InMemoryBackend(clock=clock))
     waiting = asyncio.create_task(latch.wait(timeout=60))
@@ -71,7 +71,7 @@ async def test_a_large_latch_opens_when_clients_of_the_previous_release_count(ti
     await waiting
 
 
-async def test_a_latch_that_was_reset_begins_anew() -> None:
+async def test_a_reset_latch_starts_counting_again() -> None:
     latch = Latch("migrated", count=1, on=InMemoryBackend())
     await latch.count_down()
     await latch.reset()
@@ -91,7 +91,7 @@ async def test_a_counter_adds_up_amounts_of_any_size_and_sign() -> None:
         await counter.add(2**63)
 
 
-async def test_a_counter_is_swapped_only_if_it_is_as_expected() -> None:
+async def test_a_counter_is_swapped_only_if_it_has_the_expected_value() -> None:
     counter = Counter("hits", on=InMemoryBackend())
     await counter.add(7)
 
@@ -100,7 +100,7 @@ async def test_a_counter_is_swapped_only_if_it_is_as_expected() -> None:
     assert -2 == await counter.get()
 
 
-async def test_to_count_is_one_log_entry_and_to_read_is_none() -> None:
+async def test_an_update_costs_one_log_entry_and_a_read_costs_none() -> None:
     place = CountingPlace()
     await place.entries()
     latch, counter = Latch("migrated", count=2, on=place), Counter("hits", on=place)

@@ -36,7 +36,7 @@ def here() -> InMemoryBackend:
     return InMemoryBackend(clock=ManualClock())
 
 
-async def test_one_leads_and_the_next_one_does_when_it_leaves(here: InMemoryBackend) -> None:
+async def test_the_next_candidate_leads_when_the_leader_leaves(here: InMemoryBackend) -> None:
     first, second = Worker(), Worker()
     async with Election("scheduler", on=here).leading(first.lead):
         token = (await first.leads_again()).token
@@ -52,7 +52,7 @@ async def test_one_leads_and_the_next_one_does_when_it_leaves(here: InMemoryBack
     assert [] == await here.contenders("election", "scheduler")
 
 
-async def test_who_loses_the_leadership_is_cancelled_and_called_again(here: InMemoryBackend) -> None:
+async def test_the_leader_function_is_cancelled_on_loss_and_called_again_on_reelection(here: InMemoryBackend) -> None:
     worker = Worker()
     async with Election("scheduler", on=here).leading(worker.lead):
         before = await worker.leads_again()
@@ -64,7 +64,7 @@ async def test_who_loses_the_leadership_is_cancelled_and_called_again(here: InMe
         assert not before.hold.is_valid
 
 
-async def test_what_the_function_raises_ends_the_block(here: InMemoryBackend) -> None:
+async def test_an_exception_in_the_leader_function_ends_the_block(here: InMemoryBackend) -> None:
     async def fail(term: LeaderTerm) -> None:
         raise ValueError("no jobs")
 
@@ -77,7 +77,7 @@ async def test_what_the_function_raises_ends_the_block(here: InMemoryBackend) ->
     assert task is not None and 0 == task.cancelling()
 
 
-async def test_a_function_that_fails_as_the_block_ends_is_not_forgotten(here: InMemoryBackend) -> None:
+async def test_a_failure_of_the_leader_function_during_exit_is_raised(here: InMemoryBackend) -> None:
     began = asyncio.Event()
 
     async def fail(term: LeaderTerm) -> None:
@@ -92,7 +92,7 @@ async def test_a_function_that_fails_as_the_block_ends_is_not_forgotten(here: In
             await began.wait()
 
 
-async def test_neither_is_one_that_fails_in_the_same_turn_of_the_event_loop(here: InMemoryBackend) -> None:
+async def test_a_failure_in_the_same_loop_iteration_as_the_exit_is_raised(here: InMemoryBackend) -> None:
     began = asyncio.Event()
 
     async def fail(term: LeaderTerm) -> None:
@@ -104,13 +104,13 @@ async def test_neither_is_one_that_fails_in_the_same_turn_of_the_event_loop(here
             await began.wait()
 
 
-async def test_a_name_that_is_none_ends_the_block(here: InMemoryBackend) -> None:
+async def test_an_invalid_name_ends_the_block(here: InMemoryBackend) -> None:
     with pytest.raises(BadRequest, match="name"):
         async with Election("", on=here).leading(Worker().lead):
             await asyncio.Event().wait()
 
 
-async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_no_failure(here: InMemoryBackend) -> None:
+async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_not_a_failure(here: InMemoryBackend) -> None:
     tokens = []
 
     async def write(term: LeaderTerm) -> None:
@@ -125,7 +125,7 @@ async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_no_failure(he
     assert tokens[1] > tokens[0]
 
 
-async def test_a_function_that_returns_leads_on(here: InMemoryBackend) -> None:
+async def test_leadership_continues_after_the_leader_function_returns(here: InMemoryBackend) -> None:
     calls = []
 
     async def start(term: LeaderTerm) -> None:
@@ -141,7 +141,7 @@ async def test_a_function_that_returns_leads_on(here: InMemoryBackend) -> None:
         await until(lambda: len(calls) == 2)
 
 
-async def test_who_resigns_lets_another_lead_until_it_resumes(here: InMemoryBackend) -> None:
+async def test_a_resigned_candidate_lets_another_lead_until_it_resumes(here: InMemoryBackend) -> None:
     first, second = Worker(), Worker()
     async with Election("scheduler", on=here).leading(first.lead) as candidacy:
         await first.leads_again()
@@ -160,7 +160,7 @@ async def test_who_resigns_lets_another_lead_until_it_resumes(here: InMemoryBack
     assert [] == await here.contenders("election", "scheduler")
 
 
-async def test_the_function_itself_may_resign(here: InMemoryBackend) -> None:
+async def test_the_leader_function_may_resign(here: InMemoryBackend) -> None:
     ended = asyncio.Event()
 
     async def lead_once(term: LeaderTerm) -> None:
@@ -194,7 +194,7 @@ async def test_observers_see_each_leader_and_what_it_proclaims(here: InMemoryBac
     assert await anext(leaders) is None
 
 
-async def test_no_end_is_told_without_its_start(here: InMemoryBackend) -> None:
+async def test_no_end_event_is_emitted_without_its_start_event(here: InMemoryBackend) -> None:
     worker = Worker()
     election = Election("scheduler", on=here)
     async with election.leading(worker.lead):

@@ -7,7 +7,7 @@ from quorate.primitives.backends.keys.backend import KeyBackend
 from tests.support.primitives.costs import counting_in_memory
 
 
-async def test_workers_far_back_in_the_line_do_not_ask_who_is_first() -> None:
+async def test_workers_far_back_in_the_queue_do_not_query_its_head() -> None:
     with counting_in_memory() as total:
         first = InMemoryBackend()
         backends = [KeyBackend(first.store) for _ in range(50)]

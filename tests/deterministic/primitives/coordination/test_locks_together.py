@@ -16,7 +16,7 @@ async def take(place: CountingPlace, name: str) -> int:
         return grant.token
 
 
-async def test_locks_of_one_moment_are_taken_by_one_entry_and_released_by_one() -> None:
+async def test_simultaneous_locks_share_one_entry_to_acquire_and_one_to_release() -> None:
     place = CountingPlace()
     await place.entries()
     await asyncio.gather(*(take(place, f"lock {number}") for number in range(50)))
@@ -24,7 +24,7 @@ async def test_locks_of_one_moment_are_taken_by_one_entry_and_released_by_one() 
     assert 2 == await place.entries()
 
 
-async def test_two_who_want_the_same_lock_at_one_moment_have_tokens_of_their_own() -> None:
+async def test_simultaneous_requests_for_one_lock_get_distinct_tokens() -> None:
     place = CountingPlace()
     tokens = await asyncio.gather(*(take(place, "one") for _ in range(5)))
 
@@ -37,7 +37,7 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_release_and_the_next_grant_of_one_moment_are_one_entry() -> None:
+async def test_a_release_and_a_simultaneous_grant_share_one_entry() -> None:
     place = CountingPlace()
     first = await Lock("one", on=place).acquire()
     await place.entries()
@@ -47,7 +47,7 @@ async def test_a_release_and_the_next_grant_of_one_moment_are_one_entry() -> Non
     assert first.token < second.token
 
 
-async def test_the_release_of_a_lock_that_was_taken_away_lets_nobody_in() -> None:
+async def test_releasing_a_force_released_lock_admits_no_waiter() -> None:
     place = CountingPlace()
     first, second, third, fourth = (asyncio.create_task(Lock("one", on=place).acquire()) for _ in range(4))
     await settle()
@@ -71,7 +71,7 @@ async def queue_up(place: CountingPlace, count: int) -> list[asyncio.Task]:
     return tasks
 
 
-async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
+async def test_a_waiter_that_gives_up_does_not_admit_the_next_waiter() -> None:
     place = CountingPlace()
     holder, leaving, last = await queue_up(place, 3)
     leaving.cancel()
@@ -83,7 +83,7 @@ async def test_a_task_that_gives_up_does_not_let_the_one_behind_it_in() -> None:
     assert last.done()
 
 
-async def test_tasks_do_not_follow_each_other_once_an_operator_has_cleared_their_queue() -> None:
+async def test_a_lock_is_not_passed_between_tasks_after_an_operator_clears_the_queue() -> None:
     place = CountingPlace()
     holder, successor = await queue_up(place, 2)
     await place.store.transaction([], [delete_range(prefix=prefix_of("lock", "one"))])
@@ -103,7 +103,7 @@ async def test_a_key_that_a_client_of_the_older_release_has_emptied_is_not_waite
     assert successor.done()
 
 
-async def test_a_writer_waits_for_the_reader_between_two_that_leave_as_it_comes() -> None:
+async def test_a_new_writer_waits_for_the_remaining_reader_when_its_neighbours_release() -> None:
     place = CountingPlace()
     lock = ReadWriteLock("one", on=place)
     first, between, last = [await lock.read().acquire() for _ in range(3)]
@@ -116,7 +116,7 @@ async def test_a_writer_waits_for_the_reader_between_two_that_leave_as_it_comes(
     await writer
 
 
-async def test_who_gives_up_before_its_entry_is_written_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_waiter_that_gives_up_before_its_entry_is_written_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
     place = CountingPlace()
     await place.entries()
     is_reached = asyncio.Event()
@@ -140,7 +140,7 @@ async def test_who_gives_up_before_its_entry_is_written_leaves_nothing_behind(mo
     assert [] == await place.contenders("lock", "one")
 
 
-async def test_a_lock_with_too_many_waiters_keeps_nobody_from_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lock_with_too_many_waiters_does_not_block_other_locks(monkeypatch: pytest.MonkeyPatch) -> None:
     place = CountingPlace()
     write = place.store.transaction
 

@@ -14,28 +14,28 @@ from tests.support.seeds import campaign_seeds
 
 
 @pytest.mark.parametrize(("seed", "permits"), [(1, 1), (2, 1), (3, 2), (4, 3)])
-def test_so_many_are_in_at_once_and_no_more(seed: int, permits: int) -> None:
+def test_holders_never_exceed_the_permits(seed: int, permits: int) -> None:
     world = run_locks(seed, permits, faults=20)
 
     assert world.entered_count > 10
 
 
 @pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 10))])
-def test_nor_where_tasks_of_one_client_follow_each_other(seed: int) -> None:
+def test_holders_never_exceed_the_permits_when_tasks_share_a_client(seed: int) -> None:
     assert run_locks(seed, 1, faults=20, tasks=4).entered_count > 10
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("permits", [1, 3])
 @pytest.mark.parametrize("seed", campaign_seeds(range(100, 130)))
-def test_they_are_not_in_long_runs_either(seed: int, permits: int) -> None:
+def test_holders_never_exceed_the_permits_in_long_runs(seed: int, permits: int) -> None:
     assert run_locks(seed, permits, faults=60).entered_count > 10
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("engine", ["zab", "kraft", "multipaxos", "fastpaxos"])
 @pytest.mark.parametrize("seed", campaign_seeds(range(200, 205), 1))
-def test_they_are_not_on_other_engines(seed: int, engine: str) -> None:
+def test_holders_never_exceed_the_permits_on_other_engines(seed: int, engine: str) -> None:
     assert run_locks(seed, 1, faults=20, engine=engine).entered_count > 10
 
 
@@ -67,9 +67,7 @@ def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("ablate", [overtaking, leaving_the_key_behind, pytest.param(ignoring_the_clock, marks=pytest.mark.full)])
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(
-    ablate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_removing_any_rule_causes_a_violation(ablate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     ablate(monkeypatch)
     for seed in range(17, 50):  # begins at one that finds the rarest of them
         try:

@@ -27,7 +27,7 @@ async def for_ever() -> None:
     await asyncio.Event().wait()
 
 
-async def test_the_block_ends_with_an_error_and_its_task_goes_on(here: InMemoryBackend) -> None:
+async def test_a_lost_lock_raises_from_the_block_and_the_task_continues(here: InMemoryBackend) -> None:
     with pytest.raises(LockLost, match="token 1 is no longer valid"):
         async with Lock("x", on=here):
             lose_soon(here)
@@ -63,7 +63,7 @@ async def test_a_cancellation_from_outside_wins(here: InMemoryBackend) -> None:
         await task
 
 
-async def test_a_timeout_around_it_is_a_timeout_and_one_in_it_too(here: InMemoryBackend) -> None:
+async def test_timeouts_around_and_inside_the_block_still_raise_timeout_error(here: InMemoryBackend) -> None:
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.001), Lock("x", on=here):
             await for_ever()
@@ -94,7 +94,7 @@ async def test_tasks_of_a_group_in_the_block_are_cancelled(here: InMemoryBackend
     assert ["work"] == ended
 
 
-async def test_the_block_of_one_lock_in_that_of_another_ends_both(here: InMemoryBackend) -> None:
+async def test_losing_the_outer_lock_also_ends_the_inner_block(here: InMemoryBackend) -> None:
     other = InMemoryBackend()
     with pytest.raises(LockLost, match="lock outer"):
         async with Lock("outer", on=here), Lock("inner", on=other):
@@ -105,7 +105,7 @@ async def test_the_block_of_one_lock_in_that_of_another_ends_both(here: InMemory
         pass
 
 
-async def test_an_error_of_the_block_itself_goes_on(here: InMemoryBackend) -> None:
+async def test_an_exception_from_the_block_propagates(here: InMemoryBackend) -> None:
     with pytest.raises(ZeroDivisionError):
         async with Lock("x", on=here):
             lose_soon(here)
@@ -128,7 +128,7 @@ async def test_a_cancellation_during_the_release_releases_once(here: InMemoryBac
         pass
 
 
-async def test_where_only_an_event_is_wanted_the_block_goes_on_and_its_token_does_not(here: InMemoryBackend) -> None:
+async def test_in_event_mode_the_block_continues_but_its_token_becomes_invalid(here: InMemoryBackend) -> None:
     async with Lock("x", on=here, on_loss="event") as grant:
         here.expire_leases()
         await grant.lost.wait()
@@ -147,7 +147,7 @@ async def test_a_grant_that_is_released_twice_does_not_free_the_next_one(here: I
     assert second.token > first.hold.token
 
 
-async def test_the_owner_enters_again_with_the_same_token(here: InMemoryBackend) -> None:
+async def test_the_owner_reenters_with_the_same_token(here: InMemoryBackend) -> None:
     tokens: list[int] = []
 
     async def again(owner: Grant) -> None:
@@ -163,7 +163,7 @@ async def test_the_owner_enters_again_with_the_same_token(here: InMemoryBackend)
     assert tokens[0] == tokens[1]
 
 
-async def test_a_released_grant_does_not_enter_again(here: InMemoryBackend) -> None:
+async def test_a_released_grant_cannot_reenter(here: InMemoryBackend) -> None:
     async with Lock("x", on=here) as grant:
         pass
 
@@ -171,7 +171,7 @@ async def test_a_released_grant_does_not_enter_again(here: InMemoryBackend) -> N
         await Lock("x", on=here, owner=grant).acquire()
 
 
-async def test_a_delay_follows_a_dead_holder_and_no_release() -> None:
+async def test_the_lock_delay_applies_after_a_dead_holder_but_not_after_a_release() -> None:
     clock = ManualClock()
     here = InMemoryBackend(clock=clock)
     lock = Lock("x", on=here, delay=5)
@@ -193,7 +193,7 @@ async def test_locks_that_are_named_in_opposite_orders_do_not_wait_for_each_othe
     assert [["a", "b"], ["b", "a"]] == await asyncio.gather(take("a", "b"), take("b", "a"))
 
 
-async def test_who_does_not_get_all_locks_keeps_none(here: InMemoryBackend) -> None:
+async def test_a_failed_acquisition_of_several_locks_keeps_none(here: InMemoryBackend) -> None:
     await Lock("b", on=here).acquire()
     with pytest.raises(Busy):
         async with Lock.all("a", "b", on=here, timeout=0):
@@ -202,7 +202,7 @@ async def test_who_does_not_get_all_locks_keeps_none(here: InMemoryBackend) -> N
     assert [] == await here.contenders("lock", "a")
 
 
-async def test_who_waits_too_long_says_who_holds_it(here: InMemoryBackend) -> None:
+async def test_a_timeout_error_names_the_holder(here: InMemoryBackend) -> None:
     clock = ManualClock()
     here = InMemoryBackend(clock=clock)
     async with Lock("x", on=here):
@@ -231,7 +231,7 @@ async def test_an_error_of_an_expired_block_propagates_and_the_grant_shows_the_l
     assert grant.lost.is_set()
 
 
-async def test_with_the_event_an_expired_block_only_sets_it(here: InMemoryBackend, monkeypatch) -> None:
+async def test_in_event_mode_an_expired_block_only_sets_the_event(here: InMemoryBackend, monkeypatch) -> None:
     async with Lock("x", on=here, on_loss="event") as grant:
         expire_unnoticed(here, monkeypatch)
 

@@ -98,7 +98,7 @@ def renewal_after_the_end(patch):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_late_writes_are_refused_and_writers_are_alone(seed):
+def test_late_writes_are_refused_and_writers_are_exclusive(seed):
     world = run(seed)
 
     assert set() == world.wrong
@@ -113,7 +113,7 @@ def test_late_writes_are_refused_and_writers_are_alone(seed):
         (renewal_after_the_end, "a writer is not alone"),
     ],
 )
-def test_one_of_these_seeds_finds_what_goes_wrong_with(ablation, violation, monkeypatch):
+def test_a_seed_detects_the_ablation(ablation, violation, monkeypatch):
     ablation(monkeypatch)
 
     assert any(violation in run(seed).wrong for seed in SEEDS)

@@ -28,7 +28,7 @@ async def keys(here: InMemoryBackend) -> set[bytes]:
     return {item.key.partition(b"\0")[2] for item in (await here.store.range(prefix="_quorate/")).items}
 
 
-async def test_jobs_come_out_in_the_order_in_which_they_went_in(here: InMemoryBackend) -> None:
+async def test_jobs_are_delivered_in_fifo_order(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     values = [b"%d" % number for number in range(3 * SEGMENT + 5)]
     for value in values:
@@ -40,7 +40,7 @@ async def test_jobs_come_out_in_the_order_in_which_they_went_in(here: InMemoryBa
     assert {b"count/done", b"count/put"} == await keys(here)
 
 
-async def test_without_a_backoff_a_job_that_fails_is_back_at_its_old_place(here: InMemoryBackend) -> None:
+async def test_without_a_backoff_a_failed_job_keeps_its_position(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here, backoff=0)
     for value in ("1", "2", "3"):
         await queue.put(value)
@@ -54,7 +54,7 @@ async def test_without_a_backoff_a_job_that_fails_is_back_at_its_old_place(here:
         assert [(b"2", 2), (b"3", 1)] == await take_all(queue)
 
 
-async def test_a_job_whose_worker_is_cut_off_goes_to_another_and_the_block_ends(here: InMemoryBackend) -> None:
+async def test_a_disconnected_workers_job_is_redelivered_and_its_block_ends(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1")
 
@@ -74,7 +74,7 @@ async def test_a_job_whose_worker_is_cut_off_goes_to_another_and_the_block_ends(
         await working
 
 
-async def test_an_end_that_comes_too_late_does_not_end_the_job_of_another(here: InMemoryBackend) -> None:
+async def test_a_late_completion_does_not_affect_a_job_that_another_worker_holds(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1")
     with pytest.raises(JobLost):
@@ -88,7 +88,7 @@ async def test_an_end_that_comes_too_late_does_not_end_the_job_of_another(here: 
     assert 0 == await queue.size()
 
 
-async def test_a_job_is_three_log_entries_and_wakes_one_of_those_that_wait() -> None:
+async def test_a_job_costs_three_log_entries_and_wakes_one_waiter() -> None:
     place = CountingPlace()
     await place.entries()
     queue = Queue("mail", on=place)
@@ -133,7 +133,7 @@ async def test_a_full_queue_makes_its_writers_wait(here: InMemoryBackend, clock:
     assert [(b"5", 1)] == await take_all(queue)
 
 
-async def test_a_job_that_is_put_again_with_its_id_is_one_job_also_when_it_is_done(here: InMemoryBackend) -> None:
+async def test_a_job_id_is_deduplicated_even_after_completion(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1", id="order/17")
     await queue.put("1", id="order/17")
@@ -144,7 +144,7 @@ async def test_a_job_that_is_put_again_with_its_id_is_one_job_also_when_it_is_do
     assert 0 == await queue.size()
 
 
-async def test_an_id_is_forgotten_after_so_many_others(here: InMemoryBackend) -> None:
+async def test_a_job_id_is_forgotten_when_it_leaves_the_deduplication_window(here: InMemoryBackend) -> None:
     """Puts of others are their counts alone."""
     queue = Queue("mail", on=here)
     others = [put(f"_quorate/queue/mail\0count/{what}", b"") for what in ("put", "done") for _ in range(256)]

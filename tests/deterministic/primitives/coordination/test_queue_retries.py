@@ -112,7 +112,7 @@ async def test_a_retry_does_not_wait_behind_jobs_that_were_put_later(here: InMem
     assert (b"1", True) == (second.value, second.token > first.token)
 
 
-async def test_a_cancelled_job_is_back_at_once_and_keeps_its_attempts(here: InMemoryBackend) -> None:
+async def test_a_cancelled_job_is_requeued_at_once_and_keeps_its_attempts(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here, max_attempts=1)
     await queue.put("1")
     await queue.put("2")
@@ -132,7 +132,7 @@ async def test_a_cancelled_job_is_back_at_once_and_keeps_its_attempts(here: InMe
     assert 2 == (await here.store.range(prefix="_quorate/")).total, "only the counts are left"
 
 
-async def test_a_job_that_is_given_back_inside_its_block_is_not_done(here: InMemoryBackend) -> None:
+async def test_a_job_that_is_requeued_inside_its_block_is_not_completed(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1")
     async with await queue.get() as job:
@@ -142,7 +142,7 @@ async def test_a_job_that_is_given_back_inside_its_block_is_not_done(here: InMem
     assert [(b"1", 2)] == await take_all(queue)
 
 
-async def test_a_generator_that_is_closed_gives_its_job_back(here: InMemoryBackend) -> None:
+async def test_a_generator_that_is_closed_requeues_its_job(here: InMemoryBackend) -> None:
     queue = Queue("mail", on=here)
     await queue.put("1")
 

@@ -68,7 +68,7 @@ def names(contenders: list[object]) -> list[str]:
     return [short(each.task) for each in contenders]
 
 
-async def test_holders_come_first_then_those_who_wait(tasks: Tasks) -> None:
+async def test_holders_are_listed_before_waiters(tasks: Tasks) -> None:
     here = tasks.here
     for name in ("a", "b", "c"):
         await tasks.begin(name, Semaphore("gpu", permits=2, on=here))
@@ -82,7 +82,7 @@ async def test_holders_come_first_then_those_who_wait(tasks: Tasks) -> None:
     assert [] == await tasks.waits()
 
 
-async def test_two_that_wait_for_each_other_are_a_circle_without_those_behind_them(tasks: Tasks) -> None:
+async def test_a_deadlock_cycle_excludes_the_waiters_behind_it(tasks: Tasks) -> None:
     a, b = Lock("a", on=tasks.here), Lock("b", on=tasks.here)
     await tasks.begin("one", a, b)
     await tasks.begin("two", b, a)
@@ -95,7 +95,7 @@ async def test_two_that_wait_for_each_other_are_a_circle_without_those_behind_th
     assert {("one", "b", "two"), ("two", "a", "one")} == set(circle)
 
 
-async def test_one_that_waits_for_itself_is_a_circle(tasks: Tasks) -> None:
+async def test_a_task_that_waits_for_itself_is_a_deadlock(tasks: Tasks) -> None:
     lock = Lock("a", on=tasks.here)
     await tasks.begin("forgot the owner", lock, lock)
     await tasks.go_on()
@@ -104,7 +104,7 @@ async def test_one_that_waits_for_itself_is_a_circle(tasks: Tasks) -> None:
 
 
 @pytest.mark.parametrize("is_third_stuck", [False, True])
-async def test_who_waits_for_a_permit_waits_for_ever_only_if_all_holders_do(tasks: Tasks, is_third_stuck: bool) -> None:
+async def test_a_semaphore_waiter_is_deadlocked_only_if_all_holders_are(tasks: Tasks, is_third_stuck: bool) -> None:
     gpu, a = Semaphore("gpu", permits=2, on=tasks.here), Lock("a", on=tasks.here)
     await tasks.begin("one", gpu, a)
     await tasks.begin("three", gpu, *([a] if is_third_stuck else []))
@@ -115,7 +115,7 @@ async def test_who_waits_for_a_permit_waits_for_ever_only_if_all_holders_do(task
     assert ([{("two", "gpu", "one"), ("one", "a", "two")}] if is_third_stuck else []) == [set(circle) for circle in found]
 
 
-async def test_a_reader_behind_a_waiting_writer_is_part_of_a_circle(tasks: Tasks) -> None:
+async def test_a_reader_behind_a_waiting_writer_is_part_of_a_deadlock(tasks: Tasks) -> None:
     config, a = ReadWriteLock("config", on=tasks.here), Lock("a", on=tasks.here)
     await tasks.begin("reader", config.read(), a)
     await tasks.begin("writer", config.write())
@@ -126,7 +126,7 @@ async def test_a_reader_behind_a_waiting_writer_is_part_of_a_circle(tasks: Tasks
     assert {("reader", "a", "late reader"), ("late reader", "config", "writer"), ("writer", "config", "reader")} == set(circle)
 
 
-async def test_what_is_taken_away_goes_to_the_next_and_the_holder_is_told(tasks: Tasks) -> None:
+async def test_a_force_released_lock_goes_to_the_next_waiter_and_the_holder_is_notified(tasks: Tasks) -> None:
     await tasks.begin("before", Lock("b", on=tasks.here))
     lock = Lock("a", on=tasks.here)
     grant = await lock.acquire()

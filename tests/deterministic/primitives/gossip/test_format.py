@@ -52,14 +52,14 @@ EACH = (
 )
 
 
-def test_every_message_comes_back_as_it_was() -> None:
+def test_every_message_round_trips() -> None:
     assert list(MESSAGES.values()) == [type(each) for each in EACH]
     assert Packet(EACH) == decode(encode(Packet(EACH)))
 
 
 @settings(max_examples=100)
 @given(st.one_of(CLAIMS, CELLS, st.builds(Heartbeat, TEXT, NUMBERS, NUMBERS)))
-def test_news_takes_no_more_bytes_than_its_size_says(message: Broadcast) -> None:
+def test_an_update_is_no_larger_than_its_declared_size(message: Broadcast) -> None:
     empty = len(encode(Packet(())))
 
     assert Packet((message,)) == decode(encode(Packet((message,))))
@@ -68,7 +68,7 @@ def test_news_takes_no_more_bytes_than_its_size_says(message: Broadcast) -> None
 
 @settings(max_examples=200)
 @given(st.binary(max_size=60), st.integers(0, 170), st.integers(0, 255))
-def test_damaged_and_foreign_bytes_are_refused_or_a_packet(foreign: bytes, at: int, byte: int) -> None:
+def test_corrupt_and_foreign_bytes_either_decode_or_are_refused(foreign: bytes, at: int, byte: int) -> None:
     damaged = bytearray(encode(Packet(EACH)))
     damaged[at] = byte
     for data in (foreign, bytes(damaged), bytes(damaged[:at])):
@@ -101,11 +101,11 @@ def test_a_malformed_packet_is_refused_with_the_reason(rows: list[object], why: 
         decode(packb(rows))
 
 
-def test_messages_of_later_releases_are_left_out() -> None:
+def test_messages_of_later_releases_are_skipped() -> None:
     assert Packet((Nack(7),)) == decode(packb([FORMAT, [99, "what?"], [4, 7]]))
 
 
-def test_no_datagram_is_longer_than_what_every_network_takes_whole() -> None:
+def test_no_datagram_exceeds_the_safe_mtu() -> None:
     node = GossipNode("n" * 128, "10.0.0.7:7946", rng=Random(1))
     longest = [replace(CLAIM, name=f"{number:0128}", tags=(("zone", "é" * 250),), by="b" * 128) for number in range(30)]
     for claim in longest:

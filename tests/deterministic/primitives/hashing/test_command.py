@@ -13,7 +13,7 @@ def test_the_command_names_the_node_that_a_program_finds(quorate):
     assert f"{Ketama({'a': 1, 'b': 2}).node('K')}\n" == quorate("ring", "a", "b=2", "--key", "K", "--ketama").out
 
 
-def test_replicas_of_several_keys_are_a_line_each(quorate):
+def test_the_replicas_of_each_key_are_printed_on_one_line(quorate):
     ring = HashRing(["abc"] + ["d", "e"])
     lines = ["\t".join([key, *ring.nodes(key, count=2)]) for key in ("K", "L")]
 

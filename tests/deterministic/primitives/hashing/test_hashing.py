@@ -80,7 +80,7 @@ def test_shares_follow_the_weights(kind):
     assert [pytest.approx(weight / 8, abs=0.05) for weight in weights.values()] == [found[node] / 20_000 for node in weights]
 
 
-def test_the_shares_of_a_ring_are_those_of_the_keys():
+def test_the_shares_of_a_ring_match_the_key_distribution():
     ring = HashRing(["a", "b", "c"])
     found = Counter(ring.node(f"key {number}") for number in range(20_000))
 
@@ -139,7 +139,7 @@ def test_a_key_stays_at_its_own_node_while_the_load_allows_it():
 
 
 @pytest.mark.parametrize("kind", MAPS)
-def test_without_nodes_a_key_has_no_place(kind):
+def test_a_lookup_without_nodes_fails(kind):
     nodes = kind()
     with pytest.raises(Unavailable, match="add a node first"):
         nodes.node("x")
@@ -166,7 +166,7 @@ def test_without_nodes_a_key_has_no_place(kind):
         lambda: jump_hash("x", 0),
     ],
 )
-def test_what_cannot_be_is_refused(mistake):
+def test_invalid_arguments_are_refused(mistake):
     with pytest.raises(BadRequest):
         mistake()
 

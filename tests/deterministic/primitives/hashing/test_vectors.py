@@ -8,7 +8,7 @@ from quorate import Ketama, Maglev, jump_hash
 
 
 @pytest.mark.parametrize(("key", "bucket"), [(1, 55), (2, 62), (3, 8), (4, 45), (5, 59)])
-def test_jump_finds_the_known_bucket_of_a_hundred(key, bucket):
+def test_jump_hash_matches_the_reference_for_100_buckets(key, bucket):
     assert bucket == jump_hash(key, 100)
 
 
@@ -20,11 +20,11 @@ def test_jump_finds_the_known_bucket_of_a_hundred(key, bucket):
         (0x0DDC0FFEEBADF00D, [0, 1] + [2] * 13 + [15] * 4),
     ],
 )
-def test_jump_moves_a_key_only_to_the_newest_bucket(key, buckets):
+def test_jump_hash_moves_a_key_only_to_the_newest_bucket(key, buckets):
     assert buckets == [jump_hash(key, count) for count in range(1, 20)]
 
 
-def test_ketama_shares_keys_out_as_libketama_does():
+def test_ketama_distributes_keys_as_libketama_does():
     ring = Ketama(f"server{number}" for number in range(10))
 
     keys = Counter(ring.node(f"foo{number}") for number in range(100_000))
@@ -39,7 +39,7 @@ def test_maglev_fills_a_table_of_seven_entries_in_the_known_way(host, entries):
     assert entries == [hosts.index(node) for node in Maglev(hosts, size=7).table]
 
 
-def test_ketama_shares_keys_out_by_weight_as_libketama_does():
+def test_ketama_distributes_keys_by_weight_as_libketama_does():
     weights = {"10.0.1.1:11211": 600, "10.0.1.2:11211": 300, "10.0.1.3:11211": 200, "10.0.1.4:11211": 350, "10.0.1.5:11211": 3}
     ring = Ketama(weights)
 

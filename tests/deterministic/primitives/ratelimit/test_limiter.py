@@ -11,7 +11,7 @@ from tests.support.primitives.costs import CROWDS, GROWTH_MAX
 from tests.support.primitives.lines import counting_lines
 
 
-def test_a_decision_says_what_is_left_and_when_the_next_is_free() -> None:
+def test_a_decision_reports_the_remaining_permits_and_the_time_until_the_next() -> None:
     clock = ManualClock()
     limiter = RateLimiter("search", rate="100/min", burst=3, clock=clock)
 
@@ -25,7 +25,7 @@ def test_a_decision_says_what_is_left_and_when_the_next_is_free() -> None:
     assert limiter.allow("user/42")
 
 
-def test_what_is_refused_says_when_to_come_back() -> None:
+def test_a_refusal_reports_when_to_retry() -> None:
     limiter = RateLimiter("their-api", rate="100/min", exact=True, clock=(clock := ManualClock()))
     limiter.require(cost=100)
     clock.advance(59.4)
@@ -38,7 +38,7 @@ def test_what_is_refused_says_when_to_come_back() -> None:
         limiter.require("ada", cost=101)
 
 
-async def test_tasks_are_let_in_in_the_order_of_arrival_and_a_cancelled_one_uses_nothing() -> None:
+async def test_waiters_are_admitted_in_fifo_order_and_a_cancelled_one_consumes_nothing() -> None:
     clock = ManualClock()
     limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
     entered: list[tuple[int, int]] = []
@@ -60,7 +60,7 @@ async def test_tasks_are_let_in_in_the_order_of_arrival_and_a_cancelled_one_uses
     assert limiter.allow()
 
 
-async def test_one_that_is_cancelled_in_the_turn_in_which_it_would_enter_passes_it_on() -> None:
+async def test_a_waiter_cancelled_at_admission_passes_its_turn_to_the_next() -> None:
     clock = ManualClock()
     limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
     tasks = [asyncio.create_task(limiter.wait()) for _ in range(3)]
@@ -72,7 +72,7 @@ async def test_one_that_is_cancelled_in_the_turn_in_which_it_would_enter_passes_
     assert [True] * 3 == [task.done() for task in tasks]
 
 
-async def test_a_mistake_of_one_that_waits_is_not_that_of_the_next() -> None:
+async def test_one_waiters_error_does_not_affect_the_next() -> None:
     limiter = RateLimiter("search", rate="1/s", clock=(clock := ManualClock()))
     limiter.require()
     tasks = [asyncio.create_task(limiter.wait(cost=cost)) for cost in (1, -1, 1)]
@@ -84,7 +84,7 @@ async def test_a_mistake_of_one_that_waits_is_not_that_of_the_next() -> None:
     assert [type(None), BadRequest, type(None)] == [type(task.exception()) for task in tasks]
 
 
-async def test_who_would_wait_too_long_is_refused() -> None:
+async def test_a_request_that_would_wait_too_long_is_refused() -> None:
     clock = ManualClock()
     limiter = RateLimiter("search", rate="10/s", burst=1, clock=clock)
     await limiter.wait()
@@ -114,7 +114,7 @@ def test_unused_keys_are_forgotten_and_used_ones_are_not() -> None:
     assert len(limiter._recent) + len(limiter._older) <= 202
 
 
-async def test_events_tell_when_refusals_begin_and_end() -> None:
+async def test_events_report_when_refusals_begin_and_end() -> None:
     clock = ManualClock()
     limiter = RateLimiter("search", rate="1/s", burst=1, clock=clock)
     events = limiter.events()
@@ -134,7 +134,7 @@ async def test_events_tell_when_refusals_begin_and_end() -> None:
     assert [LimitingStarted("ada", 1.0), LimitingEnded("ada", 3), LimitingStarted("ada", 1.0), LimitingEnded("ada", 1)] == told
 
 
-async def test_who_waits_again_and_again_is_one_event() -> None:
+async def test_repeated_waits_emit_one_event() -> None:
     clock = ManualClock()
     limiter = RateLimiter("their-api", rate="1/s", clock=clock)
     told = []
@@ -160,7 +160,7 @@ async def test_who_waits_again_and_again_is_one_event() -> None:
     reading.cancel()
 
 
-def test_its_repr_says_the_worst_period_and_where_it_holds() -> None:
+def test_repr_shows_the_worst_case_period_and_the_scope() -> None:
     assert "<RateLimiter search 100/min burst=20 gcra: at most 119 in any minute, in this process>" == repr(
         RateLimiter("search", rate="100/min", burst=20)
     )
@@ -170,13 +170,13 @@ def test_its_repr_says_the_worst_period_and_where_it_holds() -> None:
 
 
 @pytest.mark.parametrize("rate", ["100", "0/s", "1/0s", "5/fortnight", "-1/s", "1../s", "", "100/ms", "1/301day", "1" * 5_000 + "/s", 100])
-def test_a_rate_that_is_none_is_refused(rate: str) -> None:
+def test_an_invalid_rate_is_refused(rate: str) -> None:
     with pytest.raises(BadRequest, match=r"invalid rate |a rate's (count|period) must "):
         RateLimiter("search", rate=rate)
 
 
 @pytest.mark.parametrize(("count", "period_s"), [(0, 60), (-5, 1), (5, 0), (5, 0.5), (1 << 64, 1)])
-def test_a_rate_in_numbers_is_checked_too(count: int, period_s: int) -> None:
+def test_a_numeric_rate_is_validated(count: int, period_s: int) -> None:
     with pytest.raises(BadRequest, match=r"invalid rate |a rate's (count|period) must "):
         Rate(count, period_s)
 
@@ -185,12 +185,12 @@ def test_a_rate_in_numbers_is_checked_too(count: int, period_s: int) -> None:
     "settings",
     [{"exact": True, "algorithm": "gcra"}, {"exact": True, "burst": 5}, {"burst": 0}, {"algorithm": "warm-up"}, {"algorithm": "luck"}],
 )
-def test_settings_that_do_not_go_together_are_refused(settings: dict[str, object]) -> None:
+def test_incompatible_settings_are_refused(settings: dict[str, object]) -> None:
     with pytest.raises(BadRequest):
         RateLimiter("search", rate="1/s", **settings)
 
 
-async def test_above_a_function_it_lets_calls_wait_or_refuses_them() -> None:
+async def test_the_decorator_delays_or_refuses_calls() -> None:
     clock = ManualClock()
     limiter = RateLimiter("search", rate="1/s", clock=clock)
 
@@ -213,7 +213,7 @@ async def test_above_a_function_it_lets_calls_wait_or_refuses_them() -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["gcra", "token-bucket", "fixed-window", "sliding-counter", "sliding-log"])
-def test_nothing_is_given_back_by_a_cost_below_0(algorithm: str) -> None:
+def test_a_negative_cost_refunds_nothing(algorithm: str) -> None:
     limiter = RateLimiter("search", rate="5/min", algorithm=algorithm)
 
     with pytest.raises(BadRequest, match="cost must be at least 0"):

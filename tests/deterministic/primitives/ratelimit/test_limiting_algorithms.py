@@ -19,7 +19,7 @@ ALL = (Gcra, LeakyBucket, TokenBucket, FixedWindow, SlidingCounter, SlidingLog, 
 SECOND = 1_000
 
 
-def test_gcra_answers_as_published() -> None:
+def test_gcra_matches_the_published_examples() -> None:
     """At 5 a second at most, 1 a second: (ms, cost), whether it is let through, what remains, seconds until all is free and until retry."""
     vectors = [
         (0, 6, False, 5, 0, None),
@@ -100,13 +100,13 @@ def run(kind: type, seed: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ALL)
-def test_no_more_gets_through_than_promised_and_the_time_of_the_next_is_exact(kind: type) -> None:
+def test_the_limit_is_never_exceeded_and_the_retry_time_is_exact(kind: type) -> None:
     for seed in range(150):
         run(kind, seed)
 
 
 @pytest.mark.parametrize("kind", ALL)
-def test_a_greedy_caller_gets_what_the_worst_period_is_said_to_have(kind: type) -> None:
+def test_a_greedy_caller_reaches_the_stated_worst_case(kind: type) -> None:
     """The bound in `repr` is no guess: somebody reaches it."""
     worst = 0
     for seed in range(60):
@@ -123,7 +123,7 @@ def test_a_greedy_caller_gets_what_the_worst_period_is_said_to_have(kind: type) 
     assert worst == algorithm.worst
 
 
-def test_after_a_pause_it_warms_up() -> None:
+def test_the_limiter_warms_up_after_an_idle_period() -> None:
     """Ten a second, cold for 4 s: the first are three times as far apart, and after the pause's length they come at the full rate."""
     algorithm = WarmUp(10, SECOND, 10, 4 * SECOND)
     state, times, now = None, [], 10 * SECOND

@@ -67,7 +67,7 @@ def test_a_strict_limit_is_never_exceeded_whatever_fails() -> None:
 
 
 @pytest.mark.parametrize("mode", ["owner", "quota"])
-def test_each_mode_keeps_its_promise_while_the_leader_dies(mode: str) -> None:
+def test_each_mode_keeps_its_guarantee_while_the_leader_dies(mode: str) -> None:
     found = limits.measure(mode, kills=True, kill_count=1)
 
     assert found.most <= found.promised + (limits.RATE if mode == "owner" else 0)
@@ -75,7 +75,7 @@ def test_each_mode_keeps_its_promise_while_the_leader_dies(mode: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["quota", "strict"])
-def test_any_number_may_ask_at_once(mode: str) -> None:
+def test_any_number_of_callers_may_request_permits_concurrently(mode: str) -> None:
     """What is refused is not taken for a cluster that does not answer, and nothing is used twice."""
     with quiet_cluster(1) as cluster:
         times_ns: list[int] = []
@@ -98,7 +98,7 @@ def test_any_number_may_ask_at_once(mode: str) -> None:
         assert not any(limiter._is_disconnected for limiter in limiters)
 
 
-def test_keys_of_the_mode_owner_may_be_spread_over_the_leaders_of_groups() -> None:
+def test_keys_of_owner_mode_may_be_spread_over_the_leaders_of_groups() -> None:
     with quiet_cluster(1, RunSettings(groups=2)) as cluster:
         clients = [cluster.client(name) for name in ("p1", "p2")]
         limiters = [DistributedRateLimiter("x", rate="10/min", on=client, mode="owner", groups=["g1", "g2"]) for client, _ in clients]
@@ -119,11 +119,11 @@ def test_keys_of_the_mode_owner_may_be_spread_over_the_leaders_of_groups() -> No
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", campaign_seeds(range(100, 120)))
-def test_it_is_not_in_long_runs_either(seed: int) -> None:
+def test_a_strict_limit_is_never_exceeded_in_long_runs(seed: int) -> None:
     assert most_in_a_second(run(seed, faults=60).used_ns) <= COUNT
 
 
-def test_a_process_that_is_cut_off_goes_on_with_its_part_and_says_so() -> None:
+def test_a_disconnected_process_continues_with_its_share_and_reports_it() -> None:
     with quiet_cluster(1) as cluster:
         told: list[object] = []
         allowed: list[bool] = []

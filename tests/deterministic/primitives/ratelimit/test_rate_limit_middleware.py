@@ -25,7 +25,7 @@ def service(handled: list[str], **settings: object) -> Callable[..., httpx.Async
     return lambda host: httpx.AsyncClient(transport=httpx.ASGITransport(app, client=(host, 4000)), base_url="http://service")
 
 
-async def test_a_client_over_its_limit_is_told_when_to_come_back_and_others_are_served() -> None:
+async def test_a_client_over_its_limit_gets_retry_after_and_others_are_served() -> None:
     clock = ManualClock()
     handled: list[str] = []
     make = service(handled, limiter=RateLimiter("api", rate="2/min", clock=clock))
@@ -40,7 +40,7 @@ async def test_a_client_over_its_limit_is_told_when_to_come_back_and_others_are_
     assert "RateLimit" not in answers[0].headers
 
 
-async def test_the_headers_of_the_draft_are_there_if_asked_for() -> None:
+async def test_the_draft_rate_limit_headers_are_sent_on_request() -> None:
     make = service([], limiter=RateLimiter('my "api"', rate="2/min", clock=ManualClock()), draft_headers=True)
     async with make("10.0.0.1") as client:
         answers = [await client.get("/a") for _ in range(3)]
@@ -51,7 +51,7 @@ async def test_the_headers_of_the_draft_are_there_if_asked_for() -> None:
     ]
 
 
-async def test_a_key_of_ones_own_may_let_requests_pass() -> None:
+async def test_a_custom_key_function_may_exempt_requests() -> None:
     def key(scope: dict[str, str]) -> str | None:
         return None if scope["path"] == "/health" else "all"
 
@@ -63,7 +63,7 @@ async def test_a_key_of_ones_own_may_let_requests_pass() -> None:
 
 
 @pytest.mark.parametrize("mode", ["local", "quota"])
-async def test_a_shared_limit_works_as_well(mode: str) -> None:
+async def test_the_middleware_accepts_a_distributed_limiter(mode: str) -> None:
     make = service([], limiter=DistributedRateLimiter("api", rate="1/min", on=InMemoryBackend(clock=ManualClock()), mode=mode))
     async with make("10.0.0.1") as client:
         assert [200, 429] == [(await client.get("/a")).status_code for _ in range(2)]

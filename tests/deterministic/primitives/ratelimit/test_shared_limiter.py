@@ -26,7 +26,7 @@ def most_within(times: list[int], period_ms: int) -> int:
 
 
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
-async def test_all_together_get_no_more_than_is_said_and_not_much_less(mode: str) -> None:
+async def test_the_combined_rate_is_close_to_the_limit_and_never_above_it(mode: str) -> None:
     clock = ManualClock()
     here = InMemoryBackend(clock=clock)
     limiters = [DistributedRateLimiter("their-api", rate="60/s", on=here, mode=mode) for _ in range(3)]
@@ -38,7 +38,7 @@ async def test_all_together_get_no_more_than_is_said_and_not_much_less(mode: str
     assert 240 <= len(times) <= 60 * 6
 
 
-async def test_strict_is_one_log_entry_for_each_use_and_quota_is_one_for_many() -> None:
+async def test_strict_mode_writes_an_entry_per_use_and_quota_mode_one_for_many_uses() -> None:
     entries = {}
     for mode in ("strict", "quota"):
         place = CountingPlace()
@@ -53,7 +53,7 @@ async def test_strict_is_one_log_entry_for_each_use_and_quota_is_one_for_many() 
     assert {"strict": 100, "quota": 2} == entries
 
 
-async def test_who_waits_is_let_in_in_order_once_there_is_room() -> None:
+async def test_waiters_are_admitted_in_order_when_capacity_is_available() -> None:
     clock = ManualClock()
     limiter = DistributedRateLimiter("their-api", rate="2/s", on=InMemoryBackend(clock=clock), mode="strict")
     entered: list[tuple[int, int]] = []
@@ -98,7 +98,7 @@ async def test_a_cost_above_the_rate_is_refused_also_after_others_have_waited() 
     assert [type(None), RateLimited, type(None)] == [type(task.exception()) for task in tasks]
 
 
-async def test_a_quota_that_its_parts_do_not_divide_is_used_up_and_not_exceeded() -> None:
+async def test_a_quota_that_does_not_divide_evenly_is_used_fully_and_not_exceeded() -> None:
     """99 are 24 times 4, and 3."""
     limiter = DistributedRateLimiter("their-api", rate="99/min", on=InMemoryBackend(clock=ManualClock()), mode="quota")
 
@@ -106,7 +106,7 @@ async def test_a_quota_that_its_parts_do_not_divide_is_used_up_and_not_exceeded(
     assert [True, False] == [(await limiter.take("bob", cost=cost)).allowed for cost in (99, 1)]
 
 
-async def test_a_wait_that_is_too_long_says_so() -> None:
+async def test_an_excessive_wait_raises_an_error() -> None:
     clock = ManualClock()
     limiter = DistributedRateLimiter("their-api", rate="1/min", on=InMemoryBackend(clock=clock), mode="strict")
     await limiter.wait()
@@ -130,12 +130,12 @@ async def test_a_wait_that_is_too_long_says_so() -> None:
         {"mode": "local", "burst": 1 << 64},
     ],
 )
-async def test_settings_that_do_not_go_together_are_refused(settings: dict[str, object]) -> None:
+async def test_incompatible_settings_are_refused(settings: dict[str, object]) -> None:
     with pytest.raises(BadRequest):
         DistributedRateLimiter("their-api", on=InMemoryBackend(), **({"rate": "1/s"} | settings))
 
 
-async def test_a_part_changes_with_the_number_of_processes_and_what_was_used_stays_used() -> None:
+async def test_shares_follow_the_process_count_and_consumed_permits_stay_consumed() -> None:
     """Seven shares of 7 a second are 1 a second each."""
     clock = ManualClock()
     here = InMemoryBackend(clock=clock)
@@ -151,7 +151,7 @@ async def test_a_part_changes_with_the_number_of_processes_and_what_was_used_sta
 
 
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
-async def test_any_text_is_a_key_of_its_own_and_a_cost_of_0_is_free(mode: str) -> None:
+async def test_any_string_is_a_distinct_key_and_a_cost_of_0_is_free(mode: str) -> None:
     limiter = DistributedRateLimiter("their-api", rate="1/min", on=InMemoryBackend(clock=ManualClock()), mode=mode)
     keys = ["", "a", "a\0", "a\0b", "\udcff", "x" * 10_000, "x" * 10_001]
 
@@ -161,7 +161,7 @@ async def test_any_text_is_a_key_of_its_own_and_a_cost_of_0_is_free(mode: str) -
     assert (await limiter.take("b")).allowed
 
 
-async def test_above_a_function_it_lets_calls_wait() -> None:
+async def test_the_decorator_delays_calls() -> None:
     clock = ManualClock()
     limiter = DistributedRateLimiter("their-api", rate="1/s", on=InMemoryBackend(clock=clock), mode="strict")
 

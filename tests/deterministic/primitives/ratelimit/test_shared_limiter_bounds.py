@@ -174,7 +174,7 @@ def test_a_full_leader_refuses_new_keys_until_others_expire(bound: str, cluster:
     assert not third._is_disconnected
 
 
-async def test_the_mode_local_accepts_a_number_as_a_key() -> None:
+async def test_local_mode_accepts_a_number_as_a_key() -> None:
     limiter = DistributedRateLimiter("login", rate="1/h", on=InMemoryBackend(clock=ManualClock()), mode="local")
 
     assert [True, False, True] == await allowed(limiter, 7, 7, 8)

@@ -37,7 +37,7 @@ def opened(clock, **settings):
     return breaker
 
 
-def test_it_opens_when_half_of_the_last_calls_have_failed_and_says_so(clock):
+def test_the_circuit_opens_when_half_of_the_recent_calls_fail_and_reports_it(clock):
     breaker = CircuitBreaker("billing", clock=clock, window=20)
     for number in range(20):
         call(breaker, None if number < 8 else ConnectionError())
@@ -52,7 +52,7 @@ def test_it_opens_when_half_of_the_last_calls_have_failed_and_says_so(clock):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_decides_as_if_it_kept_every_call(seed):
+def test_the_circuit_breaker_matches_a_model_that_records_every_call(seed):
     rng = Random(seed)
     size, minimum, rate = rng.randint(5, 40), rng.randint(1, 5), rng.choice([0.2, 0.5, 0.7, 1])
     breaker = CircuitBreaker("x", window=size, minimum=minimum, failure_rate=rate, clock=ManualClock())
@@ -69,7 +69,7 @@ def test_it_decides_as_if_it_kept_every_call(seed):
             last.clear()
 
 
-def test_calls_of_a_time_window_are_forgotten_with_time(clock):
+def test_calls_expire_from_a_time_window(clock):
     breaker = CircuitBreaker("x", period=10, minimum=4, clock=clock)
     for _ in range(3):
         call(breaker, ValueError())
@@ -84,7 +84,7 @@ def test_calls_of_a_time_window_are_forgotten_with_time(clock):
         breaker.__enter__()
 
 
-async def test_slow_calls_open_it_too(clock):
+async def test_slow_calls_open_the_circuit(clock):
     breaker = CircuitBreaker("x", slow=1, minimum=4, clock=clock)
 
     @breaker
@@ -101,7 +101,7 @@ async def test_slow_calls_open_it_too(clock):
 
 
 @pytest.mark.parametrize("trials", [1, 3])
-async def test_half_open_exactly_so_many_of_fifty_calls_are_let_through(clock, trials):
+async def test_a_half_open_circuit_admits_exactly_the_configured_number_of_trials(clock, trials):
     breaker = opened(clock, trials=trials)
     ended, inside = asyncio.Event(), []
 
@@ -121,7 +121,7 @@ async def test_half_open_exactly_so_many_of_fifty_calls_are_let_through(clock, t
     assert "closed" == breaker.state
 
 
-def test_a_trial_is_let_through_when_the_time_is_over_and_not_a_moment_before(clock):
+def test_a_trial_is_admitted_exactly_when_the_open_period_expires(clock):
     breaker = opened(clock)
     clock.advance(29.999)
     assert not call(breaker)
@@ -134,7 +134,7 @@ def test_a_trial_is_let_through_when_the_time_is_over_and_not_a_moment_before(cl
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError(), KeyError(), BulkheadFull("full")])
-def test_a_trial_that_says_nothing_gives_its_place_back(clock, error):
+def test_a_trial_without_an_outcome_frees_its_slot(clock, error):
     breaker = opened(clock, ignored=KeyError)
     clock.advance(30)
     assert call(breaker, error)
@@ -144,7 +144,7 @@ def test_a_trial_that_says_nothing_gives_its_place_back(clock, error):
     assert "closed" == breaker.state
 
 
-def test_a_trial_that_hangs_opens_it_again(clock):
+def test_a_hanging_trial_reopens_the_circuit(clock):
     breaker = opened(clock, half_open_for=5)
     clock.advance(30)
     hanging = breaker.call()
@@ -161,7 +161,7 @@ def test_a_trial_that_hangs_opens_it_again(clock):
     assert "open" == breaker.state
 
 
-def test_while_a_trial_hangs_it_says_when_the_next_call_is_let_through(clock):
+def test_a_refusal_during_a_hanging_trial_reports_the_retry_time(clock):
     breaker = opened(clock)
     clock.advance(30)
     breaker.call().__enter__()
@@ -174,7 +174,7 @@ def test_while_a_trial_hangs_it_says_when_the_next_call_is_let_through(clock):
     assert 30 == before == breaker.retry_after
 
 
-def test_who_only_watches_keeps_no_more_than_the_window():
+def test_metrics_only_mode_keeps_no_more_than_the_window():
     breaker = CircuitBreaker("billing", window=20, slow=1e-9)
     breaker.switch("metrics-only")
     for _ in range(100):
@@ -198,7 +198,7 @@ def test_several_trials_decide_by_their_rate_as_soon_as_it_is_certain(clock):
     assert "closed" == breaker.state
 
 
-def test_the_time_it_is_open_may_depend_on_how_often_it_opened(clock):
+def test_the_open_period_may_depend_on_how_often_the_circuit_opened(clock):
     breaker = opened(clock, open_for=lambda time: 10 * 2 ** (time - 1))
     for seconds in (10, 20, 40):
         assert seconds == breaker.retry_after
@@ -235,7 +235,7 @@ def test_late_results_of_an_earlier_state_change_nothing(clock):
     assert "closed" == breaker.state
 
 
-async def test_each_change_is_told_once(clock):
+async def test_each_state_change_is_reported_once(clock):
     breaker = CircuitBreaker("x", minimum=1, clock=clock)
     events = []
 
@@ -262,7 +262,7 @@ async def test_each_change_is_told_once(clock):
     ] == events
 
 
-def test_a_change_wakes_who_reads_events_in_another_thread(clock):
+def test_a_state_change_wakes_an_event_reader_in_another_thread(clock):
     breaker = CircuitBreaker("x", minimum=1, clock=clock)
     is_reading, changes = Event(), []
 
@@ -279,7 +279,7 @@ def test_a_change_wakes_who_reads_events_in_another_thread(clock):
     assert ["open"] == [change.after for change in changes]
 
 
-def test_by_hand_it_lets_nothing_or_everything_through(clock):
+def test_a_forced_state_refuses_or_admits_all_calls(clock):
     breaker = CircuitBreaker("x", minimum=1, clock=clock)
     breaker.switch("forced-open")
     clock.advance(1000)
@@ -295,7 +295,7 @@ def test_by_hand_it_lets_nothing_or_everything_through(clock):
     assert "0 of 0 calls failed" in repr(breaker)
 
 
-def test_by_hand_it_is_tried_at_once(clock):
+def test_a_trial_can_be_started_manually(clock):
     breaker = CircuitBreaker("x", minimum=1, clock=clock)
     breaker.switch("forced-open")
     breaker.switch("half-open")
@@ -309,7 +309,7 @@ def test_by_hand_it_is_tried_at_once(clock):
 
 
 @pytest.mark.parametrize(("before", "after"), [("closed", "half-open"), ("metrics-only", "open"), ("metrics-only", "half-open")])
-def test_a_change_that_makes_no_sense_is_refused(before, after):
+def test_an_invalid_change_is_refused(before, after):
     breaker = CircuitBreaker("x")
     breaker.switch(before)
     with pytest.raises(BadRequest, match=f"a circuit breaker cannot switch from {before} to {after}"):
@@ -341,7 +341,7 @@ async def test_functions_are_guarded_whether_they_are_async_or_not(clock):
         assert "<locals>.checked" not in breaker.name
 
 
-def test_without_parentheses_it_says_that_they_are_missing():
+def test_a_decorator_without_parentheses_reports_that_they_are_missing():
     for kind in (CircuitBreaker, Throttle):
         with pytest.raises(BadRequest, match=r"needs parentheses, as in @CircuitBreaker\(\)"):
 
@@ -350,7 +350,7 @@ def test_without_parentheses_it_says_that_they_are_missing():
                 pass
 
 
-async def test_the_blocks_of_many_tasks_at_once_do_not_mix(clock):
+async def test_blocks_of_concurrent_tasks_are_independent(clock):
     breaker = CircuitBreaker("x", minimum=1, window=10, clock=clock)
     turns = [asyncio.Event() for _ in range(2)]
 
@@ -376,12 +376,12 @@ async def test_the_blocks_of_many_tasks_at_once_do_not_mix(clock):
     "settings",
     [{"failure_rate": 0}, {"failure_rate": 50}, {"trials": 0}, {"window": 10}, {"slow_rate": 2}, {"period": 0}, {"slow": 0}],
 )
-def test_settings_that_make_no_sense_are_refused(settings):
+def test_invalid_settings_are_refused(settings):
     with pytest.raises(BadRequest):
         CircuitBreaker("x", **settings)
 
 
-def test_half_open_exactly_one_of_many_threads_is_let_through(clock):
+def test_a_half_open_circuit_admits_exactly_one_of_many_threads(clock):
     breaker = opened(clock)
     clock.advance(30)
     together, ends = Barrier(8), Event()

@@ -42,7 +42,7 @@ def run(limiter: ConcurrencyLimiter, clock: ManualClock, service_ms: int, second
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-def test_it_finds_the_capacity_and_follows_it(algorithm: str) -> None:
+def test_the_limit_converges_to_the_capacity_and_tracks_it(algorithm: str) -> None:
     """At 2 ms a request 50 are under way when none waits; at 10 ms 10 are."""
     clock = ManualClock()
     limiter = ConcurrencyLimiter("server", algorithm=algorithm, clock=clock)
@@ -53,7 +53,7 @@ def test_it_finds_the_capacity_and_follows_it(algorithm: str) -> None:
     assert 9 <= min(slow) <= max(slow) <= 10 + QUEUE_MAX + 1
 
 
-def test_what_is_dropped_lowers_it_and_other_errors_do_not() -> None:
+def test_dropped_requests_lower_the_limit_and_other_errors_do_not() -> None:
     limiter = ConcurrencyLimiter("server", clock=ManualClock())
     limits = []
     for error in (ValueError, TimeoutError, BulkheadFull):
@@ -64,7 +64,7 @@ def test_what_is_dropped_lowers_it_and_other_errors_do_not() -> None:
     assert [20, 18, 16] == limits
 
 
-def test_it_does_not_grow_while_little_is_asked() -> None:
+def test_the_limit_does_not_grow_under_low_load() -> None:
     limiter = ConcurrencyLimiter("server", algorithm="aimd")
     for _ in range(1_000):
         with limiter.request():
@@ -73,7 +73,7 @@ def test_it_does_not_grow_while_little_is_asked() -> None:
     assert "<ConcurrencyLimiter server 0 of 20 in flight, in this process>" == repr(limiter)
 
 
-def test_more_than_the_limit_is_refused() -> None:
+def test_calls_above_the_limit_are_refused() -> None:
     limiter = ConcurrencyLimiter("server", initial=1)
 
     with limiter.request(), pytest.raises(BulkheadFull, match=r"concurrency limit \(requests in flight: 1\)"), limiter.request():
@@ -81,6 +81,6 @@ def test_more_than_the_limit_is_refused() -> None:
 
 
 @pytest.mark.parametrize("settings", [{"algorithm": "reno"}, {"initial": 0, "minimum": 0}, {"initial": 5, "maximum": 4}])
-def test_settings_that_make_no_sense_are_refused(settings: dict[str, object]) -> None:
+def test_invalid_settings_are_refused(settings: dict[str, object]) -> None:
     with pytest.raises(BadRequest):
         ConcurrencyLimiter("server", **settings)

@@ -31,7 +31,7 @@ def counting_lines(counts):
 
 
 @pytest.mark.parametrize("end", ["admitted", "cancelled", "timed out"])
-async def test_a_waiter_of_a_bulkhead_costs_the_same_in_any_crowd(end):
+async def test_the_cost_of_a_bulkhead_wait_does_not_grow_with_the_waiters(end):
     counts = []
     for size in SIZES:
         bulkhead = Bulkhead("x", concurrency=1, queue=size)

@@ -65,7 +65,7 @@ class Peer:
         return "answer"
 
 
-async def test_a_bulkhead_lets_so_many_in_and_others_wait_in_their_order():
+async def test_a_bulkhead_limits_concurrency_and_queues_other_calls_in_order():
     bulkhead, entered, ends = Bulkhead("x", concurrency=2, queue=2), [], [asyncio.Event() for _ in range(5)]
 
     async def use(number):
@@ -89,7 +89,7 @@ async def test_a_bulkhead_lets_so_many_in_and_others_wait_in_their_order():
     assert "0 of 2 calls, 0 of 2 wait" in repr(bulkhead)
 
 
-async def test_a_task_that_is_cancelled_as_it_is_let_in_passes_its_place_on():
+async def test_a_task_cancelled_at_admission_passes_its_slot_on():
     bulkhead = Bulkhead("x", concurrency=1, queue=5)
     await bulkhead.__aenter__()
     waiting = [asyncio.create_task(bulkhead.__aenter__()) for _ in range(2)]
@@ -104,7 +104,7 @@ async def test_a_task_that_is_cancelled_as_it_is_let_in_passes_its_place_on():
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0)])
-def test_an_event_loop_that_was_closed_in_the_middle_leaves_nothing_behind(order):
+def test_an_event_loop_that_was_closed_during_a_call_leaves_nothing_behind(order):
     bulkhead = Bulkhead("x", concurrency=1, queue=2)
 
     async def call():
@@ -149,7 +149,7 @@ async def test_a_full_bulkhead_reclaims_the_slot_of_an_abandoned_stream_and_rati
     assert 1 == len(collections)
 
 
-def test_a_throttle_lets_through_about_twice_what_the_other_side_accepts(clock):
+def test_a_throttle_admits_about_twice_what_the_server_accepts(clock):
     throttle, rng, sent = Throttle("x", clock=clock, rng=Random(1)), Random(2), 0
     for _ in range(20_000):
         clock.advance(0.01)
@@ -167,7 +167,7 @@ def test_a_throttle_lets_through_about_twice_what_the_other_side_accepts(clock):
     assert 0 == throttle.refused_share
 
 
-async def test_what_fails_is_repeated_and_the_last_exception_is_raised_as_it_was(clock):
+async def test_a_failed_call_is_retried_and_the_last_exception_is_raised_unchanged(clock):
     errors = [ConnectionError(number) for number in range(4)]
     peer = Peer(*errors)
     ask = retry(attempts=3, clock=clock, rng=Random(1))(peer.ask)
@@ -179,7 +179,7 @@ async def test_what_fails_is_repeated_and_the_last_exception_is_raised_as_it_was
     assert "answer" == await finish(clock, asyncio.create_task(ask()))
 
 
-async def test_a_cancellation_is_never_repeated(clock):
+async def test_a_cancellation_is_never_retried(clock):
     peer = Peer(asyncio.CancelledError(), None)
     ask = retry(clock=clock)(peer.ask)
     with pytest.raises(asyncio.CancelledError):
@@ -193,7 +193,7 @@ async def test_a_cancellation_is_never_repeated(clock):
     assert task.cancelled()
 
 
-async def test_what_may_have_happened_is_repeated_only_if_it_is_idempotent(clock):
+async def test_an_uncertain_call_is_retried_only_if_it_is_idempotent(clock):
     with pytest.raises(Uncertain) as raised:
         await retry(clock=clock)(Peer(Uncertain()).ask)()
     assert ["attempt 1 of 3: not retried because the call may have taken effect"] == raised.value.__notes__
@@ -202,7 +202,7 @@ async def test_what_may_have_happened_is_repeated_only_if_it_is_idempotent(clock
     assert "answer" == await finish(clock, asyncio.create_task(ask()))
 
 
-async def test_a_refusal_is_repeated_when_it_is_over_or_not_at_all(clock):
+async def test_a_refusal_is_retried_after_its_delay_or_not_at_all(clock):
     ask = retry(clock=clock)(Peer(RateLimited("x", retry_after=2)).ask)
     task = asyncio.create_task(ask())
     await turns()
@@ -244,7 +244,7 @@ def test_a_budget_without_free_retries_still_has_its_share():
     assert 25 == retries
 
 
-def test_there_may_be_any_number_of_attempts(clock):
+def test_the_number_of_attempts_can_be_arbitrarily_large(clock):
     calls = 0
 
     @retry(attempts=1_100, budget=RetryBudget(free=2_000), clock=clock)
@@ -290,7 +290,7 @@ def test_retry_works_without_parentheses():
     assert "answer" == answer.__name__
 
 
-async def test_a_guard_nests_its_parts_in_one_order(clock):
+async def test_a_guard_nests_its_policies_in_a_fixed_order(clock):
     """Each attempt is limited and counted; a refusal of our own is no failure of the peer; one that hangs is."""
     peer = Peer(ConnectionError(), None)
     breaker = CircuitBreaker(window=10, minimum=10, clock=clock)
@@ -333,7 +333,7 @@ async def test_a_fallback_answers_when_all_else_has_failed(clock):
     assert task.cancelled()
 
 
-async def test_a_guard_around_a_block(clock):
+async def test_a_guard_works_as_a_context_manager(clock):
     breaker = CircuitBreaker(minimum=2, clock=clock)
     guard = Guard("x", timeout=1, breaker=breaker, concurrency=1, clock=clock)
 
@@ -366,7 +366,7 @@ def test_a_guard_names_its_parts_and_the_function_that_it_refuses():
         guard(plain)
 
 
-def test_plain_functions_are_guarded_by_what_works_for_them(clock):
+def test_plain_functions_are_guarded_by_the_policies_that_support_them(clock):
     answers = [ValueError(), ValueError(), 42]
 
     def ask():

@@ -49,7 +49,7 @@ async def test_a_timeout_is_a_failure_for_everything_inside_it(way, setting):
     assert 18 == limiter.limit
 
 
-async def test_a_breaker_may_ignore_timeouts():
+async def test_a_circuit_breaker_may_ignore_timeouts():
     breaker = CircuitBreaker("x", ignored=TimeoutError)
     with pytest.raises(TimeoutError):
         await Guard("x", timeout=1, breaker=breaker)(hang)()
@@ -57,7 +57,7 @@ async def test_a_breaker_may_ignore_timeouts():
     assert "0 of 0 calls failed" in repr(breaker)
 
 
-async def test_a_timeout_in_the_queue_of_a_bulkhead_says_nothing_about_the_callee():
+async def test_a_timeout_in_the_queue_of_a_bulkhead_does_not_count_against_the_callee():
     breaker, bulkhead = CircuitBreaker("x", slow=1e-9), Bulkhead("x", concurrency=1)
     async with bulkhead:
         with pytest.raises(TimeoutError, match="x timed out after 1 s"):
@@ -145,7 +145,7 @@ async def test_the_timeout_of_a_context_manager_covers_its_body():
                 await hang()
 
 
-def test_a_trial_whose_consumer_stops_reading_closes_the_breaker():
+def test_a_trial_whose_consumer_stops_reading_closes_the_circuit():
     clock = ManualClock()
     breaker = CircuitBreaker("x", minimum=1, slow=1, clock=clock)
     with suppress(ValueError), breaker:

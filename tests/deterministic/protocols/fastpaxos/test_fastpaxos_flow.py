@@ -44,7 +44,7 @@ def test_a_fast_round_ends_for_values_that_lost_in_it() -> None:
     assert burst_ms(3_000, nodes=2) < 200
 
 
-def test_who_collides_all_the_time_is_sent_to_the_leader_for_a_while() -> None:
+def test_a_proposer_that_keeps_colliding_is_temporarily_redirected_to_the_leader() -> None:
     """Two writes at once at two nodes, again and again: after some collisions the other node names the leader instead."""
     rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, latencies=Latencies())
     leader = rig.boot()

@@ -49,7 +49,7 @@ def test_fast_quorums_are_three_quarters() -> None:
 
 
 @pytest.mark.parametrize("count", range(1, 60))
-def test_two_fast_quorums_and_a_classic_one_meet_and_smaller_ones_would_not(count: int) -> None:
+def test_two_fast_quorums_and_a_classic_one_intersect_and_smaller_ones_would_not(count: int) -> None:
     assert intersect(count, classic_quorum_size(count), fast_quorum_size(count))
     assert not intersect(count, classic_quorum_size(count), fast_quorum_size(count) - 1)
 
@@ -69,12 +69,12 @@ def picked(reports: dict[str, dict[int, Vote]], count: int, last: int = 1, taken
     return pick(range(1, last + 1), reports, count, taken, FastRules())
 
 
-def test_what_a_fast_quorum_may_have_chosen_is_picked() -> None:
+def test_a_value_that_a_fast_quorum_may_have_chosen_is_picked() -> None:
     """Of five acceptors three answer; the other two may have voted as n1 and n2 did, and four are a fast quorum."""
     assert {1: (BALLOT, W)} == picked(fast_votes({1: W}, {1: W}, {1: V}), 5)
 
 
-def test_of_votes_in_a_lower_round_nothing_is_picked() -> None:
+def test_votes_of_a_lower_round_are_not_picked() -> None:
     reports = fast_votes({1: V}, {1: V}, {})
     reports["n3"] = {1: Vote((BALLOT, CLASSIC), (BALLOT, W))}
 
@@ -96,7 +96,7 @@ def test_an_origin_that_has_a_slot_gets_no_other() -> None:
     assert {} == picked(fast_votes({1: V}, {1: V}), 3, taken={V})
 
 
-def test_of_an_origin_in_two_slots_the_higher_round_counts() -> None:
+def test_the_higher_round_wins_for_an_origin_in_two_slots() -> None:
     reports = fast_votes({1: V}, {1: V})
     reports["n2"][2] = Vote((BALLOT + 256, CLASSIC), (BALLOT + 256, V))
 
@@ -115,7 +115,7 @@ def test_values_get_slots_in_order_of_arrival_and_each_origin_one() -> None:
     assert [Voted(BALLOT, 2, 1, (W, V))] == told(core)
 
 
-def test_what_finds_no_room_in_the_window_gets_its_slot_when_more_is_chosen() -> None:
+def test_a_value_beyond_the_window_gets_a_slot_when_the_window_advances() -> None:
     core = acceptor(options=replace(OPTIONS, fast_window=2))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(W, V, X))
@@ -126,21 +126,21 @@ def test_what_finds_no_room_in_the_window_gets_its_slot_when_more_is_chosen() ->
     assert ([Voted(BALLOT, 2, 1, (W, V))], [Voted(BALLOT, 2, 3, (X,))]) == (first, told(core))
 
 
-def test_no_vote_before_any() -> None:
+def test_an_acceptor_does_not_vote_before_the_any_message() -> None:
     core = acceptor()
     core.receive("n3", values(W))
 
     assert [] == told(core)
 
 
-def test_who_sends_values_has_heard_any() -> None:
+def test_a_proposed_value_implies_the_any_message() -> None:
     core = acceptor(FastPromised(BALLOT, 0, 2, 0))
     core.receive("n3", values(W))
 
     assert [Voted(BALLOT, 2, 1, (W,))] == told(core)
 
 
-def test_a_closed_round_gets_no_more_votes_and_all_that_it_got_are_reported() -> None:
+def test_a_closed_round_gets_no_more_votes_and_its_earlier_votes_are_reported() -> None:
     core = acceptor()
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(W))
@@ -179,7 +179,7 @@ def test_a_classic_vote_is_not_replaced_by_one_of_a_fast_round_of_its_ballot() -
     assert [(1, V, False), (2, W, True)] == votes
 
 
-def test_what_the_coordinator_has_proposed_gets_no_fast_vote_besides() -> None:
+def test_a_value_proposed_by_the_coordinator_gets_no_additional_fast_vote() -> None:
     """It arrived late, and the acceptor was a slot ahead of the others from then on."""
     core = acceptor()
     core.receive("n1", Any(BALLOT, 2, 1, 100))
@@ -190,7 +190,7 @@ def test_what_the_coordinator_has_proposed_gets_no_fast_vote_besides() -> None:
     assert [Voted(BALLOT, 2, 2, (W,))] == told(core)
 
 
-def test_a_vote_that_recovers_is_not_replaced_by_one_of_the_fast_round_before_it() -> None:
+def test_a_recovery_vote_is_not_replaced_by_a_vote_of_the_preceding_fast_round() -> None:
     """Seed 1797606580425: an acceptor that was a slot behind recovered in the slot that it would have given next."""
     core = acceptor(options=replace(OPTIONS, uncoordinated=True))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
@@ -205,7 +205,7 @@ def test_a_vote_that_recovers_is_not_replaced_by_one_of_the_fast_round_before_it
     assert [Voted(BALLOT, 2, 3, (X,))] == told(core)
 
 
-def test_who_knows_less_to_be_chosen_recovers_only_within_its_window() -> None:
+def test_a_lagging_acceptor_recovers_only_within_its_window() -> None:
     """Seed 50003698: others had voted there, for they knew of one slot more."""
     core = acceptor(options=replace(OPTIONS, uncoordinated=True, fast_window=1))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
@@ -220,7 +220,7 @@ def test_who_knows_less_to_be_chosen_recovers_only_within_its_window() -> None:
     assert Voted(BALLOT, 3, 2, (V,)) in told(core)
 
 
-def test_how_far_it_has_voted_is_told_although_an_earlier_life_voted_in_a_round_of_that_number() -> None:
+def test_vote_progress_is_reported_although_an_earlier_incarnation_voted_in_the_same_round() -> None:
     """Seed 1797608456776: the leader took it that nothing had been voted for, and answered a read from before an acknowledged write."""
     earlier = fast_vote(1, BALLOT, 2, V, b"x")
     core = fastpaxos("n2", MEMBERS, OPTIONS, Random(1), 2, FastPromised(BALLOT, 0, 2, 2), None, [earlier])
@@ -232,7 +232,7 @@ def test_how_far_it_has_voted_is_told_although_an_earlier_life_voted_in_a_round_
 
 
 @pytest.mark.parametrize("values", [b"cut", pack([Entry(0, BALLOT, 0, Kind.NOOP, b"")])], ids=["cut", "without an origin"])
-def test_values_that_no_proposer_sends_are_refused_and_change_nothing(values: bytes) -> None:
+def test_invalid_values_are_refused_and_change_nothing(values: bytes) -> None:
     core = acceptor()
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     told(core)
@@ -245,7 +245,7 @@ def test_values_that_no_proposer_sends_are_refused_and_change_nothing(values: by
 # --- bad input ---
 
 
-def test_options_that_contradict_each_other_are_refused() -> None:
+def test_contradictory_options_are_refused() -> None:
     with pytest.raises(ValueError, match=r"fast_window \(9\) must not exceed alpha \(8\)"):
         FastPaxosOptions(alpha=8, fast_window=9)
 

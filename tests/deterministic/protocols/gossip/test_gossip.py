@@ -34,12 +34,12 @@ def test_each_confirmation_shortens_a_suspicion(confirmations: int, elapsed_s: i
 
 
 @pytest.mark.parametrize(("members", "expected_s"), [(5, 1.0), (10, 1.0), (50, 1.698), (100, 2.0), (500, 2.698), (1000, 3.0)])
-def test_a_suspicion_lasts_longer_among_many(members: int, expected_s: float) -> None:
+def test_a_suspicion_lasts_longer_in_a_larger_cluster(members: int, expected_s: float) -> None:
     assert expected_s == suspicion_ms(3, members, 1_000) / 3_000
 
 
 @pytest.mark.parametrize(("members", "expected"), [(0, 0), (1, 3), (99, 6)])
-def test_news_is_passed_on_more_often_among_many(members: int, expected: int) -> None:
+def test_updates_are_retransmitted_more_often_in_a_larger_cluster(members: int, expected: int) -> None:
     assert expected == transmissions_max(3, members)
 
 
@@ -53,14 +53,14 @@ def test_awareness_stays_within_its_bounds() -> None:
     assert 500 == awareness.stretch(500)
 
 
-def test_who_confirms_a_suspicion_twice_counts_once() -> None:
+def test_repeated_confirmations_from_one_member_count_once() -> None:
     suspicion = Suspicion(0, "b", wanted=2, min_ms=1_000, max_ms=10_000)
 
     assert [False, True, False, True, False] == [suspicion.confirm(by) for by in "bccde"]
     assert (False, True) == (suspicion.is_over(999), suspicion.is_over(1_000))
 
 
-def test_only_new_heartbeats_show_that_a_member_lives() -> None:
+def test_only_new_heartbeats_show_that_a_member_is_alive() -> None:
     detector = PhiAccrual(0, 1_000)
     for number in range(1, 20):
         assert detector.record_heartbeat(1_000 * number, number)
@@ -76,7 +76,7 @@ def test_only_new_heartbeats_show_that_a_member_lives() -> None:
 # --- claims ---
 
 
-def test_of_two_claims_the_greater_one_counts_in_any_order() -> None:
+def test_the_greater_of_two_claims_wins_in_any_order() -> None:
     claims = [A, SUSPECT, DEAD, LEFT, ALIVE_AGAIN]
     rng = Random(7)
 
@@ -87,7 +87,7 @@ def test_of_two_claims_the_greater_one_counts_in_any_order() -> None:
         assert ALIVE_AGAIN == made.members["a"], heard
 
 
-def test_programs_are_told_of_changes_only() -> None:
+def test_applications_are_notified_only_of_changes() -> None:
     moved = replace(ALIVE_AGAIN, address="a:2", incarnation=5)
     made = node(A, A, SUSPECT, SUSPECT, ALIVE_AGAIN, moved, replace(moved, status=Status.DEAD), replace(moved, incarnation=6))
     made.on_claim(replace(moved, incarnation=6, status=Status.LEFT))
@@ -96,20 +96,20 @@ def test_programs_are_told_of_changes_only() -> None:
     assert expected == made.take().events
 
 
-def test_a_node_that_was_never_seen_alive_is_no_news_when_it_is_dead() -> None:
+def test_the_death_of_an_unknown_node_is_not_reported() -> None:
     made = node(DEAD, LEFT)
 
     assert ({}, []) == (made.members, made.take().events)
 
 
-def test_an_accused_node_answers_with_a_higher_incarnation_and_doubts_itself() -> None:
+def test_a_suspected_node_refutes_with_a_higher_incarnation_and_lowers_its_local_health() -> None:
     made = node(name="a")
     made.on_claim(replace(made.claim, status=Status.SUSPECT, incarnation=7, by="b"))
 
     assert (8, Status.ALIVE, 1) == (made.claim.incarnation, made.claim.status, made.awareness.score)
 
 
-def test_a_restarted_node_is_told_of_its_former_incarnation_and_goes_on_from_there() -> None:
+def test_a_restarted_node_learns_its_former_incarnation_and_continues_from_it() -> None:
     former, other = node(name="a", seed=1), node(name="b")
     former.on_claim(replace(former.claim, status=Status.SUSPECT, incarnation=7))
     other.on_claim(former.claim)
@@ -124,7 +124,7 @@ def test_a_restarted_node_is_told_of_its_former_incarnation_and_goes_on_from_the
     assert [PeerJoined(other.claim.peer)] == restarted.take().events
 
 
-def test_two_that_run_under_one_name_are_both_told_and_one_gives_way() -> None:
+def test_two_nodes_with_one_name_are_both_notified_and_one_yields() -> None:
     first, second = node(name="a", seed=1), node(name="a", seed=2)
     told = [0, 0]
     for _ in range(10):
@@ -146,7 +146,7 @@ def test_a_sync_that_calls_a_member_dead_only_raises_a_suspicion() -> None:
     assert Status.SUSPECT == made.members["a"].status
 
 
-def test_new_members_take_the_places_of_those_that_are_down() -> None:
+def test_new_members_evict_members_that_are_down() -> None:
     made = node()
     for number in range(MEMBERS_MAX):
         made.on_claim(replace(A, name=f"a{number}"))
@@ -163,7 +163,7 @@ def test_new_members_take_the_places_of_those_that_are_down() -> None:
 # --- probes ---
 
 
-def test_a_member_that_is_forgotten_while_it_is_asked_may_still_answer() -> None:
+def test_a_member_that_is_forgotten_while_it_is_probed_may_still_answer() -> None:
     made = node(*(replace(A, name=f"a{number}") for number in range(MEMBERS_MAX)))
     for now_ms in range(0, 2_000, 100):
         made.tick(now_ms)
@@ -177,7 +177,7 @@ def test_a_member_that_is_forgotten_while_it_is_asked_may_still_answer() -> None
     assert "new" in made.members
 
 
-def test_without_an_answer_others_are_asked_and_then_it_is_suspected_and_dies() -> None:
+def test_an_unresponsive_member_is_probed_indirectly_then_suspected_then_declared_dead() -> None:
     helper = Claim("b", 12, "b:1", (), 1, Status.ALIVE, "b")
     made = node(A, helper)
     asked = set()
@@ -197,7 +197,7 @@ def test_without_an_answer_others_are_asked_and_then_it_is_suspected_and_dies() 
     assert (Status.DEAD, Status.ALIVE) == (made.members["a"].status, made.members["b"].status)
 
 
-def test_members_that_others_do_not_reach_take_nobody_elses_turn() -> None:
+def test_indirect_probes_of_an_unreachable_member_do_not_displace_other_probes() -> None:
     """Each second two others ask for a ping to `a`, which it does not answer."""
     made = node(A, *(Claim(name, 12, f"{name}:1", (), 1, Status.ALIVE, name) for name in "bcdef"))
     asked = set()
@@ -215,7 +215,7 @@ def test_members_that_others_do_not_reach_take_nobody_elses_turn() -> None:
     assert set("bcdef") == asked
 
 
-def test_a_node_that_stood_still_suspects_nobody_before_it_has_read_its_answers() -> None:
+def test_a_resumed_node_reads_pending_replies_before_suspecting_members() -> None:
     made = node(A)
     now_ms, pings = 0, []
     while not pings:
@@ -227,7 +227,7 @@ def test_a_node_that_stood_still_suspects_nobody_before_it_has_read_its_answers(
     assert Status.ALIVE == made.members["a"].status
 
 
-def test_only_streams_get_long_answers() -> None:
+def test_long_replies_are_sent_only_over_streams() -> None:
     """The source of a datagram may be forged: a short question must not send much to a third party."""
     made = node(A)
     for question in (Look(), Sync(False, (), (), b"")):
@@ -237,14 +237,14 @@ def test_only_streams_get_long_answers() -> None:
         assert [True] == [send.is_stream for send in made.take().sends]
 
 
-def test_a_ping_for_somebody_else_is_not_answered() -> None:
+def test_a_ping_for_another_node_is_not_answered() -> None:
     made = node(A)
     made.receive("a:1", Packet((Ping(1, "former", 0),)))
 
     assert [] == made.take().sends
 
 
-def test_who_has_left_does_not_answer_for_itself() -> None:
+def test_a_node_that_has_left_does_not_refute() -> None:
     made = node(A, name="me")
     made.leave()
     gone = made.claim

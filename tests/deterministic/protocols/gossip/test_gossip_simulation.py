@@ -57,7 +57,7 @@ def settled(names: list[str], seed: int = 1, **more: object) -> GossipWorld:
 
 
 @pytest.mark.parametrize("seed", first_in_gate(range(3)))
-def test_a_hundred_nodes_see_a_death_in_ten_seconds_and_none_that_is_not(seed: int) -> None:
+def test_a_hundred_nodes_detect_a_failure_in_ten_seconds_without_false_positives(seed: int) -> None:
     world = settled(HUNDRED, seed)
     world.stall("n07", 5_000)
     world.advance(300)
@@ -83,14 +83,14 @@ def deaths_after_a_stall(make: MakeNode) -> set[str]:
     return {told.event.peer.name for told in world.events(PeerDied)}
 
 
-def test_only_a_refutation_with_a_higher_incarnation_saves_a_node_that_stood_still() -> None:
+def test_only_a_refutation_with_a_higher_incarnation_saves_a_paused_node() -> None:
     assert set() == deaths_after_a_stall(GossipNode)
     assert {"n03"} <= deaths_after_a_stall(NeverAnswers)
     assert {"n03"} <= deaths_after_a_stall(KeepsIncarnation)
 
 
 @pytest.mark.parametrize(("make", "is_suspected"), [(GossipNode, False), (AsksNobodyElse, True)])
-def test_only_indirect_probes_save_from_suspicion_where_one_link_is_cut(make: MakeNode, is_suspected: bool) -> None:
+def test_only_indirect_probes_prevent_suspicion_when_one_link_is_cut(make: MakeNode, is_suspected: bool) -> None:
     world = settled(TEN, make=make)
     world.cut([("n03", "n04"), ("n04", "n03")])
     world.advance(20_000)
@@ -149,7 +149,7 @@ def partitioned(make: MakeNode, steps: list[Step]) -> GossipWorld:
 
 
 @pytest.mark.parametrize("shape", [*SHAPES, *CHANGING])
-def test_after_a_partition_of_any_shape_all_see_and_hold_the_same(shape: str) -> None:
+def test_all_nodes_converge_after_any_partition(shape: str) -> None:
     world = partitioned(GossipNode, CHANGING.get(shape) or [Step(0, True, tuple(SHAPES[shape]))])
 
     assert level_after(world, 20_000)
@@ -158,13 +158,13 @@ def test_after_a_partition_of_any_shape_all_see_and_hold_the_same(shape: str) ->
     assert {name.encode(): b"2" for name in TEN}.items() <= dict(store.entries("flags")).items()
 
 
-def test_without_anti_entropy_the_halves_never_meet_again() -> None:
+def test_without_anti_entropy_the_halves_never_rejoin() -> None:
     world = partitioned(SyncsOnlyToJoin, [Step(0, True, tuple(SHAPES["halves"]))])
 
     assert not level_after(world, 100_000)
 
 
-def test_a_node_that_is_cut_off_answers_from_what_it_has() -> None:
+def test_an_isolated_node_answers_from_its_local_state() -> None:
     world = settled(TEN)
     world["n00"].store.put("flags", b"dark", b"on")
     world.advance(2_000)
@@ -177,7 +177,7 @@ def test_a_node_that_is_cut_off_answers_from_what_it_has() -> None:
     assert 1 == world["n03"].store.total("signups")
 
 
-def test_a_write_is_everywhere_within_two_seconds() -> None:
+def test_a_write_reaches_all_nodes_within_two_seconds() -> None:
     world = settled(HUNDRED)
     world["n42"].store.put("flags", b"dark", b"on")
     world.advance(2_000)
@@ -185,7 +185,7 @@ def test_a_write_is_everywhere_within_two_seconds() -> None:
     assert {b"on"} == {world[name].store.entry("flags", b"dark") for name in HUNDRED}
 
 
-def test_a_node_that_restarts_at_once_is_a_member_again_though_nobody_noticed() -> None:
+def test_a_node_rejoins_after_an_undetected_restart() -> None:
     """Also the one at which all others have joined, which has nobody to ask."""
     world = settled(TEN)
     for name in ("n00", "n05"):
@@ -199,7 +199,7 @@ def test_a_node_that_restarts_at_once_is_a_member_again_though_nobody_noticed() 
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_by_heartbeats_a_death_is_seen_too_and_none_that_is_not(seed: int) -> None:
+def test_heartbeats_detect_a_failure_without_false_positives(seed: int) -> None:
     world = settled(TEN, seed, options=GossipOptions(phi=8))
     world.stall("n03", 5_000)
     world.advance(300)
@@ -249,7 +249,7 @@ def after_faults(seed: int) -> GossipWorld:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_whatever_has_failed_all_see_and_hold_the_same_in_the_end(seed: int) -> None:
+def test_all_nodes_eventually_converge_after_any_faults(seed: int) -> None:
     world = after_faults(seed)
 
     assert level_after(world, 30_000), [world[name] for name in world.running]

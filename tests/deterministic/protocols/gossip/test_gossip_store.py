@@ -54,7 +54,7 @@ def cells(*stores: GossipStore) -> list[Cell]:
 
 @settings(max_examples=150)
 @given(STEPS)
-def test_copies_that_have_met_are_equal(steps: list[tuple[int, object]]) -> None:
+def test_synchronized_replicas_are_equal(steps: list[tuple[int, object]]) -> None:
     stores = copies(steps)
     for _ in range(2):
         for left, right in ((0, 1), (1, 2), (2, 0)):
@@ -66,7 +66,7 @@ def test_copies_that_have_met_are_equal(steps: list[tuple[int, object]]) -> None
 
 @settings(max_examples=150)
 @given(STEPS, st.randoms(use_true_random=False))
-def test_a_merge_may_be_done_in_any_order_and_again(steps: list[tuple[int, object]], rng: Random) -> None:
+def test_merging_is_order_independent_and_idempotent(steps: list[tuple[int, object]], rng: Random) -> None:
     all_cells = cells(*copies(steps))
     one, other = GossipStore(8), GossipStore(9)
     for cell in all_cells:
@@ -88,7 +88,7 @@ def test_the_last_writer_wins() -> None:
     assert {b"dark": b"off"} == dict(one.entries("flags"))
 
 
-def test_a_counter_loses_no_addition_of_two_sides() -> None:
+def test_a_counter_loses_no_concurrent_increment() -> None:
     one, other = GossipStore(1), GossipStore(2)
     one.add("signups", 2)
     exchange(one, other)
@@ -113,7 +113,7 @@ def test_an_addition_wins_over_a_removal_that_had_not_seen_it() -> None:
     assert (False, False) == (one.has_element("online", b"ada"), other.has_element("online", b"ada"))
 
 
-def test_only_what_is_newer_is_sent() -> None:
+def test_only_newer_entries_are_sent() -> None:
     one, other = GossipStore(1), GossipStore(2)
     for number in range(100):
         one.put("flags", b"%d" % number, b"on")
@@ -124,7 +124,7 @@ def test_only_what_is_newer_is_sent() -> None:
     assert (b"7", b"off") == (cell.key, cell.value)
 
 
-def test_hashes_find_what_digests_hide() -> None:
+def test_hashes_detect_differences_that_digests_miss() -> None:
     """The middle one overrides a write of the first, tells the last one that it has all writes of the first, and dies."""
     first, middle, last = GossipStore(1), GossipStore(2), GossipStore(3)
     first.put("flags", b"dark", b"on")
@@ -138,7 +138,7 @@ def test_hashes_find_what_digests_hide() -> None:
     assert b"on" == last.entry("flags", b"dark")
 
 
-def test_a_large_difference_goes_in_pieces() -> None:
+def test_a_large_difference_is_sent_in_chunks() -> None:
     one, other = GossipStore(1), GossipStore(2)
     for number in range(100):
         one.put("files", b"%d" % number, bytes(50_000))
@@ -150,7 +150,7 @@ def test_a_large_difference_goes_in_pieces() -> None:
     assert 5 <= rounds <= 6
 
 
-def test_what_was_removed_is_forgotten_after_a_day_everywhere() -> None:
+def test_tombstones_expire_on_all_replicas_after_a_day() -> None:
     one, other = GossipStore(1), GossipStore(2)
     one.put("flags", b"dark", b"on")
     one.include("online", b"ada")
@@ -170,7 +170,7 @@ def test_what_was_removed_is_forgotten_after_a_day_everywhere() -> None:
     assert (0, ()) == (one.size_bytes, one.digest())
 
 
-def test_news_is_bounded() -> None:
+def test_pending_updates_are_bounded() -> None:
     store = GossipStore(1)
     for number in range(UPDATES_MAX + 5):
         store.put("flags", b"%d" % number, b"")

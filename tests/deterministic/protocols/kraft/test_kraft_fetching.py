@@ -48,7 +48,7 @@ def test_nothing_is_fetched_under_an_epoch_that_is_not_durable() -> None:
 
 
 @fails_without("continues")
-def test_an_answer_that_comes_twice_is_taken_in_once() -> None:
+def test_a_duplicate_response_is_applied_once() -> None:
     lone = Lone(epoch=1)
     asked = lone.follow()
     lone.hear("n2", answer(asked, 1))
@@ -57,7 +57,7 @@ def test_an_answer_that_comes_twice_is_taken_in_once() -> None:
     assert 1 == lone.core.state.log.last
 
 
-def test_a_late_answer_to_an_earlier_fetch_moves_on_to_the_next_at_once() -> None:
+def test_a_late_response_to_an_earlier_fetch_triggers_the_next_fetch_at_once() -> None:
     """Steps: 1. A fetch has no answer for long, and is repeated. 2. The first is answered. 3. The second is."""
     lone = Lone(epoch=1)
     asked = lone.follow()
@@ -73,7 +73,7 @@ def test_a_late_answer_to_an_earlier_fetch_moves_on_to_the_next_at_once() -> Non
 
 
 @fails_without("meets")
-def test_records_are_not_taken_in_after_another_entry_than_the_leaders() -> None:
+def test_records_are_rejected_if_the_preceding_entry_differs_from_the_leaders() -> None:
     """Steps: 1. a life before asked after (2, 1). 2. This one ends with (2, 2). 3. The answer arrives late."""
     lone = Lone(epoch=3, entries=history(1, 2))
     lone.follow(epoch=3)
@@ -84,7 +84,7 @@ def test_records_are_not_taken_in_after_another_entry_than_the_leaders() -> None
 
 
 @pytest.mark.parametrize("records", [b"short", pack(history(1, 1)[1:])], ids=["cut", "with a gap"])
-def test_records_that_no_leader_sends_are_refused_and_left(records: bytes) -> None:
+def test_invalid_records_are_refused_and_not_appended(records: bytes) -> None:
     lone = Lone(epoch=1)
     asked = lone.follow()
     with pytest.raises(InvalidMessage):
@@ -93,7 +93,7 @@ def test_records_that_no_leader_sends_are_refused_and_left(records: bytes) -> No
     assert 0 == lone.core.state.log.last
 
 
-def test_the_high_watermark_is_believed_as_far_as_the_log_is_the_leaders() -> None:
+def test_the_high_watermark_is_accepted_only_as_far_as_the_log_matches_the_leaders() -> None:
     lone = Lone(epoch=1)
     asked = lone.follow()
     lone.hear("n2", answer(asked, 1, 1, high_watermark=9))
@@ -101,7 +101,7 @@ def test_the_high_watermark_is_believed_as_far_as_the_log_is_the_leaders() -> No
     assert [1, 2] == lone.committed
 
 
-def test_divergence_truncates_to_the_last_place_that_both_may_hold() -> None:
+def test_divergence_truncates_to_the_last_possible_common_offset() -> None:
     lone = Lone(epoch=4, entries=history(1, 1, 2, 2, 3, 3))
     asked = lone.follow(epoch=4)
     lone.hear("n2", Diverging(4, asked.id, 6, 3, 2, 3, 1))
@@ -112,7 +112,7 @@ def test_divergence_truncates_to_the_last_place_that_both_may_hold() -> None:
 
 
 @fails_without("truncation_point")
-def test_a_diverging_epoch_that_ends_earlier_here_truncates_to_its_end_here() -> None:
+def test_a_diverging_epoch_that_ends_earlier_locally_is_truncated_to_its_local_end() -> None:
     lone = Lone(epoch=4, entries=history(1, 1, 3, 3))
     asked = lone.follow(epoch=4)
     lone.hear("n2", Diverging(4, asked.id, 4, 3, 2, 4, 1))
@@ -133,7 +133,7 @@ def test_a_late_divergence_truncates_nothing() -> None:
     assert 4 == lone.core.state.log.last
 
 
-def test_what_is_committed_is_never_truncated() -> None:
+def test_committed_records_are_never_truncated() -> None:
     lone = Lone(epoch=1)
     lone.hear("n2", answer(lone.follow(), 1, 1, high_watermark=2))
     asked = lone.last(Fetch)
@@ -143,7 +143,7 @@ def test_what_is_committed_is_never_truncated() -> None:
     assert "divergence_refused" in [note.kind for note in lone.notes]
 
 
-def test_a_fetch_that_is_not_answered_is_sent_anew_after_fetch_retry_ticks() -> None:
+def test_a_fetch_that_is_not_answered_is_resent_after_fetch_retry_ticks() -> None:
     lone = Lone(epoch=1)
     asked = lone.follow()
     quiet = lone.tick(OPTIONS.fetch_retry_ticks - 1)
@@ -153,11 +153,11 @@ def test_a_fetch_that_is_not_answered_is_sent_anew_after_fetch_retry_ticks() -> 
     assert asked.id < lone.last(Fetch).id
 
 
-def test_a_fetch_of_a_later_life_has_a_higher_id() -> None:
+def test_a_fetch_of_a_later_incarnation_has_a_higher_id() -> None:
     assert Lone(epoch=1).follow().id < Lone(epoch=1, incarnation=2).follow().id
 
 
-def test_who_is_told_to_fetch_while_a_fetch_is_out_fetches_anew() -> None:
+def test_a_request_to_fetch_replaces_a_pending_fetch() -> None:
     lone = Lone(epoch=1)
 
     assert lone.follow().id < lone.follow().id
@@ -174,7 +174,7 @@ def test_a_follower_whose_disk_stalls_fetches_no_more_than_its_window() -> None:
     assert (stalled.id, 40) == (lone.last(Fetch).id, lone.last(Fetch).room)
 
 
-def test_a_snapshots_id_is_answered_by_asking_for_it_unless_it_is_old() -> None:
+def test_an_offered_snapshot_is_requested_unless_it_is_stale() -> None:
     lone = Lone(epoch=1)
     asked = lone.follow()
     said = lone.hear("n2", SnapshotId(1, asked.id, "s", 5, 1))
@@ -210,7 +210,7 @@ def test_only_its_leader_can_dismiss_or_fence_a_follower() -> None:
     assert "n2" == lone.core.leader
 
 
-def test_a_leader_that_lost_its_role_fences_who_still_fetches() -> None:
+def test_a_former_leader_fences_followers_that_still_fetch() -> None:
     follower, restarted = Lone(epoch=1), Lone(epoch=1)
     asked = follower.follow()
     said = restarted.hear("n3", asked)
@@ -220,7 +220,7 @@ def test_a_leader_that_lost_its_role_fences_who_still_fetches() -> None:
     assert follower.core.leader is None
 
 
-def test_a_leader_of_an_older_epoch_is_told_ours() -> None:
+def test_a_leader_of_an_older_epoch_learns_the_current_epoch() -> None:
     lone = Lone(epoch=5)
 
     assert [("n2", Fenced(5))] == lone.hear("n2", BeginQuorumEpoch(4))

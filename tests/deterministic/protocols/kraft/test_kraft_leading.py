@@ -26,7 +26,7 @@ def settled() -> Lone:
     return lone
 
 
-def test_who_leads_tells_everybody_to_fetch_until_they_do() -> None:
+def test_a_leader_announces_its_epoch_until_every_follower_fetches() -> None:
     lone = Lone().lead()
     told = [to for to, message in lone.said if isinstance(message, BeginQuorumEpoch)]
     lone.hear("n2", fetch(lone, 1, 0, 0))
@@ -36,7 +36,7 @@ def test_who_leads_tells_everybody_to_fetch_until_they_do() -> None:
     assert ["n3"] == [to for to, message in later if isinstance(message, BeginQuorumEpoch)]
 
 
-def test_reads_in_every_turn_keep_nobody_from_being_told_to_fetch() -> None:
+def test_continuous_reads_do_not_delay_the_epoch_announcement() -> None:
     lone = settled()
     lone.core.unreachable("n3")
     for turn in range(3 * OPTIONS.heartbeat_ticks):
@@ -47,7 +47,7 @@ def test_reads_in_every_turn_keep_nobody_from_being_told_to_fetch() -> None:
     assert 3 == sum(to == "n3" and isinstance(message, BeginQuorumEpoch) for to, message in lone.said)
 
 
-def test_a_fetch_without_news_is_parked_until_there_are_records() -> None:
+def test_a_fetch_without_new_records_is_parked_until_there_are_records() -> None:
     lone = settled()
     quiet = lone.tick()
     lone.core.propose(b"a", TOKEN)
@@ -75,7 +75,7 @@ def test_a_parked_fetch_is_answered_with_the_next_round() -> None:
     assert [("n2", 2), ("n3", 2)] == sorted((to, message.round) for to, message in said if isinstance(message, Fetched))
 
 
-def test_a_fetch_acknowledges_its_durable_offset_not_what_it_asks_from() -> None:
+def test_a_fetch_acknowledges_its_durable_offset_not_its_fetch_offset() -> None:
     lone = settled()
     lone.core.propose(b"a", TOKEN)
     lone.take(sync=False)
@@ -90,7 +90,7 @@ def test_a_fetch_acknowledges_its_durable_offset_not_what_it_asks_from() -> None
     assert [1, 2] == lone.committed
 
 
-def test_a_fetch_that_was_answered_and_comes_again_is_not_answered_again() -> None:
+def test_a_duplicate_of_an_answered_fetch_is_ignored() -> None:
     lone = settled()
     lone.core.propose(b"a", TOKEN)
     lone.take()
@@ -108,7 +108,7 @@ def test_an_older_fetch_does_not_replace_a_newer_one() -> None:
 
 
 @fails_without("counts_offset")
-def test_an_offset_that_diverges_counts_for_nothing_and_is_told_where_the_logs_may_meet() -> None:
+def test_a_diverging_offset_is_not_counted_and_gets_the_divergence_point() -> None:
     lone = Lone(epoch=3, entries=history(1, 1, 3)).lead()
     said = lone.hear("n2", fetch(lone, 1, 4, 2, 4))
 
@@ -116,7 +116,7 @@ def test_an_offset_that_diverges_counts_for_nothing_and_is_told_where_the_logs_m
     assert [(1, 2)] == [(message.diverging_epoch, message.end_offset) for _, message in said if isinstance(message, Diverging)]
 
 
-def test_a_follower_whose_log_is_longer_is_told_where_ours_ends() -> None:
+def test_a_follower_whose_log_is_longer_gets_the_leaders_end_offset() -> None:
     lone = Lone(epoch=1, entries=history(1)).lead()
     said = lone.hear("n2", fetch(lone, 1, 7, 1))
 
@@ -134,7 +134,7 @@ def test_nothing_commits_before_the_start_of_the_leaders_own_epoch() -> None:
     assert Kind.NOOP == lone.core.state.log.get(3).kind
 
 
-def test_below_the_logs_start_there_is_a_snapshots_id_once_a_round() -> None:
+def test_a_fetch_below_the_log_start_gets_the_snapshot_id_once_per_round() -> None:
     lone = settled()
     lone.core.compact(Snapshot("s", 1, 1, THREE))
     lone.take()
@@ -147,7 +147,7 @@ def test_below_the_logs_start_there_is_a_snapshots_id_once_a_round() -> None:
     assert [SnapshotId(1, 5, "s", 1, 2)] == [message for to, message in later if to == "n2"]
 
 
-def test_a_snapshot_is_transferred_when_it_is_asked_for_one_at_a_time_and_again_after_a_failure() -> None:
+def test_snapshots_are_transferred_on_request_one_at_a_time_and_retried_after_a_failure() -> None:
     lone = settled()
     snapshot = Snapshot("s", 1, 1, THREE)
     lone.core.compact(snapshot)
@@ -176,7 +176,7 @@ def test_a_read_is_confirmed_by_fetches_that_know_of_a_round_begun_after_it() ->
     assert [7] == lone.reads
 
 
-def test_a_leader_that_a_majority_stopped_fetching_from_resigns_and_names_who_holds_the_most() -> None:
+def test_a_leader_without_a_fetching_majority_resigns_and_names_the_most_current_follower() -> None:
     lone = settled()
     lone.core.propose(b"a", TOKEN)
     lone.take()
@@ -187,7 +187,7 @@ def test_a_leader_that_a_majority_stopped_fetching_from_resigns_and_names_who_ho
     assert [EndQuorumEpoch(1, ("n3", "n2"))] * 2 == [message for _, message in said if isinstance(message, EndQuorumEpoch)]
 
 
-def test_a_hand_over_waits_until_the_target_holds_all_and_drops_the_lease() -> None:
+def test_a_leadership_transfer_waits_for_the_target_to_catch_up_and_drops_the_lease() -> None:
     lone = settled()
     for name in ("n2", "n3"):
         lone.hear(name, fetch(lone, 4, 1, 1, high_watermark=1, round=1))
@@ -217,7 +217,7 @@ def test_the_fetches_of_an_observer_commit_nothing() -> None:
     assert [1, 2] == lone.committed
 
 
-def test_a_removed_member_hears_that_and_nothing_else() -> None:
+def test_a_removed_member_learns_only_of_its_removal() -> None:
     lone = settled()
     lone.core.reconfigure(RemoveMember("n3"), 9)
     lone.take()
@@ -229,7 +229,7 @@ def test_a_removed_member_hears_that_and_nothing_else() -> None:
     assert [] == more
 
 
-def test_a_fetch_of_an_older_epoch_is_fenced_and_of_a_newer_one_ends_ours() -> None:
+def test_a_fetch_of_an_older_epoch_is_fenced_and_a_newer_one_deposes_the_leader() -> None:
     lone = settled()
     older = lone.hear("n2", replace(fetch(lone, 4, 1, 1), epoch=0))
     lone.hear("n2", replace(fetch(lone, 4, 1, 1), epoch=9))
@@ -244,7 +244,7 @@ def test_a_late_vote_for_a_leader_changes_nothing() -> None:
     assert [] == lone.hear("n3", VoteReply(1, True))
 
 
-def test_figures_that_contradict_each_other_are_refused() -> None:
+def test_contradictory_options_are_refused() -> None:
     with pytest.raises(ValueError, match=r"fetch_retry_ticks \(10\) must be greater than heartbeat_ticks \(10\)"):
         KRaftOptions(fetch_retry_ticks=10)
     with pytest.raises(ValueError, match="window_bytes must be at least 1, got 0"):

@@ -12,7 +12,7 @@ class TestLogship(MembershipContract):
     factory: CoreFactory = staticmethod(logship)
     options = LogshipOptions(heartbeat_ticks=2, silence_ticks=20, ack_timeout_ticks=5, margin_entries=0)
 
-    def test_one_take_holds_all_that_arrived_in_a_turn(self) -> None:
+    def test_one_batch_holds_the_effects_of_all_events_of_a_turn(self) -> None:
         """Its own disk is enough to commit: only that is left to be told."""
         bench = self.bench()
         primary = bench.elect()
@@ -24,7 +24,7 @@ class TestLogship(MembershipContract):
         assert 50 == len(first.entries)
         assert second is None or (second.committed and not second.writes and not second.sends_after_sync)
 
-    def test_nothing_commits_without_a_majority_and_all_of_it_with_one(self) -> None:
+    def test_proposals_commit_only_once_a_majority_is_reachable(self) -> None:
         """It asks nobody: what is acknowledged alone, others never heard of."""
         bench = self.bench()
         primary = bench.elect()
@@ -35,7 +35,7 @@ class TestLogship(MembershipContract):
         assert [b"x"] == commands(primary)
         assert [] == [data for seat in bench.others(primary) for data in commands(seat)]
 
-    def test_a_leader_alone_answers_no_read(self) -> None:
+    def test_an_isolated_leader_answers_no_read(self) -> None:
         """It answers, from what it knows itself."""
         bench = self.bench()
         primary = bench.elect()
@@ -56,7 +56,7 @@ class TestLogship(MembershipContract):
         ]
 
     @pytest.mark.parametrize("dies", [True, False])
-    def test_a_replica_is_promoted_by_hand_and_the_others_follow_it(self, dies: bool) -> None:
+    def test_a_replica_is_promoted_manually_and_the_others_follow_it(self, dies: bool) -> None:
         bench = self.bench()
         former = bench.elect()
         bench.propose(former, b"x")
@@ -72,7 +72,7 @@ class TestLogship(MembershipContract):
         assert [token] == heir.done
         assert 2003 == heir.running.status.term
 
-    def test_who_is_promoted_by_hand_must_be_asked_itself(self) -> None:
+    def test_a_manual_promotion_must_be_sent_to_its_target(self) -> None:
         bench = self.bench()
         primary = bench.elect()
         token = bench.ask(primary, ForcePrimary("n2"))
@@ -85,7 +85,7 @@ class TestLogship(MembershipContract):
 class TestSemisynchronous(TestLogship):
     options = LogshipOptions(semisync=True, heartbeat_ticks=2, silence_ticks=20, ack_timeout_ticks=5, margin_entries=0)
 
-    def test_nothing_commits_without_a_majority_and_all_of_it_with_one(self) -> None:
+    def test_proposals_commit_only_once_a_majority_is_reachable(self) -> None:
         """It waits for one replica, but not for ever."""
         bench = self.bench()
         primary = bench.elect()
@@ -98,7 +98,7 @@ class TestSemisynchronous(TestLogship):
         assert [] == before
         assert [b"x"] == commands(primary)
 
-    def test_a_leader_alone_answers_no_read(self) -> None:
+    def test_an_isolated_leader_answers_no_read(self) -> None:
         bench = self.bench()
         primary = bench.elect()
         bench.run(lambda: primary.running.status.commit > 0)

@@ -21,7 +21,7 @@ def replica() -> Logship:
     return core
 
 
-def test_a_snapshot_that_its_primary_began_in_an_earlier_tenure_is_refused() -> None:
+def test_a_snapshot_from_an_earlier_generation_of_the_same_primary_is_refused() -> None:
     """Seed 20349: 1. n1 streams a snapshot, and is replaced. 2. It is primary again, and ships. 3. It arrives, from the primary."""
     core = replica()
     core.received("n1", Snapshot("late", 9, 1001, MEMBERS))
@@ -30,7 +30,7 @@ def test_a_snapshot_that_its_primary_began_in_an_earlier_tenure_is_refused() -> 
     assert (4, 4) == (core.status.last, core.status.commit)
 
 
-def test_a_snapshot_of_this_tenure_is_taken() -> None:
+def test_a_snapshot_from_the_current_generation_is_accepted() -> None:
     core = replica()
     snapshot = Snapshot("new", 9, 3001, MEMBERS)
     core.received("n1", snapshot)
@@ -41,7 +41,7 @@ def test_a_snapshot_of_this_tenure_is_taken() -> None:
     assert not effects.rollback
 
 
-def test_who_has_begun_anew_is_shipped_everything_although_it_had_acknowledged_it() -> None:
+def test_a_replica_that_lost_its_log_receives_acknowledged_entries_again() -> None:
     bench = Bench(logship, LogshipOptions(heartbeat_ticks=2, silence_ticks=20), 3)
     primary = bench.elect()
     for number in range(3):
@@ -54,7 +54,7 @@ def test_who_has_begun_anew_is_shipped_everything_although_it_had_acknowledged_i
     assert [("n3", 0)] == [(send.to, send.message.previous_index) for send in effects.sends_after_sync if isinstance(send.message, Ship)]
 
 
-def test_who_said_that_it_held_nothing_before_it_acknowledged_has_not_begun_anew() -> None:
+def test_a_stale_report_of_an_empty_log_does_not_reset_a_replicas_progress() -> None:
     """Seed 50000732: the answer to a first probe came after the acknowledgement of what followed it."""
     bench = Bench(logship, LogshipOptions(heartbeat_ticks=2, silence_ticks=20), 3)
     primary = bench.elect()
@@ -80,7 +80,7 @@ def test_the_reply_to_a_heartbeat_from_before_the_primarys_restart_is_ignored() 
     assert primary.running.take() is None
 
 
-def test_who_holds_nothing_any_more_is_not_promoted() -> None:
+def test_a_replica_that_lost_its_log_is_not_promoted() -> None:
     """As primary it would have all others drop everything."""
     core = Logship("n2", MEMBERS, LogshipOptions(), Random(0), 1, None, None, [])
     core.receive("n1", Ship(1001, 5, 1001, 0, 1, b""))

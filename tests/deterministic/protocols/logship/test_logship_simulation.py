@@ -13,7 +13,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 
 
 @pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 40), marks=pytest.mark.full)], ids=["few", "many"])
-def test_it_keeps_the_little_that_it_promises_on_ordinary_seeds(seeds: range) -> None:
+def test_log_shipping_keeps_its_weaker_invariants_on_ordinary_seeds(seeds: range) -> None:
     broken = [result for result in (Campaign(LOGSHIP, seed).run(2_500) for seed in seeds) if result.violation is not None]
 
     assert [] == [(result.seed, str(result.violation)) for result in broken]
@@ -45,7 +45,7 @@ def test_a_seed_decides_what_the_operator_does_and_a_shrinker_may_leave_it_out()
     assert MANUAL_PROMOTION not in [strike.fault for strike in without.injected_faults]
 
 
-def test_the_operator_promotes_who_holds_something_and_not_who_knows_the_newest_generation() -> None:
+def test_the_operator_prefers_a_replica_with_data_to_one_with_the_newest_generation() -> None:
     """Steps: 1. n3 follows n1. 2. n2 hears of a generation that nobody else knows, and holds nothing. 3. n1 is gone for good."""
     campaign = Campaign(LOGSHIP, 1, settings=Settings())
     world = campaign.world
@@ -68,6 +68,6 @@ def test_the_operator_promotes_who_holds_something_and_not_who_knows_the_newest_
     assert n3.leads
 
 
-def test_all_its_messages_can_be_named_by_faults() -> None:
+def test_faults_can_target_every_message_type() -> None:
     assert {"Ship", "Shipped", "Mismatch", "StartOver", "TakeOver"} <= set(MESSAGES)
     assert "Tenure" not in MESSAGES

@@ -117,7 +117,7 @@ def test_a_long_report_comes_in_parts() -> None:
     assert [[1], [2]] == [[entry.index for entry in unpack(part.votes)] for part in parts]
 
 
-def test_who_dropped_what_the_other_lacks_promises_nothing() -> None:
+def test_an_acceptor_makes_no_promise_to_a_proposer_that_lacks_compacted_slots() -> None:
     core = node("n2", Promised(N1, 5, 0), snapshot=Snapshot("s", 5, N1, MEMBERS))
     core.receive("n3", Prepare(N3, 4, False))
     _, sent = turn(core)
@@ -126,7 +126,7 @@ def test_who_dropped_what_the_other_lacks_promises_nothing() -> None:
     assert N1 == core.state.ballot
 
 
-def test_who_asks_and_lacks_what_was_dropped_is_streamed_the_snapshot_once() -> None:
+def test_a_proposer_that_lacks_compacted_slots_receives_the_snapshot_once() -> None:
     """There may be no leader to send it, and nobody else who may lead."""
     snapshot = Snapshot("s", 5, N1, MEMBERS)
     core = node("n2", Promised(N1, 5, 0), snapshot=snapshot)
@@ -149,7 +149,7 @@ def test_who_asks_and_lacks_what_was_dropped_is_streamed_the_snapshot_once() -> 
     assert [Transfer("n3", snapshot)] == later.transfers
 
 
-def test_a_node_on_a_new_disk_is_none_of_the_acceptors_that_its_name_stood_for() -> None:
+def test_a_node_on_a_new_disk_does_not_count_as_the_former_acceptor_of_that_name() -> None:
     """1. n2, which came back on an empty disk, learns a configuration in which another disk of n2 alone decides. 2. No leader is heard any
     more: it asks nobody and prepares nothing. 3. It learns its own number, and the configuration that has it: now it does."""
     core = multipaxos("n2", Configuration(), OPTIONS, Random(1), 1, None, None, [])
@@ -174,7 +174,7 @@ def test_a_node_on_a_new_disk_is_none_of_the_acceptors_that_its_name_stood_for()
     assert 9 == core.state.ballot % 256
 
 
-def test_votes_beyond_a_gap_are_told_apart() -> None:
+def test_votes_beyond_a_gap_are_reported_separately() -> None:
     core = node("n2")
     core.receive("n1", Accept(N1, 0, 1, pack([vote(1, N1)])))
     core.receive("n1", Accept(N1, 0, 1, pack([vote(3, N1), vote(4, N1)])))
@@ -185,7 +185,7 @@ def test_votes_beyond_a_gap_are_told_apart() -> None:
     assert [("n1", Accepted(N1, 1, ((3, 4),), 1))] == sent
 
 
-def test_a_copy_of_an_accept_is_acknowledged_and_not_written_again() -> None:
+def test_a_duplicate_accept_is_acknowledged_and_not_written_again() -> None:
     core = node("n2")
     core.receive("n1", Accept(N1, 0, 1, pack([vote(1, N1)])))
     turn(core)
@@ -196,7 +196,7 @@ def test_a_copy_of_an_accept_is_acknowledged_and_not_written_again() -> None:
     assert [("n1", Accepted(N1, 1, (), 1))] == sent
 
 
-def test_a_learner_believes_only_of_its_votes_in_that_ballot() -> None:
+def test_a_learner_commits_only_its_votes_from_the_announced_ballot() -> None:
     """Slot 2 was voted for in an older ballot: what is chosen there may be another value."""
     core = node("n2", Promised(N1, 0, 0), [vote(1, N1, b"a"), vote(2, N1, b"old")])
     core.receive("n3", Accept(N3, 2, 1, pack([vote(1, N3, b"a")])))
@@ -205,7 +205,7 @@ def test_a_learner_believes_only_of_its_votes_in_that_ballot() -> None:
     assert [b"a"] == [entry.data for entry in effects.committed]
 
 
-def test_what_the_leader_bounded_by_our_acknowledgement_is_believed_after_a_restart() -> None:
+def test_a_commit_index_bounded_by_an_acknowledgement_is_accepted_after_a_restart() -> None:
     core = node("n2", Promised(N1, 0, 0), [vote(1, N1, b"a"), vote(2, N1, b"b")])
     core.receive("n3", Chosen(N3, 2))
     effects, _ = turn(core)
@@ -214,7 +214,7 @@ def test_what_the_leader_bounded_by_our_acknowledgement_is_believed_after_a_rest
 
 
 @pytest.mark.parametrize("values", [b"\x01\x02", pack([vote(1, N3)])], ids=["cut", "of another ballot"])
-def test_an_accept_that_no_leader_sends_is_refused_and_nothing_is_written(values: bytes) -> None:
+def test_an_invalid_accept_is_refused_and_nothing_is_written(values: bytes) -> None:
     core = node("n2")
     with pytest.raises(InvalidMessage):
         core.receive("n1", Accept(N1, 0, 1, values))
@@ -226,7 +226,7 @@ def test_an_accept_that_no_leader_sends_is_refused_and_nothing_is_written(values
 # --- the proposer ---
 
 
-def test_of_what_is_reported_the_highest_ballot_is_proposed_again_and_gaps_are_filled() -> None:
+def test_the_value_of_the_highest_reported_ballot_is_reproposed_and_gaps_are_filled() -> None:
     mine = [vote(1, N1, b"low"), vote(4, N1, b"mine")]
     ballot = (2 << 8) | 1
     report = Promise(ballot, 1, 4, 4, 0, pack([vote(1, N2, b"high")]))
@@ -240,7 +240,7 @@ def test_of_what_is_reported_the_highest_ballot_is_proposed_again_and_gaps_are_f
     assert [Kind.NOOP, Kind.NOOP] == [entry.kind for entry in effects.entries[1:3]]
 
 
-def test_what_is_committed_is_the_value_as_it_was_first_proposed() -> None:
+def test_a_value_is_committed_as_it_was_first_proposed() -> None:
     ballot = (2 << 8) | 1
     core = leader([vote(1, N1, b"a")], Promised(N1, 0, 0))
     turn(core)
@@ -293,7 +293,7 @@ def test_at_most_alpha_slots_are_open_and_the_others_wait() -> None:
     assert [5, 6] == [entry.index for entry in second.entries]
 
 
-def test_a_preempted_leader_refuses_what_has_no_slot_and_only_that() -> None:
+def test_a_preempted_leader_refuses_only_proposals_without_a_slot() -> None:
     core = leader()
     turn(core)
     for number in range(5):
@@ -355,6 +355,6 @@ def test_a_promise_of_another_engine_is_refused() -> None:
 
 
 @pytest.mark.parametrize("figures", [{"alpha": 0}, {"lease_ticks": 95}, {"heartbeat_ticks": 40}, {"backoff_ticks_min": 9}])
-def test_figures_that_contradict_each_other_are_refused(figures: dict[str, int]) -> None:
+def test_contradictory_options_are_refused(figures: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=next(iter(figures)).partition("_min")[0]):
         MultiPaxosOptions(**figures)

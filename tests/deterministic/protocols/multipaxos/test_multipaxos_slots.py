@@ -38,7 +38,7 @@ def test_a_later_vote_replaces_the_earlier_and_truncates_nothing() -> None:
     assert 1 == slots.durable
 
 
-def test_the_late_sync_of_a_replaced_vote_says_nothing_about_the_one_in_its_place() -> None:
+def test_the_late_sync_of_a_replaced_vote_does_not_make_its_replacement_durable() -> None:
     """1. Slot 1 is being written in ballot 5. 2. A vote in ballot 9 replaces it, and is being written. 3. The first sync ends."""
     slots = Slots()
     slots.vote(vote(1, 5))
@@ -79,7 +79,7 @@ def test_a_margin_is_kept_below_a_snapshot() -> None:
     assert 8 == slots.keep_from(8, entries_max=3, bytes_max=1)
 
 
-def test_what_is_dropped_is_freed_a_block_at_a_time() -> None:
+def test_dropped_entries_are_freed_one_block_at_a_time() -> None:
     """To free a long log at once takes time in which no request is answered."""
     data = b"shared by all votes"
     block, before = 1 << BLOCK_BITS, getrefcount(data)
@@ -107,7 +107,7 @@ def test_slots_know_which_of_them_hold_configurations() -> None:
 
 
 @pytest.mark.parametrize("ballots", [(), (9,), (9, 12)], ids=["once", "twice", "three times"])
-def test_a_value_stays_what_it_is_however_often_it_is_proposed_again(ballots: tuple[int, ...]) -> None:
+def test_reproposing_a_value_does_not_change_it(ballots: tuple[int, ...]) -> None:
     first = entry = Entry(3, 5, 77, Kind.CONFIGURATION, b"members")
     for ballot in ballots:
         entry = proposed_again(entry, ballot)

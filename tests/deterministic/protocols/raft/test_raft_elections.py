@@ -64,7 +64,7 @@ def test_a_vote_is_not_sent_before_the_fsync() -> None:
 
 
 @fails_without("own_vote_counts")
-def test_votes_are_asked_for_after_the_fsync_and_a_stray_one_elects_nobody_before_it() -> None:
+def test_votes_are_requested_after_the_fsync_and_stray_votes_cannot_elect_before_it() -> None:
     """1. n1 stands for election, its own vote still being written. 2. Votes of its term arrive all the same. 3. Its fsync ends."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.held.add("n1")
@@ -129,7 +129,7 @@ def test_a_vote_goes_only_to_a_log_at_least_as_up_to_date() -> None:
 
 
 @fails_without("count_votes")
-def test_the_same_vote_arriving_twice_elects_nobody() -> None:
+def test_a_duplicate_vote_counts_once() -> None:
     """3.4: votes are counted by voter, not by message."""
     cluster = Cluster("n1", "n2", "n3", "n4", "n5")
     to_timeout(cluster, "n1")
@@ -144,7 +144,7 @@ def test_the_same_vote_arriving_twice_elects_nobody() -> None:
     assert "leader" == cluster.cores["n1"].status.role
 
 
-def test_a_vote_of_a_stranger_or_a_learner_is_not_counted() -> None:
+def test_a_vote_of_a_nonmember_or_a_learner_is_not_counted() -> None:
     cluster = Cluster("n1", "n2", "n3")
     to_timeout(cluster, "n1")
     cluster.cores["n1"].receive("n2", PreVoteReply(0, 0, True))
@@ -169,7 +169,7 @@ def test_a_stale_vote_of_an_older_term_is_not_counted() -> None:
 
 
 @fails_without("asks_before_campaigning")
-def test_a_node_cut_off_does_not_raise_its_term() -> None:
+def test_an_isolated_node_does_not_raise_its_term() -> None:
     """9.6: pre-vote."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -184,7 +184,7 @@ def test_a_node_cut_off_does_not_raise_its_term() -> None:
     assert "n1" == cluster.cores["n3"].leader
 
 
-def test_a_node_that_hears_a_leader_helps_nobody_to_depose_it() -> None:
+def test_a_node_with_a_live_leader_grants_no_votes() -> None:
     """4.2.3: neither a pre-vote nor a vote of a higher term, whose term is not even adopted."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -198,7 +198,7 @@ def test_a_node_that_hears_a_leader_helps_nobody_to_depose_it() -> None:
     assert [1, 1] == [cluster.cores[name].state.term for name in ("n1", "n2")]
 
 
-def test_a_node_that_cannot_hear_but_can_speak_deposes_nobody() -> None:
+def test_a_node_that_can_send_but_not_receive_does_not_depose_the_leader() -> None:
     """Liveness under a permanent one-way partition: check-quorum, pre-vote and stickiness together."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -209,7 +209,7 @@ def test_a_node_that_cannot_hear_but_can_speak_deposes_nobody() -> None:
     assert 1 == cluster.cores["n1"].state.term
 
 
-def test_a_leader_that_can_speak_but_not_hear_steps_down_and_another_is_elected() -> None:
+def test_a_leader_that_can_send_but_not_receive_steps_down_and_another_is_elected() -> None:
     """6.2: check-quorum; without it the heartbeats would hold back everybody for ever."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -248,7 +248,7 @@ def test_a_higher_term_in_an_answer_ends_a_leadership() -> None:
 
 
 @fails_without("promised_at_start")
-def test_a_restarted_voter_grants_nothing_for_one_lease_period() -> None:
+def test_a_restarted_voter_grants_no_vote_for_one_lease_period() -> None:
     """6.4.1: it does not remember whom it promised what."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -270,7 +270,7 @@ def test_a_restarted_voter_grants_nothing_for_one_lease_period() -> None:
     assert "" == joiner.state.vote
 
 
-def test_the_promise_to_a_lease_counts_from_the_tick_after_the_message() -> None:
+def test_the_lease_promise_counts_from_the_tick_after_the_message() -> None:
     """A stalled process reads a heartbeat that is younger than its clock: the stall must not use up the promise.
 
     1. n3 stands still. 2. A heartbeat waits in its socket. 3. It reads the heartbeat, then its clock: 500 ticks passed.
@@ -286,7 +286,7 @@ def test_the_promise_to_a_lease_counts_from_the_tick_after_the_message() -> None
     assert 1 == core.state.term
 
 
-def test_a_stall_of_the_process_is_no_silence_of_the_leader() -> None:
+def test_a_process_stall_does_not_trigger_an_election_timeout() -> None:
     """Election timers count one tick a turn at most."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -295,7 +295,7 @@ def test_a_stall_of_the_process_is_no_silence_of_the_leader() -> None:
     assert "n1" == cluster.cores["n2"].leader
 
 
-def test_two_who_ask_at_once_do_not_split_the_votes() -> None:
+def test_two_simultaneous_candidates_do_not_split_the_vote() -> None:
     """The lesser claim stands back once; the next attempt is soon."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n3")
@@ -329,7 +329,7 @@ def test_an_election_after_an_even_split_succeeds_in_a_later_term() -> None:
     assert cluster.cores["n1"].state.term >= 2
 
 
-def test_the_favourite_is_elected_and_a_lower_rank_only_without_it() -> None:
+def test_a_lower_priority_is_elected_only_if_the_highest_is_unavailable() -> None:
     """JRaft: the target falls with each timeout, never below 1."""
     ranks = {name: RaftOptions(priority=rank, target_priority=100) for name, rank in (("n1", 10), ("n2", 100), ("n3", 40))}
     cluster = Cluster("n1", "n2", "n3", each=ranks)
@@ -379,7 +379,7 @@ def test_a_joiner_without_configuration_never_campaigns() -> None:
         ("margin_bytes", -1, "must not be negative"),
     ],
 )
-def test_figures_that_contradict_each_other_are_refused(field: str, value: int, says: str) -> None:
+def test_contradictory_options_are_refused(field: str, value: int, says: str) -> None:
     with pytest.raises(ValueError, match=says):
         RaftOptions(**{field: value})
 

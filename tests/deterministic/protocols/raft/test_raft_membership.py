@@ -62,7 +62,7 @@ def test_a_learner_receives_the_log_and_does_not_count() -> None:
     assert isinstance(cluster.cores["n4"].state.role, Follower)
 
 
-def test_a_learner_is_promoted_by_hand_once_caught_up() -> None:
+def test_a_learner_is_promoted_manually_once_caught_up() -> None:
     cluster = led("n1", "n2", "n3")
     change(cluster, "n1", AddLearner(N4))
     change(cluster, "n1", PromoteLearner("n4"))
@@ -75,7 +75,7 @@ def test_a_learner_is_promoted_by_hand_once_caught_up() -> None:
     assert ["n1", "n2", "n3", "n4"] == voters(cluster, "n4")
 
 
-def test_a_learner_that_is_to_be_promoted_becomes_a_voter_by_itself() -> None:
+def test_a_learner_that_is_to_be_promoted_becomes_a_voter_automatically() -> None:
     """4.2.1: after a round of replication that took less than an election timeout."""
     cluster = led("n1", "n2", "n3")
     for _ in range(20):
@@ -96,7 +96,7 @@ def test_a_silent_learner_is_not_promoted() -> None:
 
 
 @fails_without("change_is_alone")
-def test_one_change_at_a_time() -> None:
+def test_only_one_membership_change_runs_at_a_time() -> None:
     """4.1: majorities of two configurations that differ by more than one need not overlap."""
     cluster = led("n1", "n2", "n3")
     cluster.isolate("n1")
@@ -122,7 +122,7 @@ def test_no_change_before_an_entry_of_the_leaders_own_term_is_committed() -> Non
 
 
 @fails_without("governing")
-def test_a_configuration_is_in_force_from_its_append_on() -> None:
+def test_a_configuration_takes_effect_when_it_is_appended() -> None:
     """4.1: the majority of the new configuration commits it, not that of the old."""
     cluster = led("n1", "n2", "n3", "n4")
     cluster.crash("n2")
@@ -137,7 +137,7 @@ def test_a_configuration_is_in_force_from_its_append_on() -> None:
     assert 2 == cluster.cores["n1"].state.commit
 
 
-def test_a_configuration_that_is_truncated_gives_way_to_the_one_before() -> None:
+def test_truncating_a_configuration_restores_the_previous_one() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.isolate("n1")
     token = change(cluster, "n1", AddLearner(N4))
@@ -152,7 +152,7 @@ def test_a_configuration_that_is_truncated_gives_way_to_the_one_before() -> None
     assert [(token, Reason.SUPERSEDED)] == [(refused.token, refused.reason) for refused in cluster.seen["n1"].refused]
 
 
-def test_a_removed_follower_hears_of_it_and_disturbs_nobody() -> None:
+def test_a_removed_follower_learns_of_its_removal_and_causes_no_disruption() -> None:
     """4.2.3."""
     cluster = led("n1", "n2", "n3", "n4")
     change(cluster, "n1", RemoveMember("n4"))
@@ -164,7 +164,7 @@ def test_a_removed_follower_hears_of_it_and_disturbs_nobody() -> None:
     assert "learner" == cluster.cores["n4"].status.role
 
 
-def test_a_removed_follower_that_never_heard_of_it_deposes_nobody() -> None:
+def test_a_follower_unaware_of_its_removal_does_not_depose_the_leader() -> None:
     cluster = led("n1", "n2", "n3", "n4")
     cluster.isolate("n4")
     change(cluster, "n1", RemoveMember("n4"))
@@ -217,7 +217,7 @@ def test_a_voter_left_out_by_an_uncommitted_configuration_can_still_be_elected()
     assert "n2" == cluster.leader()
 
 
-def test_changes_that_make_no_sense_are_refused_with_the_reason() -> None:
+def test_invalid_changes_are_refused_with_the_reason() -> None:
     cluster = led("n1", "n2", "n3")
     refused: list[MembershipChange] = [
         AddLearner(Member("n2", 2)),
@@ -243,7 +243,7 @@ def test_the_last_voter_is_not_removed() -> None:
     assert [Reason.BAD_CHANGE] == reasons(cluster, "n1")
 
 
-def test_a_learner_on_another_disk_is_known_for_nothing_that_the_old_one_acknowledged() -> None:
+def test_a_learner_on_a_new_disk_inherits_no_acknowledgements() -> None:
     cluster = led("n1", "n2", "n3")
     join(cluster, replace(N4, storage="old"))
     cluster.tick(15)
@@ -272,7 +272,7 @@ def test_a_configuration_survives_a_restart() -> None:
     assert ["n1", "n2", "n3", "n4"] == voters(cluster, "n2")
 
 
-def test_leadership_is_handed_over_at_once() -> None:
+def test_leadership_is_transferred_at_once() -> None:
     """3.10."""
     cluster = led("n1", "n2", "n3")
     cluster.put("n1", b"x")
@@ -285,7 +285,7 @@ def test_leadership_is_handed_over_at_once() -> None:
     assert [token] == cluster.seen["n1"].done
 
 
-def test_a_hand_over_waits_until_the_target_holds_the_whole_log_and_takes_no_proposals() -> None:
+def test_a_transfer_waits_for_the_target_to_catch_up_and_refuses_proposals() -> None:
     """3.10, steps 1 to 3."""
     cluster = led("n1", "n2", "n3")
     cluster.isolate("n3")
@@ -302,7 +302,7 @@ def test_a_hand_over_waits_until_the_target_holds_the_whole_log_and_takes_no_pro
     assert [b"x"] == cluster.commands("n3")
 
 
-def test_a_hand_over_that_does_not_happen_in_time_is_abandoned() -> None:
+def test_a_transfer_that_times_out_is_abandoned() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.crash("n3")
     token = cluster.token()
@@ -315,7 +315,7 @@ def test_a_hand_over_that_does_not_happen_in_time_is_abandoned() -> None:
     assert [b"x"] == cluster.commands("n2")
 
 
-def test_a_lost_request_to_take_over_is_repeated() -> None:
+def test_a_lost_request_to_take_over_is_resent() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.cores["n1"].transfer("n2", cluster.token())
     cluster.take("n1")
@@ -326,7 +326,7 @@ def test_a_lost_request_to_take_over_is_repeated() -> None:
 
 
 @fails_without("drops_lease_before_hand_over")
-def test_the_lease_is_dropped_before_the_hand_over_and_for_the_rest_of_the_term() -> None:
+def test_the_lease_is_dropped_before_the_transfer_and_for_the_rest_of_the_term() -> None:
     """The request may arrive at any later time, and its election waits for no promise: a lease read would be stale then."""
     cluster = led("n1", "n2", "n3")
     cluster.blocked |= {("n1", "n2")}
@@ -355,7 +355,7 @@ def test_a_request_to_take_over_of_an_older_term_is_ignored() -> None:
     assert 2 == cluster.cores["n3"].state.term
 
 
-def test_transfers_that_cannot_be_are_refused() -> None:
+def test_impossible_transfers_are_refused() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.cores["n2"].transfer("n3", cluster.token())
     cluster.cores["n1"].transfer("n9", cluster.token())
@@ -391,7 +391,7 @@ def test_answers_of_a_removed_member_are_not_counted() -> None:
     assert ["n2", "n3"] == sorted(role.peers)
 
 
-def test_no_change_is_made_during_a_hand_over() -> None:
+def test_no_change_is_made_during_a_leadership_transfer() -> None:
     """It would put the target's log behind again."""
     cluster = led("n1", "n2", "n3")
     cluster.isolate("n3")

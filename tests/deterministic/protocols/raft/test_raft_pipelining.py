@@ -78,7 +78,7 @@ def test_a_lost_append_is_found_by_the_next_heartbeat() -> None:
     assert REPLICATE == peer_state(cluster, "n1", "n2")
 
 
-def test_reordered_appends_arrive_in_the_end_without_a_timer() -> None:
+def test_reordered_appends_arrive_eventually_without_a_timer() -> None:
     cluster = led("n1", "n2", "n3")
     for data in (b"a", b"b", b"c"):
         cluster.propose("n1", data)
@@ -101,7 +101,7 @@ def test_a_lost_acknowledgement_does_not_leave_the_window_full() -> None:
     assert 3 == cluster.cores["n2"].state.commit
 
 
-def test_the_window_bounds_what_is_on_its_way_to_a_silent_follower() -> None:
+def test_the_window_bounds_the_appends_in_flight_to_a_silent_follower() -> None:
     cluster = led("n1", "n2", "n3", options=RaftOptions(window_messages=4))
     cluster.blocked |= {("n2", "n1")}
     cluster.sent.clear()
@@ -124,7 +124,7 @@ def test_an_append_is_bounded_in_bytes_and_a_larger_entry_travels_alone() -> Non
     assert 9 == cluster.cores["n2"].state.commit
 
 
-def test_a_broken_connection_makes_the_leader_ask_where_the_logs_meet() -> None:
+def test_a_broken_connection_makes_the_leader_probe_for_the_match_index() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.cores["n1"].unreachable("n2")
 
@@ -141,7 +141,7 @@ def test_a_proposal_to_a_follower_is_refused_and_names_the_leader() -> None:
     assert (token, Reason.NOT_LEADER, "n1") == (refused.token, refused.reason, refused.leader)
 
 
-def test_a_proposal_too_large_is_refused() -> None:
+def test_an_oversized_proposal_is_refused() -> None:
     cluster = led("n1", "n2", "n3", options=RaftOptions(entry_bytes_max=100))
     cluster.put("n1", b"x" * 101)
     cluster.put("n1", b"x" * 100)
@@ -150,7 +150,7 @@ def test_a_proposal_too_large_is_refused() -> None:
     assert 2 == cluster.cores["n1"].state.commit
 
 
-def test_what_is_not_committed_is_bounded_in_bytes() -> None:
+def test_uncommitted_entries_are_bounded_in_bytes() -> None:
     options = RaftOptions(uncommitted_bytes_max=10 * (HEADER_SIZE + 71), entry_bytes_max=200)
     cluster = led("n1", "n2", "n3", options=options)
     cluster.isolate("n1")
@@ -177,7 +177,7 @@ def test_what_is_not_committed_is_bounded_in_bytes() -> None:
     ],
     ids=["cut", "not what follows", "with a gap", "of a later term", "of no kind", "without a voter"],
 )
-def test_an_append_that_no_leader_sends_is_refused_and_changes_nothing(entries: bytes) -> None:
+def test_an_invalid_append_is_refused_and_changes_nothing(entries: bytes) -> None:
     cluster = led("n1", "n2", "n3")
     core = cluster.cores["n2"]
     with pytest.raises(InvalidMessage):
@@ -196,7 +196,7 @@ def test_an_acknowledgement_beyond_the_leaders_log_is_reported_and_not_counted()
     assert 1 == cluster.cores["n1"].state.commit
 
 
-def test_a_follower_that_lost_what_it_acknowledged_gets_it_again_once_a_heartbeat_has_shown_it() -> None:
+def test_acknowledged_entries_that_a_follower_lost_are_resent_after_a_heartbeat() -> None:
     """A disk that was put back to an older copy, here an empty one: no endless exchange at the speed of the network either."""
     cluster = led("n1", "n2", "n3")
     cluster.put("n1", b"x")

@@ -41,7 +41,7 @@ def test_a_read_waits_for_a_round_of_heartbeats_and_names_the_commit_index() -> 
     assert [ReadReady(token, 2)] == cluster.seen["n1"].reads
 
 
-def test_one_round_serves_all_reads_of_a_turn_and_the_next_all_that_came_meanwhile() -> None:
+def test_one_round_serves_all_reads_of_a_turn_and_later_reads_share_the_next_round() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.sent.clear()
     for _ in range(50):
@@ -187,7 +187,7 @@ def test_a_follower_asks_its_leader_once_for_all_reads_of_a_turn() -> None:
     assert [ReadReady(token, 2) for token in tokens] == cluster.seen["n2"].reads
 
 
-def test_a_follower_asks_again_when_the_question_or_its_answer_was_lost() -> None:
+def test_a_follower_retries_when_the_read_request_or_its_reply_is_lost() -> None:
     cluster = led("n1", "n2", "n3")
     token = read(cluster, "n2")
     cluster.take("n2")
@@ -197,7 +197,7 @@ def test_a_follower_asks_again_when_the_question_or_its_answer_was_lost() -> Non
     assert [token] == [ready.token for ready in cluster.seen["n2"].reads]
 
 
-def test_an_answer_meant_for_a_life_before_the_restart_is_not_taken() -> None:
+def test_a_reply_to_an_earlier_incarnation_is_ignored() -> None:
     cluster = led("n1", "n2", "n3")
     read(cluster, "n2")
     cluster.take("n2")
@@ -265,7 +265,7 @@ def test_a_single_node_answers_reads_by_itself() -> None:
     assert {token, with_lease} == {ready.token for ready in cluster.seen["n1"].reads}
 
 
-def test_a_new_leader_answers_the_reads_it_had_asked_of_the_old_one() -> None:
+def test_a_new_leader_answers_the_reads_it_had_forwarded_to_the_old_one() -> None:
     cluster = led("n1", "n2", "n3")
     cluster.blocked |= {("n2", "n1"), ("n3", "n1")}
     token = read(cluster, "n2")

@@ -158,7 +158,7 @@ def test_a_divergent_suffix_is_replaced_and_reported_superseded() -> None:
 
 
 @fails_without("previous_matches")
-def test_figure_7_every_kind_of_divergent_log_is_made_equal() -> None:
+def test_figure_7_every_kind_of_divergent_log_is_repaired() -> None:
     """Figure 3.6 of the thesis (figure 7 of the paper): followers (a) to (f) under the leader of term 8."""
     leader = (1, 1, 1, 4, 4, 5, 5, 6, 6, 6)
     others = {
@@ -235,7 +235,7 @@ def test_a_stale_append_of_an_older_term_changes_nothing_and_is_answered_with_th
 
 
 @fails_without("commit_to_believe")
-def test_a_commit_index_is_believed_only_as_far_as_the_log_is_known_to_match() -> None:
+def test_a_commit_index_is_accepted_only_as_far_as_the_log_is_known_to_match() -> None:
     """Figure 3.1: the minimum of leaderCommit and the last *new* entry's index."""
     cluster = Cluster("n1", "n2", "n3")
     with_log(cluster, "n2", 1, 1, 1, 1, term=1)
@@ -255,7 +255,7 @@ def test_heartbeats_and_commit_notices_never_promise_more_than_was_acknowledged(
     assert {1} == {message.commit if isinstance(message, Heartbeat) else message.index for message in told}
 
 
-def test_a_truncation_meets_its_entries_before_they_were_handed_to_the_log() -> None:
+def test_entries_truncated_in_the_turn_of_their_append_are_never_written() -> None:
     """Entries appended and truncated within one turn are never written."""
     cluster = led("n1", "n2", "n3")
     core = cluster.cores["n2"]
@@ -284,7 +284,7 @@ def test_a_crash_between_write_and_sync_loses_nothing_that_was_acknowledged() ->
     assert [b"a", b"b"] == cluster.commands("n2")
 
 
-def test_all_crash_and_everything_acknowledged_is_there_again() -> None:
+def test_acknowledged_entries_survive_a_crash_of_all_nodes() -> None:
     cluster = led("n1", "n2", "n3")
     for number in range(5):
         cluster.put("n1", b"%d" % number)

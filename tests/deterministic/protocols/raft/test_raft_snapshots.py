@@ -97,7 +97,7 @@ def test_a_follower_below_the_log_is_sent_the_snapshot_once_and_only_heartbeats_
     assert {Heartbeat} == {type(message) for sender, to, message in cluster.sent if (sender, to) == ("n1", "n3")}
 
 
-def test_a_received_snapshot_replaces_the_state_and_replication_goes_on_behind_it() -> None:
+def test_a_received_snapshot_replaces_the_state_and_replication_continues_after_it() -> None:
     cluster, snapshot = behind()
     cluster.put("n1", b"after")
     cluster.cores["n3"].received("n1", snapshot)
@@ -118,7 +118,7 @@ def test_the_acknowledgement_of_a_snapshot_alone_ends_its_transfer() -> None:
     assert [b"after"] == cluster.commands("n3")
 
 
-def test_a_failed_transfer_is_tried_again_after_a_while() -> None:
+def test_a_failed_transfer_is_retried_after_a_delay() -> None:
     cluster, snapshot = behind()
     cluster.cores["n1"].transferred("n3", snapshot, False)
     cluster.tick(cluster.options.transfer_retry_ticks - 1)
@@ -129,7 +129,7 @@ def test_a_failed_transfer_is_tried_again_after_a_while() -> None:
     assert 2 == len(cluster.seen["n1"].transfers)
 
 
-def test_a_transfer_whose_end_nobody_reports_is_given_up() -> None:
+def test_a_transfer_without_a_reported_outcome_is_abandoned() -> None:
     cluster, _ = behind(RaftOptions(margin_entries=0, transfer_ticks_max=200, transfer_retry_ticks=20))
     cluster.tick(260)
 
@@ -195,7 +195,7 @@ def test_a_snapshot_replaces_a_log_that_does_not_match_it() -> None:
     assert 5 == cluster.restart("n3").state.commit
 
 
-def test_a_restart_from_snapshot_and_log_goes_on_where_it_was() -> None:
+def test_a_restart_from_snapshot_and_log_recovers_the_state() -> None:
     cluster = led("n1", "n2", "n3", options=NO_MARGIN)
     for _ in range(5):
         cluster.put("n1", b"x")
@@ -256,7 +256,7 @@ def test_a_dead_leader_is_replaced_soon_after_its_lease() -> None:
 
 
 @fails_without("keeps_promise")
-def test_nobody_votes_before_the_promise_to_the_lease_is_over() -> None:
+def test_no_node_votes_before_its_lease_promise_expires() -> None:
     """The hint ends stickiness, never the promise: the old leader may still answer lease reads."""
     cluster = led("n1", "n2", "n3")
     cluster.tick(30)
@@ -327,7 +327,7 @@ def test_the_appends_to_a_restarted_follower_begin_where_its_log_ends() -> None:
 
 
 @pytest.mark.parametrize(("make", "options"), [(raft, RaftOptions()), (kraft, KRaftOptions())], ids=["raft", "kraft"])
-def test_a_late_snapshot_brings_its_term_along(make: CoreFactory, options: object) -> None:
+def test_a_late_snapshot_advances_the_term(make: CoreFactory, options: object) -> None:
     """Seed 3010940. 1. n2 streams a snapshot to n1. 2. n1 loses its disk and starts anew, in term 0. 3. The transfer ends there.
     4. n1 restarts: its log may not be ahead of its term."""
     members = configuration("n1", "n2")

@@ -23,7 +23,7 @@ def test_a_fresh_cluster_has_a_leader_long_before_an_election_timeout() -> None:
     assert ticks_to_a_leader(Cluster("n1", "n2", "n3", options=QUICK)) < QUICK.election_ticks // 2
 
 
-def test_after_a_restart_of_all_the_promises_to_the_last_lease_are_kept_first() -> None:
+def test_lease_promises_are_honoured_after_a_restart_of_all_nodes() -> None:
     cluster = Cluster("n1", "n2", "n3", options=QUICK)
     ticks_to_a_leader(cluster)
     for name in ("n1", "n2", "n3"):
@@ -34,7 +34,7 @@ def test_after_a_restart_of_all_the_promises_to_the_last_lease_are_kept_first() 
     assert QUICK.promise_ticks <= ticks_to_a_leader(cluster)
 
 
-def test_a_node_restarted_into_a_running_cluster_deposes_nobody() -> None:
+def test_a_node_restarted_into_a_running_cluster_does_not_depose_the_leader() -> None:
     cluster = Cluster("n1", "n2", "n3", options=QUICK)
     ticks_to_a_leader(cluster)
     leader = cluster.leader()
@@ -59,7 +59,7 @@ def stand(cluster: Cluster, name: str) -> None:
 
 
 @fails_without("asks_after_sync")
-def test_a_vote_for_a_log_that_a_crash_took_does_not_count_for_what_is_left_of_it() -> None:
+def test_a_vote_for_a_log_lost_in_a_crash_does_not_count_for_the_shorter_log() -> None:
     """1. n1 and n2 commit an entry that n3 has not synced. 2. n1 is lost; n3 stands for election with that entry. 3. n3 crashes:
     entry and term are gone. 4. It stands again, in the same term. 5. What its first life sent and was sent arrives only now."""
 

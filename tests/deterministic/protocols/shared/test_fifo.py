@@ -30,7 +30,7 @@ def test_frames_are_numbered_from_one_and_carry_the_link() -> None:
     assert [(7, 1, "a"), (7, 2, "b")] == [(word.link, word.sequence, word.text) for word in say(channel(), "a", "b")]
 
 
-def test_frames_in_order_are_handed_out_at_once() -> None:
+def test_frames_in_order_are_delivered_at_once() -> None:
     assert ["a", "b"] == hear(channel(), say(channel(), "a", "b"))
 
 
@@ -42,14 +42,14 @@ def test_an_early_frame_waits_for_the_one_before_it() -> None:
     assert ["a", "b", "c"] == hear(end, [first])
 
 
-def test_a_repeated_frame_is_handed_out_once_whether_early_or_late() -> None:
+def test_a_duplicate_frame_is_delivered_once_whether_early_or_late() -> None:
     first, second = say(channel(), "a", "b")
     end = channel()
 
     assert ["a", "b"] == hear(end, [second, second, first, first, second])
 
 
-def test_a_frame_too_far_ahead_breaks_the_channel_for_good() -> None:
+def test_a_frame_too_far_ahead_breaks_the_channel_permanently() -> None:
     words = say(channel(), *"abcdefghij")
     end = channel(early_max=8)
     told = hear(end, [words[8]])
@@ -59,7 +59,7 @@ def test_a_frame_too_far_ahead_breaks_the_channel_for_good() -> None:
     assert [] == hear(end, words)
 
 
-def test_the_buffer_takes_all_that_its_bound_allows() -> None:
+def test_the_buffer_accepts_frames_up_to_its_bound() -> None:
     words = say(channel(), *"abcdefgh")
     end = channel(early_max=8)
 
@@ -67,7 +67,7 @@ def test_the_buffer_takes_all_that_its_bound_allows() -> None:
     assert not end.broken
 
 
-def test_what_is_not_confirmed_is_sent_again_after_its_ticks_and_then_ever_later() -> None:
+def test_unconfirmed_frames_are_retransmitted_with_backoff() -> None:
     end = channel()
     say(end, "a", now=10)
     sent_at = [now for now in range(10, 60) if end.overdue(now)]
@@ -75,7 +75,7 @@ def test_what_is_not_confirmed_is_sent_again_after_its_ticks_and_then_ever_later
     assert [13, 19, 31, 43, 55] == sent_at
 
 
-def test_what_is_confirmed_is_not_sent_again() -> None:
+def test_confirmed_frames_are_not_retransmitted() -> None:
     end = channel()
     say(end, "a", "b", "c")
     end.confirm(2, 1)
@@ -83,7 +83,7 @@ def test_what_is_confirmed_is_not_sent_again() -> None:
     assert [3] == [frame.sequence for frame in end.overdue(100)]
 
 
-def test_a_confirmation_starts_the_wait_anew() -> None:
+def test_a_confirmation_restarts_the_retransmission_timer() -> None:
     end = channel()
     say(end, "a", "b")
     end.overdue(3)
@@ -92,14 +92,14 @@ def test_a_confirmation_starts_the_wait_anew() -> None:
     assert ([], [2]) == (end.overdue(7), [frame.sequence for frame in end.overdue(8)])
 
 
-def test_only_so_many_frames_are_sent_again_at_once() -> None:
+def test_a_retransmission_burst_is_bounded() -> None:
     end = channel()
     say(end, *("x" * (RETRANSMIT_MAX + 5)))
 
     assert RETRANSMIT_MAX == len(end.overdue(3))
 
 
-def test_after_a_broken_connection_nothing_waits_for_its_ticks() -> None:
+def test_frames_are_retransmitted_at_once_after_a_broken_connection() -> None:
     end = channel()
     say(end, "a", now=10)
     end.mark_overdue()
@@ -107,7 +107,7 @@ def test_after_a_broken_connection_nothing_waits_for_its_ticks() -> None:
     assert [1] == [frame.sequence for frame in end.overdue(10)]
 
 
-def test_a_frame_that_must_wait_for_a_sync_says_so_when_it_is_overdue() -> None:
+def test_a_retransmitted_frame_keeps_its_sync_requirement() -> None:
     end = channel()
     end.frame(0, 1, True, Word, "a")
 
@@ -125,7 +125,7 @@ def test_the_window_counts_frames_and_bytes() -> None:
     assert end.has_room(2, 8)
 
 
-def test_every_frame_confirms_what_came_the_other_way() -> None:
+def test_every_frame_confirms_the_received_frames() -> None:
     end = channel()
     hear(end, say(channel(), "a", "b"))
     unconfirmed = end.unconfirmed_count
@@ -134,7 +134,7 @@ def test_every_frame_confirms_what_came_the_other_way() -> None:
     assert (2, 2, 0) == (unconfirmed, answer.received, end.unconfirmed_count)
 
 
-def test_who_confirms_what_was_never_sent_breaks_the_channel() -> None:
+def test_confirming_an_unsent_frame_breaks_the_channel() -> None:
     end = channel()
     say(end, "a")
     end.confirm(2, 0)
@@ -142,7 +142,7 @@ def test_who_confirms_what_was_never_sent_breaks_the_channel() -> None:
     assert end.broken
 
 
-def test_any_loss_repetition_and_reordering_is_healed() -> None:
+def test_the_channel_recovers_from_any_loss_duplication_and_reordering() -> None:
     """Two ends, a network that drops, repeats and shuffles: each hears exactly what the other said."""
     for seed in range(50):
         rng, now = Random(seed), 0

@@ -47,7 +47,7 @@ def test_an_entry_is_durable_when_its_batch_is_synced() -> None:
     assert 3 == log.durable
 
 
-def test_a_sync_of_a_batch_that_was_overwritten_vouches_for_nothing() -> None:
+def test_a_sync_of_a_batch_that_was_overwritten_makes_nothing_durable() -> None:
     """1. Entries 1-4 of term 1 are being written. 2. They are truncated to 1. 3. Others take their place. 4. The first sync ends."""
     log = Log()
     log.extend(entries(1, 1, 1, 1, 1))
@@ -62,7 +62,7 @@ def test_a_sync_of_a_batch_that_was_overwritten_vouches_for_nothing() -> None:
     assert 3 == log.durable
 
 
-def test_truncation_below_what_is_durable_takes_that_back() -> None:
+def test_truncation_lowers_the_durable_index() -> None:
     log = log_of(1, 1, 2)
 
     assert [2, 3] == [entry.index for entry in log.truncate(1)]
@@ -106,7 +106,7 @@ def test_compaction_releases_dropped_entries_that_share_a_block_with_kept_ones()
     assert references - 1 == getrefcount(dropped)
 
 
-def test_only_what_is_durable_may_be_dropped() -> None:
+def test_only_durable_entries_may_be_dropped() -> None:
     log = log_of(1)
     log.add(1, 0, 0, b"")
 
@@ -123,7 +123,7 @@ def test_the_margin_ends_at_its_entries_or_at_its_bytes_whichever_is_less() -> N
     assert 0 == log.keep_from(80, 1000, 1 << 20)
 
 
-def test_what_is_dropped_is_freed_a_block_at_a_time() -> None:
+def test_dropped_entries_are_freed_one_block_at_a_time() -> None:
     """To free a long log at once takes time in which no request is answered."""
     data = b"shared by all entries"
     count, before = 10 * BLOCK_ENTRIES, getrefcount(data)
@@ -206,7 +206,7 @@ def test_a_term_is_found_by_its_first_and_last_index() -> None:
     assert log_of(5, base=10, base_term=2).last_of_term(1, 11) is None
 
 
-def test_a_blob_gives_back_its_entries_and_a_cut_one_is_refused() -> None:
+def test_a_blob_round_trips_and_a_truncated_blob_is_refused() -> None:
     batch = [Entry(7, 3, 99, 0, b"data"), Entry(8, 3, 0, 1, b"")]
     blob = pack(batch)
 

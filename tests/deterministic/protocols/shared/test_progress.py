@@ -62,7 +62,7 @@ def test_an_answered_heartbeat_reveals_an_append_that_was_lost_before_it() -> No
     assert not replicating.shows_gap(2, 4)
 
 
-def test_a_probe_is_taken_for_lost_only_by_an_answer_to_a_later_heartbeat() -> None:
+def test_a_probe_is_considered_lost_only_after_an_answer_to_a_later_heartbeat() -> None:
     probing = peer(replicating=False)
     probing.mark(3, 0)
     probing.sent(1, 10, 3)
@@ -73,7 +73,7 @@ def test_a_probe_is_taken_for_lost_only_by_an_answer_to_a_later_heartbeat() -> N
     assert probing.shows_gap(4, 0)
 
 
-def test_an_acknowledgement_is_taken_for_lost_after_two_answered_heartbeats() -> None:
+def test_an_acknowledgement_is_considered_lost_after_two_answered_heartbeats() -> None:
     replicating = peer()
     replicating.sent(4, 10, 1)
     replicating.mark(2, 0)
@@ -86,7 +86,7 @@ def test_an_acknowledgement_is_taken_for_lost_after_two_answered_heartbeats() ->
     assert replicating.lost_ack(4) is None
 
 
-def test_a_log_that_ends_before_what_it_acknowledged_begins_anew() -> None:
+def test_progress_is_reset_when_a_log_ends_before_its_acknowledged_index() -> None:
     replicating = peer()
     replicating.sent(8, 10, 1)
     replicating.acked(8)

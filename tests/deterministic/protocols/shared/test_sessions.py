@@ -147,7 +147,7 @@ def test_commands_of_a_session_may_arrive_in_any_order(world: World) -> None:
     assert [world.command(session, sequence)[1:] for sequence in (3, 1, 2, 3, 1)] == [b"1:x", b"2:x", b"3:x", b"1:x", b"2:x"]
 
 
-def test_two_sessions_with_the_same_sequence_do_not_meet(world: World) -> None:
+def test_two_sessions_with_the_same_sequence_are_independent(world: World) -> None:
     one, two = world.open(1), world.open(2)
 
     assert world.command(one, 1) != world.command(two, 1)
@@ -164,12 +164,12 @@ def test_a_repeated_open_finds_the_session_of_the_first(world: World) -> None:
     assert len(world.machine) == 1
 
 
-def test_a_ttl_is_brought_within_its_bounds_and_said(world: World) -> None:
+def test_a_ttl_is_clamped_to_its_bounds_and_returned(world: World) -> None:
     assert opened(world.apply(open_session(b"a" * NONCE_BYTES, 1)))[1] == TTL_MS_MIN
     assert opened(world.apply(open_session(b"b" * NONCE_BYTES, 2**32 - 1)))[1] == TTL_MS_MAX
 
 
-def test_results_up_to_the_low_water_mark_are_dropped_and_copies_refused(world: World) -> None:
+def test_results_up_to_the_low_water_mark_are_dropped_and_duplicates_refused(world: World) -> None:
     session = world.open()
     for sequence in (1, 2, 3):
         world.command(session, sequence)
@@ -181,7 +181,7 @@ def test_results_up_to_the_low_water_mark_are_dropped_and_copies_refused(world: 
     assert len(world.journal.lines) == 4
 
 
-def test_a_late_copy_with_an_old_mark_does_not_lower_it(world: World) -> None:
+def test_a_late_duplicate_with_an_old_mark_does_not_lower_it(world: World) -> None:
     session = world.open()
     world.command(session, 1)
     world.command(session, 3, low_water=2)
@@ -189,7 +189,7 @@ def test_a_late_copy_with_an_old_mark_does_not_lower_it(world: World) -> None:
     assert world.command(session, 2, low_water=0)[0] == Status.STALE
 
 
-def test_a_mark_that_leaps_far_costs_no_loop_of_its_distance(world: World) -> None:
+def test_the_cost_of_raising_the_mark_does_not_depend_on_the_distance(world: World) -> None:
     session = world.open()
     world.command(session, 1)
 
@@ -213,7 +213,7 @@ def test_a_command_of_an_unknown_session_is_never_applied(world: World, session:
     assert world.journal.lines == [b"x"]
 
 
-def test_a_retry_on_a_closed_session_is_expired_not_applied_anew(world: World) -> None:
+def test_a_retry_on_a_closed_session_is_expired_not_applied_again(world: World) -> None:
     session = world.open()
     world.command(session, 1)
 
@@ -266,7 +266,7 @@ def test_a_touch_keeps_an_idle_session_alive(world: World) -> None:
     assert world.command(session, 1)[0] == Status.DONE
 
 
-def test_ttls_run_anew_under_a_new_leader(world: World) -> None:
+def test_ttls_restart_under_a_new_leader(world: World) -> None:
     world.open(ttl_ms=10_000)
     list(world.machine.due(0, 1))
 
@@ -275,7 +275,7 @@ def test_ttls_run_anew_under_a_new_leader(world: World) -> None:
     assert len(list(world.machine.due(9_999_999 + 11_000, 2))) == 1
 
 
-def test_a_lost_expiry_is_proposed_again_but_not_at_every_look(world: World) -> None:
+def test_a_lost_expiry_is_proposed_again_but_not_at_every_check(world: World) -> None:
     world.open(ttl_ms=10_000)
     list(world.machine.due(0, 1))
     proposed = [now_ms for now_ms in range(0, 20_000, 100) if list(world.machine.due(now_ms, 1))]
@@ -283,11 +283,11 @@ def test_a_lost_expiry_is_proposed_again_but_not_at_every_look(world: World) -> 
     assert proposed == [10_000, 10_000 + RETRY_MS]
 
 
-def test_what_is_due_inside_is_proposed_outside_any_session(world: World) -> None:
+def test_due_commands_of_the_inner_machine_are_proposed_outside_any_session(world: World) -> None:
     assert list(world.machine.due(7, 1)) == [plain(b"tick")]
 
 
-def test_a_client_that_never_raises_its_mark_is_stopped_not_served_from_growing_memory(world: World) -> None:
+def test_a_client_that_never_raises_its_mark_is_refused_to_bound_memory(world: World) -> None:
     session = world.open()
     for sequence in range(1, RESULTS_MAX + 1):
         assert world.command(session, sequence)[0] == Status.DONE
@@ -325,7 +325,7 @@ def test_sessions_are_bounded_and_a_closed_one_makes_room(world: World) -> None:
 
 
 @pytest.mark.parametrize("kind", [1, 2, 3, 4, 5, 6, 255])
-def test_a_cut_envelope_is_malformed(world: World, kind: int) -> None:
+def test_a_truncated_envelope_is_malformed(world: World, kind: int) -> None:
     assert world.apply(bytes((kind,)) + b"\x01")[0] == Status.MALFORMED
     assert world.apply(b"")[0] == Status.MALFORMED
 
@@ -351,7 +351,7 @@ Copy = tuple[int, int]
 
 @settings(max_examples=200)
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(1, 8)), max_size=60), st.integers(0, 60))
-def test_however_copies_repeat_and_mix_each_command_is_applied_once(copies: list[Copy], frozen_after: int) -> None:
+def test_each_command_is_applied_once_despite_duplication_and_reordering(copies: list[Copy], frozen_after: int) -> None:
     """Three clients, any interleaving of first and repeated copies, a snapshot somewhere: each client sees one result per
     command, and the journal has each command once, as long as the clients keep their marks honestly."""
     world = World()

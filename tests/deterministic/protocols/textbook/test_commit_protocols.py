@@ -38,7 +38,7 @@ def crash_and_part(world: CommitSimulation) -> None:
 
 @pytest.mark.parametrize("phases", [2, 3])
 @pytest.mark.parametrize("seed", range(20))
-def test_without_faults_all_commit(phases: int, seed: int) -> None:
+def test_without_faults_all_participants_commit(phases: int, seed: int) -> None:
     assert {State.COMMITTED} == set(world(phases, seed).states().values())
 
 
@@ -47,20 +47,20 @@ def test_when_its_coordinator_dies_two_phase_commit_blocks_with_its_locks_held()
 
 
 @pytest.mark.parametrize("point", POINTS)
-def test_three_phase_commit_goes_on_and_all_end_alike_wherever_its_coordinator_dies(point: str) -> None:
+def test_three_phase_commit_reaches_agreement_wherever_its_coordinator_dies(point: str) -> None:
     for seed in range(50):
         states = set(world(3, seed, at=point, act=crash).states().values())
 
         assert states in ({State.COMMITTED}, {State.ABORTED}), (seed, states)
 
 
-def test_it_disagrees_when_the_network_parts_the_participants_as_well() -> None:
+def test_three_phase_commit_disagrees_when_the_participants_are_also_partitioned() -> None:
     states = world(3, at="pre-committed a", act=crash_and_part).states()
 
     assert {"a": State.COMMITTED, "b": State.ABORTED, "c": State.ABORTED} == states
 
 
-def test_if_only_a_majority_may_decide_they_agree_and_the_minority_waits() -> None:
+def test_with_a_majority_rule_participants_agree_and_the_minority_waits() -> None:
     states = world(3, needs_majority=True, at="pre-committed a", act=crash_and_part).states()
 
     assert {"a": State.PRE_COMMITTED, "b": State.ABORTED, "c": State.ABORTED} == states

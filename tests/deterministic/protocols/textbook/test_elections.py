@@ -72,7 +72,7 @@ def after_faults(make: MakeNode, seed: int) -> AdvisoryWorld:
 
 
 @pytest.mark.parametrize("nodes", SIZES)
-def test_a_bully_at_the_top_only_tells_the_others(nodes: int) -> None:
+def test_the_highest_bully_node_only_announces_itself(nodes: int) -> None:
     ids = range(1, nodes + 1)
 
     assert [(id, Victory()) for id in ids[:-1]] == Bully(nodes, ids).elect()
@@ -80,12 +80,12 @@ def test_a_bully_at_the_top_only_tells_the_others(nodes: int) -> None:
 
 
 @pytest.mark.parametrize("nodes", SIZES)
-def test_a_bully_at_the_bottom_makes_everybody_ask_all_above(nodes: int) -> None:
+def test_the_lowest_bully_node_makes_every_node_query_all_higher_nodes(nodes: int) -> None:
     assert nodes * (nodes - 1) // 2 == elected(Bully, range(1, nodes + 1), 1).get("Election", 0)
 
 
 @pytest.mark.parametrize("nodes", SIZES[1:])
-def test_chang_roberts_is_dear_on_a_falling_ring_and_cheap_on_a_rising_one(nodes: int) -> None:
+def test_chang_roberts_is_expensive_on_a_descending_ring_and_cheap_on_an_ascending_one(nodes: int) -> None:
     falling, rising = (elected(ChangRoberts, ring) for ring in (range(nodes, 0, -1), range(1, nodes + 1)))
 
     assert {"Candidate": nodes * (nodes + 1) // 2, "Elected": nodes} == falling
@@ -101,7 +101,7 @@ def test_chang_roberts_takes_n_times_the_harmonic_number_on_average() -> None:
 
 
 @pytest.mark.parametrize("nodes", SIZES[2:])
-def test_hirschberg_sinclair_on_a_rising_ring(nodes: int) -> None:
+def test_hirschberg_sinclair_sends_the_expected_messages_on_an_ascending_ring(nodes: int) -> None:
     """All ask two neighbours, and n of those 2n questions are answered. Then only the highest is left: it asks 2, 4, 8 ... on each side,
     and is answered over as many hops, until its questions go all the way round."""
     phases = ceil(log2(nodes))
@@ -126,7 +126,7 @@ def test_hirschberg_sinclair_stays_below_its_bound_on_any_ring(nodes: int) -> No
 
 
 @pytest.mark.parametrize("make", ALGORITHMS.values(), ids=ALGORITHMS)
-def test_after_any_faults_all_follow_the_highest_that_lives(make: MakeNode) -> None:
+def test_after_any_faults_all_nodes_follow_the_highest_live_node(make: MakeNode) -> None:
     for seed in range(40):
         world = after_faults(make, seed)
 
@@ -188,7 +188,7 @@ def test_with_a_log_a_deposed_leader_writes_nothing() -> None:
     assert ([], list(world.nodes)) == (holders(world, late), holders(world, new))
 
 
-def test_with_a_log_two_that_take_themselves_for_the_leader_have_different_epochs() -> None:
+def test_with_a_log_two_simultaneous_leaders_have_different_epochs() -> None:
     """A leader that is paused does not notice that its time is over."""
     world, old = raft_cut_off()
     old.paused = True
@@ -202,7 +202,7 @@ def test_with_a_log_two_that_take_themselves_for_the_leader_have_different_epoch
 # --- what is measured ---
 
 
-def test_the_same_is_measured_of_an_engine_and_of_an_algorithm_without_a_log() -> None:
+def test_engines_and_logless_algorithms_have_the_same_measurements() -> None:
     raft = measure_failover(engine_cluster(load("raft"), RAFT_OPTIONS, frame_bytes, 1, nodes=3), 1)
     bully = measure_failover(advisory_cluster("bully", 1, nodes=3), 1)
 

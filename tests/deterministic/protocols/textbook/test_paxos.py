@@ -45,7 +45,7 @@ def test_nothing_older_than_the_promise_is_promised_or_accepted() -> None:
     assert AcceptorState(TWO, NO_BALLOT, None) == acceptor.state
 
 
-def test_a_question_again_gets_its_answer_again_and_writes_nothing() -> None:
+def test_a_duplicate_request_gets_the_same_reply_and_writes_nothing() -> None:
     acceptor = Acceptor()
     for message in (Prepare(ONE), Accept(ONE, b"red")):
         first, second = acceptor.receive(message), acceptor.receive(message)
@@ -55,7 +55,7 @@ def test_a_question_again_gets_its_answer_again_and_writes_nothing() -> None:
         assert first.reply == second.reply
 
 
-def test_an_accept_that_nobody_prepared_here_is_accepted_and_binds_like_a_promise() -> None:
+def test_an_accept_without_a_prepare_is_accepted_and_acts_as_a_promise() -> None:
     acceptor = Acceptor()
     acceptor.receive(Accept(TWO, b"red"))
 
@@ -75,7 +75,7 @@ def test_the_value_accepted_in_the_highest_ballot_of_the_quorum_is_proposed() ->
     assert Accept(Ballot(5, 1), b"newer") == proposer.receive("a3", Promise(ballot, NO_BALLOT, None))
 
 
-def test_promises_of_one_acceptor_and_of_strangers_are_no_quorum() -> None:
+def test_duplicate_promises_and_promises_of_nonmembers_form_no_quorum() -> None:
     proposer = Proposer(1, ACCEPTORS, b"mine")
     promise = Promise(proposer.begin().ballot, NO_BALLOT, None)
 
@@ -83,7 +83,7 @@ def test_promises_of_one_acceptor_and_of_strangers_are_no_quorum() -> None:
     assert proposer.receive("a2", promise) is not None
 
 
-def test_a_late_promise_changes_nothing_of_the_ballot_s_one_value() -> None:
+def test_a_late_promise_does_not_change_the_value_of_the_ballot() -> None:
     proposer = Proposer(1, ACCEPTORS, b"mine", durable_round=4)
     ballot = proposer.begin().ballot
     proposer.receive("a1", Promise(ballot, NO_BALLOT, None))
@@ -99,7 +99,7 @@ def test_after_a_restart_a_proposer_begins_above_its_durable_round() -> None:
     assert Ballot(2, 1) == Proposer(1, ACCEPTORS, b"other", durable_round=before.round).begin().ballot
 
 
-def test_promises_for_a_life_before_the_restart_count_for_nothing() -> None:
+def test_promises_to_an_earlier_incarnation_are_ignored() -> None:
     before = Proposer(1, ACCEPTORS, b"mine")
     promise = Promise(before.begin().ballot, NO_BALLOT, None)
     after = Proposer(1, ACCEPTORS, b"other", durable_round=before.round)
@@ -130,7 +130,7 @@ def test_votes_of_different_ballots_are_not_added_up_even_for_one_value() -> Non
 
 
 @pytest.mark.parametrize("seeds", [range(1_000), pytest.param(range(1_000, 5_000), marks=pytest.mark.full)], ids=["few", "many"])
-def test_random_lives_choose_one_value(seeds: range) -> None:
+def test_random_runs_choose_one_value(seeds: range) -> None:
     rooms = [run(seed) for seed in seeds]
 
     assert sum(bool(room.chosen) for room in rooms) > 0.5 * len(seeds)
@@ -181,7 +181,7 @@ ABLATIONS = [
 
 
 @pytest.mark.parametrize("without", ABLATIONS, ids=lambda without: without.safeguard)
-def test_without_the_safeguard_a_random_life_breaks_an_invariant(without: Without) -> None:
+def test_without_the_safeguard_a_random_run_breaks_an_invariant(without: Without) -> None:
     def lives() -> None:
         for seed in range(2_000):
             run(seed, without.cast)
@@ -190,7 +190,7 @@ def test_without_the_safeguard_a_random_life_breaks_an_invariant(without: Withou
         lives()
 
 
-def test_broken_is_what_the_room_raises() -> None:
+def test_the_harness_raises_on_an_invariant_violation() -> None:
     with pytest.raises(Broken):
         for seed in range(2_000):
             run(seed, Cast(proposer=ProposesItsOwn))

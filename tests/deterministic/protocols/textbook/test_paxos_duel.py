@@ -78,7 +78,7 @@ def distinguished() -> Duel:
     return made
 
 
-def test_eager_proposers_never_choose_however_long_they_go_on() -> None:
+def test_eager_proposers_livelock() -> None:
     made = eager(1_000)
 
     assert not made.over
@@ -86,7 +86,7 @@ def test_eager_proposers_never_choose_however_long_they_go_on() -> None:
     assert [1000, 1001] == list(made.room.rounds.values())
 
 
-def test_a_random_wait_ends_every_duel() -> None:
+def test_a_random_backoff_ends_every_duel() -> None:
     assert all(patient(seed).over for seed in range(1_000))
 
 
@@ -98,7 +98,7 @@ def test_a_distinguished_proposer_needs_two_phases() -> None:
     assert 3 * 5 == len(made.lines) - 1
 
 
-def test_the_duel_reads_as_its_file_shows() -> None:
+def test_the_duel_matches_its_recorded_transcript() -> None:
     given = "\n".join("\n".join([*made.lines, ""]) for made in (eager(4), patient(1), distinguished()))
     if os.environ.get("QUORATE_REWRITE"):
         FILE.write_text(given)

@@ -32,7 +32,7 @@ def ack(node: Lone, sender: str, index: int) -> None:
 # --- the leader ---
 
 
-def test_a_proposal_leaves_before_the_leaders_own_log_is_durable() -> None:
+def test_a_proposal_is_sent_before_the_leaders_own_log_is_durable() -> None:
     node = leader()
     propose(node)
 
@@ -81,7 +81,7 @@ def test_an_acknowledgement_beyond_the_log_counts_for_nothing() -> None:
     assert [] == node.committed
 
 
-def test_a_window_bounds_what_is_under_way() -> None:
+def test_a_window_bounds_the_proposals_in_flight() -> None:
     node = leader(ZabOptions(election_ticks=20, heartbeat_ticks=2, lease_ticks=5, notify_ticks_max=4, window_messages=2))
     for _ in range(3):  # until all that came before proposals is confirmed
         for name in ("n1", "n2"):
@@ -92,7 +92,7 @@ def test_a_window_bounds_what_is_under_way() -> None:
     assert 2 == sum(isinstance(message, Proposal) for to, message in node.said if to == "n1")
 
 
-def test_too_much_or_too_large_is_refused() -> None:
+def test_excess_and_oversized_proposals_are_refused() -> None:
     options = ZabOptions(
         election_ticks=20, heartbeat_ticks=2, lease_ticks=5, notify_ticks_max=4, entry_bytes_max=100, uncommitted_bytes_max=250
     )
@@ -104,7 +104,7 @@ def test_too_much_or_too_large_is_refused() -> None:
     assert [(1, Reason.TOO_LARGE), (3, Reason.OVERLOADED)] == [(one.token, one.reason) for one in node.refused]
 
 
-def test_what_committed_makes_room_again() -> None:
+def test_a_commit_frees_capacity_for_proposals() -> None:
     options = ZabOptions(
         election_ticks=20, heartbeat_ticks=2, lease_ticks=5, notify_ticks_max=4, entry_bytes_max=100, uncommitted_bytes_max=150
     )
@@ -135,7 +135,7 @@ def test_an_observer_is_informed_of_what_is_committed_and_of_nothing_else() -> N
     assert "Proposal" not in node.kinds("n4")
 
 
-def test_a_leader_without_a_quorum_leaves_and_says_so() -> None:
+def test_a_leader_without_a_quorum_steps_down_and_announces_it() -> None:
     node = leader()
     node.tick(OPTIONS.election_ticks)
 
@@ -143,7 +143,7 @@ def test_a_leader_without_a_quorum_leaves_and_says_so() -> None:
     assert ["n1", "n2"] == [to for to, message in node.said if isinstance(message, Closed)]
 
 
-def test_one_that_hears_a_quorum_stays() -> None:
+def test_a_leader_in_contact_with_a_quorum_stays_leader() -> None:
     node = leader()
     for _ in range(3 * OPTIONS.election_ticks):
         node.tick()
@@ -168,7 +168,7 @@ def test_a_read_waits_for_a_round_of_pings_sent_after_it_came() -> None:
     assert [[], [5]] == ready
 
 
-def test_a_member_that_was_told_of_a_hand_over_may_promise_to_another() -> None:
+def test_a_member_notified_of_a_transfer_may_promise_to_another_leader() -> None:
     node = Lone()
     link = node.serve()
     node.hear("n3", Ping(link, 0, 1, 1))
@@ -197,7 +197,7 @@ def test_a_proposal_is_acknowledged_once_a_turn_and_when_it_is_durable() -> None
     assert 2 == answer.index
 
 
-def test_what_comes_twice_is_logged_once() -> None:
+def test_a_duplicate_proposal_is_logged_once() -> None:
     node = Lone()
     link = node.serve()
     message = node.frame("n3", link, Proposal, proposal(entry(1)))
@@ -224,7 +224,7 @@ def test_a_commit_that_overtook_its_proposal_waits_for_it() -> None:
     [proposal(entry(5)), proposal(entry(1), entry(3)), proposal(entry(1, term=9)), b"nonsense", b""],
     ids=["a gap", "a gap between them", "an epoch that is not the leader's", "malformed", "nothing"],
 )
-def test_entries_that_cannot_be_the_leaders_break_the_channel(blob: bytes) -> None:
+def test_invalid_entries_break_the_channel(blob: bytes) -> None:
     node = Lone()
     link = node.serve()
     node.hear("n3", node.frame("n3", link, Proposal, blob))
@@ -241,7 +241,7 @@ def test_a_commit_beyond_the_log_breaks_the_channel() -> None:
     assert isinstance(node.core.state.role, Looking)
 
 
-def test_frames_of_another_link_are_not_heard() -> None:
+def test_frames_of_another_link_are_ignored() -> None:
     node = Lone()
     link = node.serve()
     node.hear("n3", node.frame("n3", link + 1, Proposal, proposal(entry(1))))
@@ -250,7 +250,7 @@ def test_frames_of_another_link_are_not_heard() -> None:
     assert isinstance(node.core.state.role, Follower)
 
 
-def test_a_silent_leader_is_left() -> None:
+def test_a_follower_abandons_a_silent_leader() -> None:
     node = Lone()
     node.serve()
     node.tick(OPTIONS.election_ticks)
@@ -259,7 +259,7 @@ def test_a_silent_leader_is_left() -> None:
 
 
 @pytest.mark.parametrize("how", ["its link is closed", "its connection broke"])
-def test_a_leader_that_is_known_to_be_gone_is_left_at_once(how: str) -> None:
+def test_a_follower_abandons_a_disconnected_leader_at_once(how: str) -> None:
     node = Lone()
     link = node.serve()
     if how == "its link is closed":
@@ -270,7 +270,7 @@ def test_a_leader_that_is_known_to_be_gone_is_left_at_once(how: str) -> None:
     assert isinstance(node.core.state.role, Looking)
 
 
-def test_a_ping_is_answered_at_once_and_never_vouches_for_what_is_not_durable() -> None:
+def test_a_ping_is_answered_at_once_and_acknowledges_only_durable_entries() -> None:
     node = Lone()
     link = node.serve()
     node.hear("n3", node.frame("n3", link, Proposal, proposal(entry(1))), sync=False)
@@ -281,7 +281,7 @@ def test_a_ping_is_answered_at_once_and_never_vouches_for_what_is_not_durable() 
     assert (7, 0) == (answer.round, answer.durable)
 
 
-def test_an_own_proposal_that_another_took_the_place_of_is_superseded() -> None:
+def test_an_overwritten_local_proposal_is_superseded() -> None:
     node = leader()
     propose(node, 77)
     node.sync()

@@ -28,7 +28,7 @@ def test_no_epoch_is_chosen_before_a_quorum_follows() -> None:
     assert (0, 0) == (node.core.state.accepted, node.count(LeaderInfo))
 
 
-def test_the_epoch_is_durable_before_anybody_hears_of_it() -> None:
+def test_the_epoch_is_durable_before_it_is_announced() -> None:
     node = Lone("n3")
     node.elect()
     node.hear("n1", node.frame("n1", 1, FollowerInfo, 1, 0), sync=False)
@@ -39,7 +39,7 @@ def test_the_epoch_is_durable_before_anybody_hears_of_it() -> None:
     assert (0, Epochs(1, 0), 1) == (before, written, node.count(LeaderInfo))
 
 
-def test_a_late_comer_is_told_the_epoch() -> None:
+def test_a_late_follower_receives_the_epoch() -> None:
     node = Lone("n3")
     node.elect()
     node.joined("n1")
@@ -48,7 +48,7 @@ def test_a_late_comer_is_told_the_epoch() -> None:
     assert ["n1", "n2"] == [to for to, message in node.said if isinstance(message, LeaderInfo)]
 
 
-def test_a_follower_accepts_durably_and_tells_its_history() -> None:
+def test_a_follower_accepts_durably_and_reports_its_history() -> None:
     node = Lone(accepted=2, current=2, entries=history(1, 2))
     link = node.follow()
     node.hear("n3", node.frame("n3", link, LeaderInfo, 5), sync=False)
@@ -95,7 +95,7 @@ def test_an_epoch_below_the_accepted_one_is_not_followed() -> None:
     assert 0 == node.count(AckEpoch)
 
 
-def test_acknowledgements_that_do_not_count_own_no_epoch() -> None:
+def test_acknowledgements_that_do_not_count_establish_no_epoch() -> None:
     node = Lone("n3")
     node.elect()
     node.joined("n1")
@@ -113,7 +113,7 @@ def test_a_quorum_with_the_leader_owns_the_epoch() -> None:
     assert SYNC == leader(node).phase
 
 
-def test_a_leader_gives_up_before_a_quorum_that_holds_more() -> None:
+def test_a_leader_steps_down_if_its_quorum_has_a_newer_history() -> None:
     node = Lone("n3", accepted=2, current=2, entries=history(1, 2))
     node.elect()
     node.joined("n1", accepted=2)
@@ -122,7 +122,7 @@ def test_a_leader_gives_up_before_a_quorum_that_holds_more() -> None:
     assert isinstance(node.core.state.role, Looking)
 
 
-def test_a_higher_current_epoch_is_more_than_a_longer_history() -> None:
+def test_a_higher_current_epoch_outranks_a_longer_history() -> None:
     node = Lone("n3", accepted=2, current=1, entries=history(1, 1, 1, 1))
     node.elect()
     node.joined("n1", accepted=2)
@@ -131,7 +131,7 @@ def test_a_higher_current_epoch_is_more_than_a_longer_history() -> None:
     assert isinstance(node.core.state.role, Looking)
 
 
-def test_a_leader_at_work_makes_room_for_a_member_that_has_accepted_a_later_epoch() -> None:
+def test_an_active_leader_steps_down_for_a_member_that_has_accepted_a_later_epoch() -> None:
     node = Lone("n3")
     node.lead()
     node.joined("n2", accepted=9, link=2)
@@ -139,7 +139,7 @@ def test_a_leader_at_work_makes_room_for_a_member_that_has_accepted_a_later_epoc
     assert isinstance(node.core.state.role, Looking)
 
 
-def test_who_is_no_member_moves_no_leader() -> None:
+def test_a_nonmember_cannot_depose_a_leader() -> None:
     node = Lone("n3")
     node.lead()
     node.joined("n9", accepted=9)
@@ -147,7 +147,7 @@ def test_who_is_no_member_moves_no_leader() -> None:
     assert isinstance(node.core.state.role, Leader)
 
 
-def test_a_link_opened_to_an_earlier_life_is_closed() -> None:
+def test_a_link_opened_to_an_earlier_incarnation_is_closed() -> None:
     node = Lone("n3")
     node.elect()
     node.hear("n1", FollowerInfo(1, 1, 0, 7, 0))
@@ -155,7 +155,7 @@ def test_a_link_opened_to_an_earlier_life_is_closed() -> None:
     assert Closed(1) == node.last(Closed)
 
 
-def test_a_late_copy_of_an_opening_opens_nothing() -> None:
+def test_a_late_duplicate_does_not_reopen_a_link() -> None:
     node = Lone("n3")
     node.lead()
     before = len(node.said)
@@ -164,7 +164,7 @@ def test_a_late_copy_of_an_opening_opens_nothing() -> None:
     assert before == len(node.said)
 
 
-def test_a_follower_that_calls_before_we_know_of_our_election_is_not_forgotten() -> None:
+def test_a_follower_that_connects_before_the_leader_knows_it_won_is_remembered() -> None:
     node = Lone("n3")
     node.joined("n1")
     before = node.count(LeaderInfo)
@@ -174,7 +174,7 @@ def test_a_follower_that_calls_before_we_know_of_our_election_is_not_forgotten()
     assert (0, 1) == (before, node.count(LeaderInfo))
 
 
-def test_no_quorum_for_an_epoch_ends_the_attempt() -> None:
+def test_the_attempt_ends_if_no_quorum_accepts_the_epoch() -> None:
     node = Lone("n3")
     node.elect()
     node.tick(OPTIONS.discovery_ticks)

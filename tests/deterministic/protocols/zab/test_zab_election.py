@@ -12,7 +12,7 @@ def ballot(node: Lone) -> str:
     return role.ballot.leader
 
 
-def test_the_first_vote_is_for_oneself_and_goes_to_all_voters() -> None:
+def test_a_node_first_votes_for_itself_and_notifies_all_voters() -> None:
     node = Lone("n2", accepted=3, current=2, entries=history(1, 2))
 
     told = [(to, message.leader, message.epoch, message.last_term, message.last_index) for to, message in node.said[:2]]  # type: ignore[attr-defined]
@@ -35,7 +35,7 @@ def test_in_one_epoch_the_later_zxid_wins_and_then_the_number() -> None:
     assert ("n3", "n2") == (by_number, ballot(node))
 
 
-def test_a_better_vote_is_adopted_and_told_again() -> None:
+def test_a_better_vote_is_adopted_and_rebroadcast() -> None:
     node = Lone(members=FIVE)
     before = len(node.said)
     node.votes("n5")
@@ -52,7 +52,7 @@ def test_a_worse_vote_changes_nothing() -> None:
     assert ("n4", before) == (ballot(node), len(node.said))
 
 
-def test_a_later_round_is_entered_with_ones_own_vote_and_nothing_from_before_counts() -> None:
+def test_a_node_enters_a_later_round_with_its_own_vote_and_discards_earlier_votes() -> None:
     node = Lone("n4", members=FIVE)
     node.votes("n5")
     node.votes("n2", round=7)
@@ -84,7 +84,7 @@ def test_a_quorum_waits_a_while_for_a_better_vote() -> None:
     assert (Looking, Leader) == (waiting, type(node.core.state.role))
 
 
-def test_nobody_waits_when_everybody_has_voted() -> None:
+def test_the_election_ends_at_once_when_all_nodes_have_voted() -> None:
     node = Lone("n3")
     node.elect()
 
@@ -101,7 +101,7 @@ def test_a_better_vote_within_the_wait_is_followed() -> None:
     assert "n3" == node.core.state.role.leader  # type: ignore[union-attr]
 
 
-def test_who_does_not_show_that_it_hears_us_gets_no_vote() -> None:
+def test_a_candidate_without_a_two_way_link_gets_no_vote() -> None:
     node = Lone()
     node.votes("n3", echo=0)
     deaf = ballot(node)
@@ -110,14 +110,14 @@ def test_who_does_not_show_that_it_hears_us_gets_no_vote() -> None:
     assert ("n1", "n3") == (deaf, ballot(node))
 
 
-def test_an_echo_of_an_earlier_life_shows_nothing() -> None:
+def test_an_echo_of_an_earlier_incarnation_proves_no_link() -> None:
     node = Lone()
     node.votes("n3", echo=(7 << COUNTER_BITS) | 1)
 
     assert "n1" == ballot(node)
 
 
-def test_who_falls_silent_loses_our_vote() -> None:
+def test_a_silent_candidate_loses_the_vote() -> None:
     node = Lone("n4", members=FIVE)
     node.votes("n5")
     node.tick(OPTIONS.election_ticks + 1)
@@ -127,7 +127,7 @@ def test_who_falls_silent_loses_our_vote() -> None:
     assert "n4" == ballot(node)
 
 
-def test_who_sees_no_quorum_for_a_timeout_stands_for_nothing_until_it_sees_one() -> None:
+def test_a_node_that_sees_no_quorum_for_a_timeout_withdraws_until_it_sees_one() -> None:
     """At the end of a lone link the highest number would keep the one that sees everybody from standing itself."""
     node = Lone("n5", members=FIVE)
     node.votes("n1", leader="n4", number=4)
@@ -141,7 +141,7 @@ def test_who_sees_no_quorum_for_a_timeout_stands_for_nothing_until_it_sees_one()
     assert ("", "n1", "n5") == (alone, behind, ballot(node))
 
 
-def test_who_sees_no_quorum_for_a_timeout_takes_the_leaders_word() -> None:
+def test_a_node_that_sees_no_quorum_for_a_timeout_trusts_the_leaders_claim() -> None:
     node = Lone("n5", members=FIVE)
     node.votes("n1", state=LEADING, number=0)
     early = type(node.core.state.role)
@@ -151,7 +151,7 @@ def test_who_sees_no_quorum_for_a_timeout_takes_the_leaders_word() -> None:
     assert (Looking, Follower) == (early, type(node.core.state.role))
 
 
-def test_a_candidate_that_votes_for_another_is_none() -> None:
+def test_a_node_that_votes_for_another_is_not_a_candidate() -> None:
     node = Lone(members=FIVE)
     node.votes("n4")
     node.votes("n4", leader="n5", number=5)
@@ -159,7 +159,7 @@ def test_a_candidate_that_votes_for_another_is_none() -> None:
     assert "n1" == ballot(node)
 
 
-def test_a_candidate_without_a_quorum_is_given_up_after_a_while_and_taken_when_it_has_one() -> None:
+def test_a_candidate_without_a_quorum_is_dropped_until_it_has_one() -> None:
     node = Lone(members=FIVE)
     for _ in range(2 * OPTIONS.election_ticks + 1):
         node.votes("n5")
@@ -172,7 +172,7 @@ def test_a_candidate_without_a_quorum_is_given_up_after_a_while_and_taken_when_i
     assert ("n1", "n5") == (given_up, ballot(node))
 
 
-def test_who_looks_is_answered_by_those_who_do_not() -> None:
+def test_leaders_and_followers_answer_a_looking_node() -> None:
     node = Lone("n3")
     node.lead()
     before = len(node.said)
@@ -182,7 +182,7 @@ def test_who_looks_is_answered_by_those_who_do_not() -> None:
     assert [("n1", LEADING, "n3")] == told
 
 
-def test_who_is_no_member_is_not_answered() -> None:
+def test_a_nonmember_is_not_answered() -> None:
     node = Lone("n3")
     node.lead()
     before = len(node.said)
@@ -191,7 +191,7 @@ def test_who_is_no_member_is_not_answered() -> None:
     assert before == len(node.said)
 
 
-def test_a_leader_at_work_is_joined_when_it_says_so_itself_and_a_quorum_follows_it() -> None:
+def test_an_active_leader_is_joined_if_it_claims_leadership_and_a_quorum_follows_it() -> None:
     node = Lone(members=FIVE)
     node.votes("n5", state=LEADING, number=0)
     alone = type(node.core.state.role)
@@ -200,7 +200,7 @@ def test_a_leader_at_work_is_joined_when_it_says_so_itself_and_a_quorum_follows_
     assert (Looking, Follower) == (alone, type(node.core.state.role))
 
 
-def test_what_others_say_of_a_leader_is_not_enough() -> None:
+def test_reports_from_followers_alone_do_not_establish_a_leader() -> None:
     node = Lone(members=FIVE)
     for name in ("n2", "n3", "n4"):
         node.votes(name, state=FOLLOWING, leader="n5", number=0)
@@ -208,14 +208,14 @@ def test_what_others_say_of_a_leader_is_not_enough() -> None:
     assert isinstance(node.core.state.role, Looking)
 
 
-def test_a_joiner_that_knows_no_members_takes_the_leaders_word() -> None:
+def test_a_joiner_that_knows_no_members_trusts_the_leaders_claim() -> None:
     node = Lone("n4", members=Configuration())
     node.votes("n3", state=LEADING, number=0, configuration=5)
 
     assert isinstance(node.core.state.role, Follower)
 
 
-def test_who_holds_a_change_that_was_never_committed_takes_the_word_of_a_leader_that_put_another_at_its_index() -> None:
+def test_a_node_with_an_uncommitted_change_trusts_a_leader_that_overwrote_it() -> None:
     """Seed 7000403: n3 wrote its own removal at 1, and by that n1, whose disk is lost, and n2 were needed. n2 led by another 1."""
     removal = Entry(1, 1, 0, Kind.CONFIGURATION, THREE.without("n3").encode())
     node = Lone("n3", accepted=1, current=1, entries=[removal])
@@ -224,7 +224,7 @@ def test_who_holds_a_change_that_was_never_committed_takes_the_word_of_a_leader_
     assert "n2" == node.core.state.role.leader  # type: ignore[union-attr]
 
 
-def test_who_holds_the_leaders_own_change_can_tell_a_quorum_whether_it_knows_it_committed_or_not() -> None:
+def test_a_node_with_the_leaders_configuration_recognizes_a_quorum_before_it_is_committed() -> None:
     """After a restart nothing above the snapshot is known to be committed."""
     change = Entry(1, 1, 0, Kind.CONFIGURATION, FIVE.encode())
     node = Lone(accepted=1, current=1, entries=[change])
@@ -236,7 +236,7 @@ def test_who_holds_the_leaders_own_change_can_tell_a_quorum_whether_it_knows_it_
     assert (Looking, Follower) == (alone, type(node.core.state.role))
 
 
-def test_a_vote_still_counts_when_its_voter_has_decided_before_us() -> None:
+def test_a_vote_still_counts_when_its_voter_has_decided_first() -> None:
     node = Lone(members=FIVE)
     node.votes("n5")
     node.votes("n4", leader="n5", number=5)
@@ -245,7 +245,7 @@ def test_a_vote_still_counts_when_its_voter_has_decided_before_us() -> None:
     assert "n5" == node.core.state.role.leader  # type: ignore[union-attr]
 
 
-def test_a_learner_votes_for_nobody_but_follows_whom_the_voters_elect() -> None:
+def test_a_learner_does_not_vote_but_follows_the_elected_leader() -> None:
     members = Configuration((*FIVE.members[:3], Member("n4", 4, voter=False)))
     node = Lone("n4", members=members)
     first = ballot(node)
@@ -256,7 +256,7 @@ def test_a_learner_votes_for_nobody_but_follows_whom_the_voters_elect() -> None:
     assert ("", "n3") == (first, node.core.state.role.leader)  # type: ignore[union-attr]
 
 
-def test_notifications_are_repeated_ever_more_seldom() -> None:
+def test_notifications_are_resent_with_backoff() -> None:
     node = Lone(members=FIVE)
     told = []
     for _ in range(16):
@@ -267,7 +267,7 @@ def test_notifications_are_repeated_ever_more_seldom() -> None:
     assert [0, 4, 0, 0, 0, 4, 0, 0, 0, 4, 0, 0, 0, 4, 0, 0] == told
 
 
-def test_a_leader_that_never_said_a_word_is_not_elected_again_soon() -> None:
+def test_a_leader_that_never_responded_is_not_elected_again_soon() -> None:
     node = Lone()
     node.follow("n3")
     node.tick(OPTIONS.election_ticks)
@@ -276,7 +276,7 @@ def test_a_leader_that_never_said_a_word_is_not_elected_again_soon() -> None:
     assert "n1" == ballot(node)
 
 
-def test_votes_are_told_to_whoever_looks_though_our_configuration_knows_no_such_voter() -> None:
+def test_votes_are_sent_to_a_looking_node_that_the_local_configuration_lacks() -> None:
     """The candidate may be a voter by a later configuration, and need our vote."""
     node = Lone("n2")
     node.votes("n7", epoch=1)
@@ -285,7 +285,7 @@ def test_votes_are_told_to_whoever_looks_though_our_configuration_knows_no_such_
     assert ("n7", "n7") in told
 
 
-def test_who_is_no_candidate_itself_votes_for_none_that_holds_less() -> None:
+def test_a_noncandidate_does_not_vote_for_a_shorter_history() -> None:
     members = Configuration((*FIVE.members[:3], Member("n4", 4, voter=False)))
     node = Lone("n4", members=members, accepted=5, current=5, entries=history(1, 5))
     node.votes("n3", epoch=4, last_term=4, last_index=9)
@@ -293,7 +293,7 @@ def test_who_is_no_candidate_itself_votes_for_none_that_holds_less() -> None:
     assert "" == ballot(node)
 
 
-def test_a_new_disk_under_an_old_name_is_heard_and_followed_by_although_it_counts_its_lives_from_1() -> None:
+def test_a_new_disk_under_an_old_name_can_follow_although_its_incarnations_restart_at_1() -> None:
     """The lost disk had come to its seventh life, and followed us in it: neither its stamp nor its link may stand above the new one's."""
     node = Lone(members=Configuration(tuple(Member(f"n{number}", number, "disk") for number in (1, 2, 3))))
     node.votes("n3", stamp=(7 << COUNTER_BITS) | 9)
@@ -308,7 +308,7 @@ def test_a_new_disk_under_an_old_name_is_heard_and_followed_by_although_it_count
     assert "n3" not in node.core.state.last_links
 
 
-def test_who_was_heard_before_it_was_a_member_is_heard_anew_on_the_disk_that_made_it_one() -> None:
+def test_a_node_seen_before_it_joined_is_accepted_with_its_new_disk() -> None:
     """Seed 200237: n3 spoke to n1 in its fourth life, lost its disk, and was then added, on another one."""
     disks = tuple(Member(f"n{number}", number, "disk") for number in (1, 2))
     node = Lone(members=Configuration(disks))
@@ -322,7 +322,7 @@ def test_who_was_heard_before_it_was_a_member_is_heard_anew_on_the_disk_that_mad
     assert (1 << COUNTER_BITS) | 1 == told.echo
 
 
-def test_a_new_disk_is_followed_by_although_the_lost_one_never_spoke_but_to_follow_us() -> None:
+def test_a_new_disk_can_follow_although_the_lost_disk_never_sent_a_vote() -> None:
     """Seed 30004680: 1. A hand-over tells n3, in its second life, to follow n1, which never heard a vote of it. 2. n3 loses its disk, is
     removed, and added on another. 3. It follows n1 in its first life there, which n1 took for a late copy, again and again."""
     node = Lone(members=Configuration((Member("n1", 1, "disk"), Member("n2", 2, "disk"), Member("n3", 3, "disk", voter=False))))
@@ -338,7 +338,7 @@ def test_a_new_disk_is_followed_by_although_the_lost_one_never_spoke_but_to_foll
     assert [(1 << COUNTER_BITS) | 1] == [said.link for to, said in node.said if to == "n3" and isinstance(said, LeaderInfo)]
 
 
-def test_who_never_hears_us_is_answered_once_a_tick() -> None:
+def test_a_peer_that_receives_nothing_is_answered_once_per_tick() -> None:
     """It answers each of our answers: without a bound that goes on for ever, and grows with every copy that the network makes."""
     node = Lone("n4", members=FIVE)
     node.tick()
@@ -353,7 +353,7 @@ def test_who_never_hears_us_is_answered_once_a_tick() -> None:
     assert (1, 1) == (within, node.count(Notification) - before)
 
 
-def test_a_disk_that_no_configuration_of_ours_names_is_heard_once_the_lost_one_has_been_silent_for_a_timeout() -> None:
+def test_an_unknown_disk_is_accepted_once_the_lost_disk_has_been_silent_for_a_timeout() -> None:
     """Seed 7010918: n1 came back on a new disk and led; n2, which lagged, followed n1's third life for ever."""
     node = Lone(members=FIVE)
     node.votes("n5", stamp=(3 << COUNTER_BITS) | 130)

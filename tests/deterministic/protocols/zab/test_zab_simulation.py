@@ -49,6 +49,6 @@ def test_zxids_grow_from_one_turn_to_the_next_too(index: int, epoch: int) -> Non
     deliver(3, (1, 1), (2, 2))
 
 
-def test_all_its_messages_can_be_named_by_faults() -> None:
+def test_faults_can_target_every_message_type() -> None:
     assert {"Notification", "Proposal", "NewLeader", "Ping", "ReadIndex"} <= set(MESSAGES)
     assert "Epochs" not in MESSAGES

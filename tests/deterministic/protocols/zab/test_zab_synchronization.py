@@ -58,23 +58,23 @@ def following(*terms: int, snapshot: Snapshot | None = None) -> tuple[Lone, int]
 # --- the leader's plan ---
 
 
-def test_an_equal_history_needs_nothing() -> None:
+def test_an_equal_history_needs_no_synchronization() -> None:
     assert ["Diff 2/3", "NewLeader"] == plan(leading(1, 1, 2), 2, 3)
 
 
-def test_a_prefix_is_sent_the_rest_before_newleader() -> None:
+def test_a_lagging_follower_is_sent_the_rest_before_newleader() -> None:
     assert ["Diff 1/1", "Proposal", "NewLeader"] == plan(leading(1, 1, 2), 1, 1)
 
 
-def test_who_is_ahead_drops_the_rest() -> None:
+def test_a_follower_that_is_ahead_truncates_its_log() -> None:
     assert ["Trunc 2/3", "NewLeader"] == plan(leading(1, 1, 2), 2, 7)
 
 
-def test_who_diverged_drops_back_to_the_last_zxid_that_is_not_above_its_own() -> None:
+def test_a_diverged_follower_truncates_to_the_last_zxid_not_above_its_own() -> None:
     assert ["Trunc 1/2", "Proposal", "NewLeader"] == plan(leading(1, 1, 3), 2, 5)
 
 
-def test_who_lacks_what_is_gone_is_streamed_the_snapshot() -> None:
+def test_a_follower_that_needs_compacted_entries_receives_the_snapshot() -> None:
     node = leading(2, snapshot=A_SNAPSHOT)
     before = plan(node, 1, 3)
     node.core.transferred("n1", A_SNAPSHOT, True)
@@ -85,7 +85,7 @@ def test_who_lacks_what_is_gone_is_streamed_the_snapshot() -> None:
     assert ["Snap", "Proposal", "NewLeader"] == node.kinds("n1")[-3:]
 
 
-def test_a_transfer_begun_on_an_earlier_link_does_not_hold_up_the_next() -> None:
+def test_a_transfer_begun_on_an_earlier_link_does_not_block_the_next() -> None:
     node = leading(2, snapshot=A_SNAPSHOT)
     plan(node, 1, 3)
     node.joined("n1", accepted=9, link=2)
@@ -99,7 +99,7 @@ def test_a_transfer_begun_on_an_earlier_link_does_not_hold_up_the_next() -> None
 # --- the follower's part ---
 
 
-def test_what_the_leader_does_not_hold_goes() -> None:
+def test_entries_that_the_leader_lacks_are_truncated() -> None:
     node, link = following(1, 1, 2)
     node.hear("n3", node.frame("n3", link, Trunc, 1, 2), sync=False)
     effects = node.held[-1]
@@ -109,7 +109,7 @@ def test_what_the_leader_does_not_hold_goes() -> None:
     assert (1, 2) == node.core.state.zxid
 
 
-def test_a_follower_that_meets_the_leader_further_down_says_anew_what_is_left() -> None:
+def test_a_follower_that_diverges_earlier_reports_its_remaining_history() -> None:
     """The leader holds (2, 2) and nothing up to our (3, 3); we hold (1, 1) before that."""
     node, link = following(1, 3, 3)
     node.hear("n3", node.frame("n3", link, Trunc, 2, 2))
@@ -136,7 +136,7 @@ def test_the_epoch_becomes_current_with_its_history_and_is_acknowledged_when_bot
     assert (9, 3) == (answer.epoch, answer.index)
 
 
-def test_newleader_before_the_histories_meet_breaks_the_channel() -> None:
+def test_newleader_before_the_histories_match_breaks_the_channel() -> None:
     node, link = following(1)
     node.hear("n3", node.frame("n3", link, NewLeader, 9))
 
@@ -144,7 +144,7 @@ def test_newleader_before_the_histories_meet_breaks_the_channel() -> None:
     assert 1 == node.core.state.current
 
 
-def test_a_snapshot_of_our_leader_is_installed_and_the_rest_follows_on_it() -> None:
+def test_a_snapshot_from_the_leader_is_installed_and_later_entries_are_appended() -> None:
     node, link = following(1)
     node.core.received("n3", A_SNAPSHOT)
     node.take()
@@ -155,7 +155,7 @@ def test_a_snapshot_of_our_leader_is_installed_and_the_rest_follows_on_it() -> N
     assert 1 == node.count(AckNewLeader)
 
 
-def test_a_snapshot_of_somebody_else_is_not() -> None:
+def test_a_snapshot_from_another_node_is_not_installed() -> None:
     node, _ = following(1)
     node.core.received("n2", A_SNAPSHOT)
 

@@ -48,7 +48,7 @@ def test_a_locked_account_is_found(bank) -> None:
     assert "locked by branch" in do(cluster, books.locked())
 
 
-def test_a_cluster_that_stands_still_is_not_taken_for_a_lock(bank) -> None:
+def test_a_paused_cluster_is_not_mistaken_for_a_locked_account(bank) -> None:
     cluster, _, books = bank
 
     async def pause_all():
@@ -60,7 +60,7 @@ def test_a_cluster_that_stands_still_is_not_taken_for_a_lock(bank) -> None:
         do(cluster, books.locked())
 
 
-def test_a_look_for_locks_that_arrives_late_undoes_no_transfer(bank) -> None:
+def test_a_late_lock_probe_undoes_no_transfer(bank) -> None:
     cluster, client, books = bank
     after_reading(books, lambda: client.put(KEY, str(OPENING_BALANCE + 5)))
     do(cluster, books.locked())
@@ -68,7 +68,7 @@ def test_a_look_for_locks_that_arrives_late_undoes_no_transfer(bank) -> None:
     assert str(OPENING_BALANCE + 5) == do(cluster, client.get(KEY)).text
 
 
-def test_an_audit_that_is_broken_off_can_be_repeated(bank) -> None:
+def test_an_interrupted_audit_can_be_repeated(bank) -> None:
     cluster, client, first = bank
     second = GroupLedger("default", client, "second/")
     do(cluster, second.open())

@@ -19,9 +19,7 @@ from quorate.testkit.checkers.histories.history import Outcome
         (Outcome.UNKNOWN, ["shop"], False),
     ],
 )
-def test_a_transfer_takes_effect_in_both_places_or_in_none_and_as_its_client_was_told(
-    outcome: Outcome, places: list[str], is_right: bool
-) -> None:
+def test_a_transfer_is_atomic_and_matches_the_outcome_reported_to_its_client(outcome: Outcome, places: list[str], is_right: bool) -> None:
     transfer = Transfer(1, "bank.0", "shop.0", 5, outcome)
 
     assert is_right == (not transfer.contradiction(places))

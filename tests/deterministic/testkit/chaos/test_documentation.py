@@ -20,18 +20,18 @@ def table() -> list[str]:
 
 
 @pytest.mark.parametrize("text", table())
-def test_every_fault_of_the_table_is_one(text: str) -> None:
+def test_every_documented_fault_parses(text: str) -> None:
     """What stands in brackets may be left out, and may stand."""
     for said in (re.sub(r"\[.*?\]", "", text), re.sub(r"[\[\]]", "", text)):
         check_nodes(parse(" ".join(PLACEHOLDERS.get(word, word) for word in said.split())), NAMES)
 
 
-def test_every_fault_stands_in_the_table() -> None:
+def test_every_fault_is_documented() -> None:
     assert set(VERBS) == {text.split()[0] for text in table()}
 
 
 @pytest.mark.parametrize("command", re.findall(r"^quorate chaos (.+?)(?:  +#.*)?$", GUIDES, re.MULTILINE))
-def test_every_command_is_one(command: str) -> None:
+def test_every_documented_command_parses(command: str) -> None:
     verb = command.split()[0]
     if verb in VERBS:
         check_nodes(parse(re.sub(r" --for \S+", "", command)), NAMES)

@@ -90,7 +90,7 @@ def carried_out(fakes: Fakes, planned: Sequence[PlannedFault], duration_s: float
     return made
 
 
-def test_faults_begin_and_end_in_the_order_of_the_plan_and_the_last_is_left_to_the_healing(fakes: Fakes) -> None:
+def test_faults_run_in_plan_order_and_the_last_one_lasts_until_healing(fakes: Fakes) -> None:
     made = carried_out(fakes, plan(("kill n1", 0, 1), ("kill n2", 2, 1), ("kill n3", 4, 2)), 6)
 
     assert ["begin kill n1", "end kill n1", "begin kill n2", "end kill n2", "begin kill n3"] == fakes.done
@@ -102,7 +102,7 @@ def test_faults_begin_and_end_in_the_order_of_the_plan_and_the_last_is_left_to_t
     assert FaultBand("1", "kill", "kill n1", ("n1",), (), 0.0, 2.0, {"processes": 1}) == made.bands[0]
 
 
-def test_a_fault_waits_for_those_before_it_until_their_nodes_are_ready_again(fakes: Fakes) -> None:
+def test_a_fault_waits_until_the_nodes_of_earlier_faults_are_ready(fakes: Fakes) -> None:
     """1. n1 is down from 0 to 1 s. 2. It is not ready. 3. n2 is to be killed at 2 s, and is not. 4. n1 is ready at 5 s; n2 is killed."""
 
     async def slowly() -> tuple[FaultPlan, list[str]]:
@@ -123,7 +123,7 @@ def test_a_fault_waits_for_those_before_it_until_their_nodes_are_ready_again(fak
     assert ["1", "2"] == [band.id for band in made.bands]
 
 
-def test_what_repeats_a_step_is_left_out_at_the_end_of_the_plan_and_told_and_a_step_is_done_late(fakes: Fakes) -> None:
+def test_after_the_plan_ends_repetitions_are_skipped_and_reported_but_steps_still_run(fakes: Fakes) -> None:
     """1. n1 is ready again at 10 s, when the plan was over for 4 s. 2. n2 is killed now; that n1 was to be killed again is told."""
 
     async def slowly() -> FaultPlan:
@@ -141,7 +141,7 @@ def test_what_repeats_a_step_is_left_out_at_the_end_of_the_plan_and_told_and_a_s
     assert [] == made.troubles
 
 
-def test_the_last_fault_is_never_left_out_however_long_it_has_waited(fakes: Fakes) -> None:
+def test_the_last_fault_is_never_skipped_however_long_it_has_waited(fakes: Fakes) -> None:
     """Found by a run on a busy machine: the third of four kills was begun too late for the last, and the load stopped in peace. Here n1 is
     ready at 10 s, when the plan had been over for 4 s."""
 
@@ -161,7 +161,7 @@ def test_the_last_fault_is_never_left_out_however_long_it_has_waited(fakes: Fake
     assert ["1"] == [band.id for band in made.bands], "the healing ends it"
 
 
-def test_a_fault_whose_end_is_refused_lasts_until_it_is_not(fakes: Fakes) -> None:
+def test_ending_a_fault_is_retried_until_it_succeeds(fakes: Fakes) -> None:
     """Found by a run in which the leader was killed beside a node with a damaged disk: nobody could replace it then, nor did later."""
     fakes.refused = 3
     made = carried_out(fakes, plan(("flip-bit n1", 0, 1), ("kill n2", 2, 1), ("kill n3", 5, 1)), 6)
@@ -170,7 +170,7 @@ def test_a_fault_whose_end_is_refused_lasts_until_it_is_not(fakes: Fakes) -> Non
     assert [] == made.troubles
 
 
-def test_a_fault_that_cannot_be_ended_is_told(fakes: Fakes) -> None:
+def test_a_fault_that_cannot_be_ended_is_reported(fakes: Fakes) -> None:
     fakes.refused = 1_000
     made = carried_out(fakes, plan(("flip-bit n1", 0, 1), ("kill n3", 5, 1)), 6)
 
@@ -183,19 +183,19 @@ def test_faults_that_overlap_in_the_plan_do_not_wait(fakes: Fakes) -> None:
     assert ["begin kill n1", "begin cut --link n1>n2"] == fakes.done[:2]
 
 
-def test_links_make_no_node_of_a_band_faulty(fakes: Fakes) -> None:
+def test_link_faults_do_not_mark_nodes_as_faulty(fakes: Fakes) -> None:
     made = carried_out(fakes, plan(("cut --link n1>n2", 0, 1)), 2)
 
     assert [((), ("n1>n2",))] == [(band.nodes, band.links) for band in made.bands]
 
 
-def test_the_bands_on_whose_links_nothing_got_through_are_known(fakes: Fakes) -> None:
+def test_faults_that_blocked_all_traffic_on_their_links_are_recorded(fakes: Fakes) -> None:
     made = carried_out(fakes, plan(("cut --link n1>n2", 0, 1), ("drop 10%", 2, 1), ("kill n1", 4, 1)), 6)
 
     assert {"1"} == made.severing
 
 
-def test_a_mix_of_which_one_part_did_nothing_is_known(fakes: Fakes) -> None:
+def test_a_mixed_fault_with_an_ineffective_part_is_recorded(fakes: Fakes) -> None:
     fakes.touches = "frames delayed"
     made = carried_out(fakes, plan(("delay 5ms + drop 1%", 0, 1), ("delay 5ms", 2, 1), ("drop 1%", 4, 1)), 6)
     made.close()
@@ -203,7 +203,7 @@ def test_a_mix_of_which_one_part_did_nothing_is_known(fakes: Fakes) -> None:
     assert {"1"} == made.idle
 
 
-def test_what_the_scenario_says_must_be_possible_and_what_the_seed_draws_need_not(fakes: Fakes) -> None:
+def test_scripted_faults_must_be_applicable_and_random_faults_need_not_be(fakes: Fakes) -> None:
     fakes.impossible = {"kill n1"}
     told = carried_out(fakes, plan(("kill n1", 0, 1)), 2)
     drawn = carried_out(fakes, plan(("kill n1", 0, 1), drawn=True), 2)
@@ -213,7 +213,7 @@ def test_what_the_scenario_says_must_be_possible_and_what_the_seed_draws_need_no
     assert () == told.bands + drawn.bands
 
 
-def test_while_a_fault_may_have_been_done_that_could_not_begin_nobody_counts_as_sound(fakes: Fakes) -> None:
+def test_no_node_counts_as_healthy_while_a_failed_injection_may_have_taken_effect(fakes: Fakes) -> None:
     """Found by a run in which a follower was taken out just when the leader died: the change was in the log, the two that were left could
     not elect without the dead one, and the service was called too slow."""
     fakes.uncertain = {"remove n1"}
@@ -224,7 +224,7 @@ def test_while_a_fault_may_have_been_done_that_could_not_begin_nobody_counts_as_
     assert {"1"} == made.drawn
 
 
-def test_the_bands_that_the_seed_drew_are_known(fakes: Fakes) -> None:
+def test_randomly_drawn_faults_are_recorded_as_such(fakes: Fakes) -> None:
     made = carried_out(fakes, plan(("kill n1", 0, 1), drawn=True), 2)
 
     assert ({"1"}, ["1"]) == (made.drawn, [band.id for band in made.bands])

@@ -43,7 +43,7 @@ def injection() -> Injection:
     return Injection("isolate-1", Isolate("leader"), 0, 60, (), 0)
 
 
-async def test_what_is_interrupted_while_it_begins_is_taken_back_and_does_not_begin_later(injection: Injection) -> None:
+async def test_a_fault_interrupted_while_starting_is_reverted_and_does_not_start_later(injection: Injection) -> None:
     """1. The proxy asks who leads. 2. Ctrl-C. 3. It learns it, and the fault begins. 4. It is ended; it had been forgotten for 60 s."""
     proxy = SlowProxy()
     injector = LinkInjector(proxy)
@@ -60,7 +60,7 @@ async def test_what_is_interrupted_while_it_begins_is_taken_back_and_does_not_be
     assert set() == proxy.living
 
 
-async def test_what_the_proxy_was_never_told_needs_no_end(injection: Injection) -> None:
+async def test_a_fault_that_never_reached_the_proxy_needs_no_healing(injection: Injection) -> None:
     proxy = SlowProxy()
     injector = LinkInjector(proxy)
     proxy.is_gone = True

@@ -51,13 +51,13 @@ BRIDGE = cut(("n1", "n4"), ("n1", "n5"), ("n2", "n4"), ("n2", "n5"))
         (("n1",), ["n1"], [], False),
     ],
 )
-def test_a_majority_is_sound_if_so_many_sound_nodes_have_only_sound_links_among_them(
+def test_a_healthy_majority_needs_healthy_nodes_with_healthy_links_between_them(
     nodes: tuple[str, ...], faulty: list[str], links: list[str], expected: bool
 ) -> None:
     assert expected == has_healthy_majority(nodes, faulty, links)
 
 
-def test_the_time_is_cut_wherever_a_fault_begins_or_ends() -> None:
+def test_the_timeline_is_split_wherever_a_fault_begins_or_ends() -> None:
     bands = [band("1", 10, 30, nodes=("n1",)), band("2", 20, None, links=("n2>n3",)), band("3", 25, 28, links=("client>n1", "n1>client"))]
 
     assert [
@@ -70,7 +70,7 @@ def test_the_time_is_cut_wherever_a_fault_begins_or_ends() -> None:
     ] == list(split_at_faults(THREE, bands, (0, 50)))
 
 
-def test_nothing_is_asserted_of_nodes_whom_clients_do_not_reach() -> None:
+def test_liveness_is_not_required_of_nodes_that_clients_cannot_reach() -> None:
     assert [((0, 9), True, False)] == list(split_at_faults(THREE, [band("1", 0, 9, links=("client>n1", "client>n2"))], (0, 9)))
 
 
@@ -78,7 +78,7 @@ ASKED = range(0, 100_000, 100)
 KILLS = [band(str(at), 5_000 * at, 5_000 * at + 2_500, nodes=(f"n{at % 3 + 1}",)) for at in range(4)]
 
 
-def test_a_restless_schedule_excuses_no_service_that_never_answers() -> None:
+def test_frequent_faults_do_not_excuse_a_service_that_never_answers() -> None:
     """A deadline that started again with every fault could not run out in any scenario, whatever the service did."""
     assert [(0, 20_000)] == healthy_intervals(THREE, KILLS, (0, 20_000))
     assert [(0, 20_000)] == stalls(ASKED, [], healthy_intervals(THREE, KILLS, (0, 20_000)), 10_000)
@@ -109,7 +109,7 @@ def test_links_that_are_slow_or_lossy_everywhere_still_let_a_majority_answer_and
     assert [(0, 10)] == responsive_fault_intervals(THREE, bands, {"2"}, (0, 60))
 
 
-def test_a_deadline_counts_from_the_moment_at_which_a_majority_was_sound() -> None:
+def test_a_deadline_counts_from_the_moment_at_which_a_majority_became_healthy() -> None:
     acknowledged = [1_000, 1_900, 5_000, 9_000]
 
     assert [] == stalls(ASKED, acknowledged, [(1_000, 2_000), (4_100, 5_500)], 1_000)
@@ -118,7 +118,7 @@ def test_a_deadline_counts_from_the_moment_at_which_a_majority_was_sound() -> No
     assert [] == stalls(ASKED, acknowledged, [], 1_000)
 
 
-def test_a_service_that_nobody_asks_does_not_stall() -> None:
+def test_a_service_without_requests_is_not_considered_stalled() -> None:
     """Clients that write once in a while: at 1 s, at 30 s, and at 40 s without an answer."""
     assert [] == stalls([1_000, 30_000], [1_005, 30_005], [(0, 60_000)], 10_000)
     assert [(40_000, 60_000)] == stalls([1_000, 30_000, 40_000], [1_005, 30_005], [(0, 60_000)], 10_000)
@@ -140,7 +140,7 @@ def seen(*rows: tuple[float, float, Outcome]) -> list[MeasuredOperation]:
     return sorted((MeasuredOperation(*row, True) for row in rows), key=lambda each: each.returned_ms)
 
 
-def test_what_a_fault_cost() -> None:
+def test_the_cost_of_a_fault_is_measured() -> None:
     operations = seen(
         (90, 95, Outcome.OK),
         (99, 120, Outcome.OK),
@@ -159,7 +159,7 @@ def test_what_a_fault_cost() -> None:
     assert (FaultImpact("1", first_error_ms=30, heal_to_first_success_ms=150, election_ms=300, unavailable_ms=490),) == found
 
 
-def test_of_a_fault_that_outlasted_the_load_it_is_not_known_how_soon_the_service_was_back() -> None:
+def test_the_recovery_time_is_unknown_for_a_fault_that_outlasted_the_load() -> None:
     """The load stopped at 500, and came back at 900 on a healed cluster: that pause is no outage."""
     operations = seen((90, 95, Outcome.OK), (200, 300, Outcome.OK), (400, 480, Outcome.OK), (900, 910, Outcome.OK))
     timelines = {"n1": [RoleSpan(0, 100, "leader", 3)], "n2": [RoleSpan(600, 900, "leader", 4)]}
@@ -168,14 +168,14 @@ def test_of_a_fault_that_outlasted_the_load_it_is_not_known_how_soon_the_service
     assert (FaultImpact("1", first_error_ms=None, heal_to_first_success_ms=None, election_ms=500, unavailable_ms=200),) == found
 
 
-def test_a_service_that_never_came_back_was_away_to_the_end() -> None:
+def test_a_service_that_never_recovered_is_unavailable_until_the_end() -> None:
     operations = seen((50, 60, Outcome.OK), (110, 120, Outcome.FAILED))
     found = fault_impacts([band("1", 100, None)], operations, {}, 900)
 
     assert (FaultImpact("1", first_error_ms=20, heal_to_first_success_ms=None, election_ms=None, unavailable_ms=800),) == found
 
 
-def test_stretches_leave_no_gap_between_them() -> None:
+def test_intervals_leave_no_gap_between_them() -> None:
     bands = [band(str(at), at * 7, at * 7 + 20, nodes=(f"n{at % 3 + 1}",)) for at in range(6)]
     cuts = [stretch for stretch, _, _ in split_at_faults(THREE, bands, (3, 60))]
 

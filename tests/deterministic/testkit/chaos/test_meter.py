@@ -7,7 +7,7 @@ from quorate.testkit.checkers.histories.history import Outcome
 MS = 1_000_000
 
 
-def test_operations_are_counted_where_they_return_with_the_latencies_of_those_that_were_answered() -> None:
+def test_operations_are_counted_on_return_and_only_answered_ones_have_latencies() -> None:
     meter = OperationMeter()
     meter.add(10 * MS, 20 * MS, Outcome.OK, is_write=True)
     meter.add(50 * MS, 99 * MS, Outcome.OK, is_write=False)
@@ -19,7 +19,7 @@ def test_operations_are_counted_where_they_return_with_the_latencies_of_those_th
     assert [True, False, True, True] == [seen.is_write for seen in meter]
 
 
-def test_acknowledgements_are_counted_within_stretches() -> None:
+def test_acknowledgements_are_counted_within_intervals() -> None:
     meter = OperationMeter()
     for at in range(10):
         meter.add(at * 10 * MS, at * 10 * MS + MS, Outcome.OK if at != 5 else Outcome.FAILED, is_write=True)

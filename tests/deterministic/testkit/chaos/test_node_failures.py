@@ -42,22 +42,22 @@ def fault(text: str, *nodes: str) -> Injection:
         ("corrupt 10%", 12, False),
     ],
 )
-def test_only_a_disk_that_broke_its_promises_explains_an_end(text: str, at_s: float, expected: bool) -> None:
+def test_only_a_disk_fault_explains_a_node_exit(text: str, at_s: float, expected: bool) -> None:
     assert (text if expected else "") == explain_exit(ending(at_s), [fault(text)])
 
 
-def test_a_node_whose_address_another_program_took_is_no_bug() -> None:
+def test_an_address_taken_by_another_program_is_not_reported_as_a_bug() -> None:
     words = 'n1 error cannot run reason="http.listen = 127.0.0.1:26816: error while attempting to bind: address already in use; stop ..."'
     ended = UnexpectedExit("n1", 12 * S, "its process ended", ("n1 info starting", words))
 
     assert "another program that now listens on its address" == explain_exit(ended, [fault("kill n1")])
 
 
-def test_the_disk_of_another_node_explains_nothing() -> None:
+def test_a_disk_fault_on_another_node_does_not_explain_an_exit() -> None:
     assert "" == explain_exit(ending(12), [fault("full-disk n2", "n2")])
 
 
-def test_a_fault_that_lasts_explains_and_so_does_one_that_began_only_half() -> None:
+def test_an_active_or_partly_injected_fault_explains_an_exit() -> None:
     """On a node that stopped within the call that filled its disk, `began_ns` is later than the end."""
     lasting = fault("full-disk n1")
     lasting.ended_ns, lasting.began_ns = None, 13 * S

@@ -108,12 +108,12 @@ records = some.builds(
 
 @settings(max_examples=60)
 @given(records)
-def test_a_record_comes_back_from_its_json_as_it_was(made: RunRecord) -> None:
+def test_a_record_round_trips_through_json(made: RunRecord) -> None:
     assert made == RunRecord.from_json(made.to_json())
 
 
 @pytest.mark.parametrize("made", [passed(), violated()], ids=["passed", "violated"])
-def test_a_record_comes_back_from_its_file_as_it_was(made: RunRecord, tmp_path: Path) -> None:
+def test_a_record_round_trips_through_a_file(made: RunRecord, tmp_path: Path) -> None:
     record.write(made, tmp_path / "run.json")
 
     assert made == record.read(tmp_path / "run.json")
@@ -124,7 +124,7 @@ def test_the_exit_code_is_the_verdict() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", "\x00", '{"format": "quorate chaos run"', '{"quorate": "history", "version": 1}'])
-def test_a_file_of_another_kind_gets_one_sentence(text: str) -> None:
+def test_a_file_of_another_kind_gets_a_short_error_message(text: str) -> None:
     with pytest.raises(BadRecord, match=r"other\.json: expected the JSON record of a chaos run") as refused:
         RunRecord.from_json(text, "other.json")
     assert len(refused.value.message) < 250
@@ -164,7 +164,7 @@ def test_a_newer_version_is_named() -> None:
         (("checks", 1, "findings"), {}, 'checks.1: the "findings" field must be a list'),
     ],
 )
-def test_what_is_wrong_in_a_record_is_named_with_its_place(place: tuple[str | int, ...], value: object, said: str) -> None:
+def test_an_invalid_record_field_is_reported_with_its_path(place: tuple[str | int, ...], value: object, said: str) -> None:
     document = json.loads(violated().to_json())
     inside = document
     for step in place[:-1]:
@@ -176,7 +176,7 @@ def test_what_is_wrong_in_a_record_is_named_with_its_place(place: tuple[str | in
     assert refused.value.message.startswith(f"run.json: {said}")
 
 
-def test_a_file_with_a_thousand_mistakes_names_the_first_ones_and_counts_the_others() -> None:
+def test_a_file_with_a_thousand_errors_names_the_first_ones_and_counts_the_others() -> None:
     document = json.loads(passed().to_json())
     document["phases"] = [{}] * 1000
 

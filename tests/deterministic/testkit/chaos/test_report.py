@@ -22,7 +22,7 @@ from tests.support.testkit.chaos.made_records import evil, passed, said, violate
 from tests.support.testkit.checkers.html_checks import EVIL, faint, read
 
 
-def test_a_violation_is_told_with_its_proof_its_seed_and_the_command_that_replays_it() -> None:
+def test_a_violation_is_reported_with_its_proof_its_seed_and_the_command_that_replays_it() -> None:
     text = said(render(violated()))
 
     assert "✗ VIOLATED An acknowledged write of key hot was lost. n1 did not converge: its digest differs." in text
@@ -49,7 +49,7 @@ def test_a_node_that_stopped_by_itself_is_shown_with_the_last_lines_of_its_log()
     assert "n3 at 5 s: its replica stopped: no space; explained by full-disk n3" in text
 
 
-def test_what_was_planned_and_not_done_is_listed() -> None:
+def test_skipped_faults_are_listed() -> None:
     left_out = (
         "`kill leader` could not begin: nobody leads.",
         "`transfer` was planned for 9 s, but earlier faults used up the remaining time.",
@@ -60,7 +60,7 @@ def test_what_was_planned_and_not_done_is_listed() -> None:
     assert "planned but skipped" not in said(render(passed()))
 
 
-def test_a_pass_says_what_it_is_founded_on() -> None:
+def test_a_pass_lists_its_evidence() -> None:
     text = said(render(passed()))
 
     assert "✓ PASSED Linearizable, all nodes converged, and no fault missed." in text
@@ -77,14 +77,14 @@ def test_a_pass_says_what_it_is_founded_on() -> None:
 
 
 @pytest.mark.parametrize("verdict", [RunVerdict.UNKNOWN, RunVerdict.INCONCLUSIVE])
-def test_what_is_no_verdict_is_said_to_be_no_pass(verdict: RunVerdict) -> None:
+def test_an_inconclusive_run_is_not_shown_as_a_pass(verdict: RunVerdict) -> None:
     text = said(render(replace(passed(), verdict=verdict)))
 
     assert f"? {verdict.value.upper()}" in text
     assert f"{verdict.value.upper()} is not a pass" in text
 
 
-def test_the_page_asks_for_nothing_and_allows_nothing_but_its_own_script_and_style() -> None:
+def test_the_page_fetches_nothing_and_allows_only_its_own_script_and_style() -> None:
     text = render(violated())
     reader = read(text)
 
@@ -100,7 +100,7 @@ def test_the_page_asks_for_nothing_and_allows_nothing_but_its_own_script_and_sty
     assert targets and targets <= set(reader.ids)
 
 
-def test_whatever_a_record_holds_stays_text() -> None:
+def test_all_record_content_is_escaped() -> None:
     plain, poisoned = read(render(violated())), read(render(evil()))
 
     assert plain.tags.count("script") == poisoned.tags.count("script") == 1
@@ -109,7 +109,7 @@ def test_whatever_a_record_holds_stays_text() -> None:
     assert EVIL in " ".join(poisoned.words)
 
 
-def test_a_run_of_which_nothing_is_known_has_a_page_too() -> None:
+def test_a_run_without_data_still_has_a_page() -> None:
     bare = RunRecord(
         name="none",
         engine="raft",
@@ -131,14 +131,14 @@ def test_a_run_of_which_nothing_is_known_has_a_page_too() -> None:
     assert "The final state of the replicas is unknown." in text
 
 
-def test_a_node_of_which_nothing_is_known_at_the_end_is_named() -> None:
+def test_a_node_without_a_final_status_is_named() -> None:
     ends = {name: replica for name, replica in passed().convergence.items() if name != "n2"}
 
     assert "No data is available for n2." in said(render(replace(passed(), convergence=ends)))
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
-def test_words_stand_out_from_what_is_behind_them(scheme: int) -> None:
+def test_text_has_sufficient_contrast(scheme: int) -> None:
     style = templating.source("style.css") + templating.source("run.css", page.PACKAGE)
     fills = ("red-fill", "violet-fill", "amber-fill", "grey-fill", "teal-fill", "green-fill", "blue-fill", "panel", "page")
 
@@ -156,7 +156,7 @@ def test_the_command_writes_the_page_beside_the_record(tmp_path: Path, capsys: p
     assert f"VIOLATED  isolate-leader, logship, seed 7\nwrote {tmp_path}/run.html\n" == capsys.readouterr().out
 
 
-def test_the_command_tells_machines_where_the_page_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_contains_the_path_of_the_page(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     record.write(passed(), tmp_path / "run.json")
     report(tmp_path / "run.json", tmp_path / "page.html", json=True)
 
@@ -164,7 +164,7 @@ def test_the_command_tells_machines_where_the_page_is(tmp_path: Path, capsys: py
 
 
 @pytest.mark.parametrize(("content", "message"), [(None, "cannot read"), ("[]", "expected the JSON record of a chaos run"), ("\udcff", "")])
-def test_what_is_no_record_ends_with_65_and_a_sentence(
+def test_an_invalid_record_exits_with_65_and_a_message(
     content: str | None, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "run.json"
@@ -179,7 +179,7 @@ def test_what_is_no_record_ends_with_65_and_a_sentence(
     assert message in err
 
 
-def test_a_page_that_cannot_be_written_is_said_and_a_record_is_never_written_over(tmp_path: Path) -> None:
+def test_a_write_failure_is_reported_and_a_record_is_never_overwritten(tmp_path: Path) -> None:
     record.write(passed(), tmp_path / "run.json")
 
     with pytest.raises(Misused, match="cannot write"):

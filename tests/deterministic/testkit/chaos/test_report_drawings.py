@@ -25,7 +25,7 @@ def test_one_axis_reaches_from_the_start_of_the_run_to_its_end() -> None:
     assert [LEFT, (LEFT + WIDTH) / 2, WIDTH, WIDTH] == [scale.x(ms) for ms in (0, 4_000, 8_000, 9_000)]
 
 
-def test_every_fault_that_can_be_said_has_a_colour() -> None:
+def test_every_kind_of_fault_has_a_colour() -> None:
     def family(kind: str, text: str) -> str:
         return bands.family(FaultBand("f", kind, text, (), (), 0, 1))
 
@@ -34,7 +34,7 @@ def test_every_fault_that_can_be_said_has_a_colour() -> None:
     assert "other" == family("flood", "drop 5%")
 
 
-def test_links_that_always_suffer_together_share_a_row_and_nodes_have_their_own() -> None:
+def test_links_with_identical_faults_share_a_row_and_nodes_have_their_own() -> None:
     panel, hidden = bands.faults(passed(), Scale(12_000), 0)
     rows = re.findall(r'class="lane-name"[^>]*>([^<]+)<', str(panel.drawn))
 
@@ -43,7 +43,7 @@ def test_links_that_always_suffer_together_share_a_row_and_nodes_have_their_own(
     assert 2 == str(panel.drawn).count('class="band cut"')
 
 
-def test_faults_at_the_same_time_on_the_same_node_stand_below_each_other() -> None:
+def test_simultaneous_faults_on_one_node_are_stacked() -> None:
     overlapping = tuple(FaultBand(f"f{at}", "pause", "pause n1", ("n1",), (), at * 100, at * 100 + 150) for at in range(4))
     panel, _ = bands.faults(replace(passed(), faults=overlapping), Scale(12_000), 0)
     boxes = re.findall(r'<rect x="([\d.]+)" y="([\d.]+)" width="([\d.]+)"', str(panel.drawn))
@@ -53,7 +53,7 @@ def test_faults_at_the_same_time_on_the_same_node_stand_below_each_other() -> No
     assert all(end <= start for (y, _, end), (other, start, _) in pairwise(places) if y == other)
 
 
-def test_rows_beyond_the_room_are_counted() -> None:
+def test_rows_that_do_not_fit_are_counted() -> None:
     many = tuple(f"n{number}" for number in range(bands.ROWS_MAX + 3))
     faults = tuple(FaultBand(name, "pause", f"pause {name}", (name,), (), 0, 10) for name in many)
     text = said(render(replace(passed(), nodes=many, faults=faults, gaps=(), reachability=(), roles={}, progress={}, convergence={})))
@@ -61,7 +61,7 @@ def test_rows_beyond_the_room_are_counted() -> None:
     assert "3 rows of faults not drawn; the fault table lists all faults." in text
 
 
-def test_a_fault_that_lasted_to_the_end_and_one_that_took_no_time_are_seen() -> None:
+def test_unfinished_and_instantaneous_faults_are_visible() -> None:
     faults = (FaultBand("f1", "kill", "kill n1", ("n1",), (), 5_000, 5_000), FaultBand("f2", "cut", "cut", (), ("n1>n2",), 6_000, None))
     panel, _ = bands.faults(replace(passed(), faults=faults), Scale(12_000), 0)
     widths = [float(width) for width in re.findall(r'<rect [^>]*width="([\d.]+)"', str(panel.drawn))]
@@ -71,7 +71,7 @@ def test_a_fault_that_lasted_to_the_end_and_one_that_took_no_time_are_seen() -> 
     assert "until the end" in str(panel.drawn)
 
 
-def test_a_long_run_is_drawn_in_longer_stretches_which_keep_every_operation_and_the_worst_latency() -> None:
+def test_a_long_run_is_drawn_in_longer_intervals_which_keep_every_operation_and_the_worst_latency() -> None:
     count = 3 * curves.BINS_MAX
     buckets = tuple(Bucket(100.0 * at, 1, 2, 3, at + 1.0, at + 2.0, None) for at in range(count))
     long = replace(passed(), duration_ms=100.0 * count, buckets=buckets)
@@ -85,12 +85,12 @@ def test_a_long_run_is_drawn_in_longer_stretches_which_keep_every_operation_and_
     assert "logarithmic, worst value per 300 ms" in said(render(long))
 
 
-def test_a_stretch_without_an_answer_interrupts_the_latency_and_a_lone_one_is_seen() -> None:
+def test_an_interval_without_replies_breaks_the_latency_curve_and_a_single_point_is_visible() -> None:
     assert "M0.0,1.0L1.0,2.0M3.0,4.0h1.5" == line_through([(0, 1), (1, 2), None, (3, 4)])
     assert "M3.0,4.0h1.5" == line_through([None, (3, 4), None])
 
 
-def test_the_lag_is_against_the_furthest_that_anybody_was_by_then() -> None:
+def test_lag_is_measured_against_the_highest_index_reached_so_far() -> None:
     progress = {"n1": (Progress(0, 10, 10), Progress(100, 12, 12)), "n2": (Progress(50, 7, 7), Progress(150, 12, 12)), "n3": ()}
 
     assert {"n1": [(0, 0), (100, 0)], "n2": [(50, 3), (150, 0)], "n3": []} == curves.lags(replace(passed(), progress=progress))
@@ -108,7 +108,7 @@ def test_costs_have_labels_where_there_is_room(apart_ms: int, labels: int) -> No
 # -- who reached whom
 
 
-def test_the_square_begins_at_the_worst_moment_and_holds_all_others() -> None:
+def test_the_link_matrix_starts_at_the_worst_moment_and_contains_all_others() -> None:
     square = matrix.matrix(passed())
     moments = json.loads(square.moments)
 
@@ -120,7 +120,7 @@ def test_the_square_begins_at_the_worst_moment_and_holds_all_others() -> None:
     assert [[0, "follower 3"], [4310, "candidate 4"], [4420, "leader 4"]] == moments["roles"]["n2"]
 
 
-def test_the_square_begins_at_the_violation_where_no_link_was_broken() -> None:
+def test_the_link_matrix_begins_at_the_violation_where_no_link_was_broken() -> None:
     whole = (Reachability(0, {}), Reachability(100, {"n1>n2": "open"}))
 
     square = matrix.matrix(replace(violated(), reachability=whole))
@@ -129,7 +129,7 @@ def test_the_square_begins_at_the_violation_where_no_link_was_broken() -> None:
     assert 0 == matrix.matrix(replace(passed(), reachability=whole)).shown_ms
 
 
-def test_more_changes_than_the_slider_has_places_for_are_counted() -> None:
+def test_changes_that_exceed_the_sliders_positions_are_counted() -> None:
     count = matrix.MOMENTS_MAX * 2 + 10
     flapping = tuple(Reachability(at, {"n1>n2": "cut"} if at % 2 else {}) for at in range(count))
     square = matrix.matrix(replace(passed(), reachability=flapping))
@@ -142,7 +142,7 @@ def test_more_changes_than_the_slider_has_places_for_are_counted() -> None:
 # -- the diagram of frames
 
 
-def test_every_fate_of_a_frame_has_its_form() -> None:
+def test_every_frame_outcome_has_its_own_style() -> None:
     drawn = lamport.lamport(violated())
     assert drawn is not None
     fates = Counter(re.findall(r'class="flight ([a-z ]+)"', str(drawn.drawing)))
@@ -179,7 +179,7 @@ def test_the_frames_nearest_to_the_violation_are_drawn_and_the_others_counted() 
     assert "2,500 more frames not listed." in text
 
 
-def test_the_clients_that_heard_something_nearest_to_the_violation_have_a_line_and_the_others_are_counted() -> None:
+def test_the_clients_nearest_to_the_violation_are_drawn_and_the_others_counted() -> None:
     [check, _] = violated().checks
     template = check.findings[0].operations[0]
     many = tuple(
@@ -193,7 +193,7 @@ def test_the_clients_that_heard_something_nearest_to_the_violation_have_a_line_a
     assert "14 more clients in this period not drawn." == drawn.missing
 
 
-def test_a_call_from_before_the_frames_that_never_returned_is_drawn_and_one_that_returned_before_them_is_not() -> None:
+def test_a_call_that_precedes_the_frames_is_drawn_only_if_it_never_returned() -> None:
     [check, _] = violated().checks
     template = check.findings[0].operations[0]
     earlier = replace(template, process=7, called=90, called_ns=10**9, returned_ns=2 * 10**9)

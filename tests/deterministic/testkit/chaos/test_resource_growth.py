@@ -42,7 +42,7 @@ def fresh(age: int) -> float:
     ],
     ids=["the same", "a warm-up", "snapshots", "as it once was", "a slow leak", "a leak behind snapshots"],
 )
-def test_memory_of_one_life_is_steady_or_grew(memory_mib: Callable[[int], float], said: str) -> None:
+def test_the_memory_of_one_process_is_classified_as_steady_or_growing(memory_mib: Callable[[int], float], said: str) -> None:
     assert said == growth_summary({"n1": series(memory_mib)})
 
 
@@ -62,7 +62,7 @@ def test_open_files_that_are_never_closed_are_found() -> None:
 
 
 @pytest.mark.parametrize("lives", [(50,) * 12, (15, 25, 33, 60, 12, 41, 20, 9, 86) * 2], ids=["alike", "as the faults have it"])
-def test_a_run_in_which_nobody_lives_for_long_is_steady_if_late_lives_hold_as_much_as_early_ones(lives: Sequence[int]) -> None:
+def test_short_lived_processes_are_steady_if_later_ones_use_no_more_than_earlier_ones(lives: Sequence[int]) -> None:
     """As ten minutes of `everything` are. What outlives a process, as a log that is never cut, shows at each start: 1 MiB more in 30 s."""
     held = series(fresh, lives=lives)
     growing = [ResourceSample(each.at_ms, each.memory_mib + each.at_ms / 30_000, each.files, each.pid) for each in held]
@@ -73,14 +73,14 @@ def test_a_run_in_which_nobody_lives_for_long_is_steady_if_late_lives_hold_as_mu
     assert "Resource usage grew: n1 (open files)." == growth_summary({"n1": open_files})
 
 
-def test_a_leak_that_ends_with_its_process_after_a_minute_is_not_seen_and_that_is_said() -> None:
+def test_a_leak_in_short_lived_processes_is_reported_as_undetectable() -> None:
     held = series(lambda age: fresh(age) + age / 10, lives=(50,) * 12)
 
     assert SHORT in growth_summary({"n1": held})
     assert [False] == [each.is_long_lived for each in growths({"n1": held})]
 
 
-def test_of_a_node_that_never_came_to_an_age_at_which_it_could_be_compared_nothing_is_said_but_that() -> None:
+def test_a_node_that_never_finished_warming_up_is_reported_as_not_comparable() -> None:
     held = {"n1": series(fresh), "n2": series(fresh, lives=(9,) * 66), PROXY: series(lambda age: 90.0)}
 
     assert "Memory and open files were stable on n1, proxy. There is not enough data for n2." == growth_summary(held)
@@ -92,21 +92,21 @@ def test_the_figures_are_those_of_the_pair_that_shows_the_most_growth() -> None:
     assert "n1 86 to 109 MiB, 40 to 40 files" == format_growth(growths(held))
 
 
-def test_the_process_of_the_clients_is_told_and_not_judged() -> None:
+def test_the_client_process_is_reported_but_not_checked() -> None:
     held = {"n1": series(lambda age: 70.0), CLIENTS: series(lambda age: 100 + age / 5)}
 
     assert STEADY == growth_summary(held)
     assert [(CLIENTS, ("memory",), False)] == [(each.process, each.grown, each.is_judged) for each in growths(held)[1:]]
 
 
-def test_a_short_run_says_nothing() -> None:
+def test_a_short_run_has_no_verdict() -> None:
     held = {"n1": series(lambda age: 70 + age, lives=(170,))}
 
     assert [] == growths(held)
     assert UNKNOWN == growth_summary(held)
 
 
-def test_a_node_that_did_not_answer_for_most_of_its_life_is_judged_by_what_there_is() -> None:
+def test_a_mostly_unresponsive_node_is_judged_by_the_available_samples() -> None:
     held = series(lambda age: 70.0)
 
     assert STEADY == growth_summary({"n1": held[:100] + held[500:]})

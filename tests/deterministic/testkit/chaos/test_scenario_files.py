@@ -32,7 +32,7 @@ expect: {recover_within: 20, converge_within: 1m, snapshots: true, control: true
 """
 
 
-def test_a_scenario_says_what_its_file_says() -> None:
+def test_a_scenario_is_parsed_from_its_file() -> None:
     made = scenario_files.from_text(GOOD, "mine.yaml")
 
     assert ("mine", "What it shows.", "zab", 5, 60.0) == (made.name, made.doc, made.engine, made.nodes, made.duration_s)
@@ -103,7 +103,7 @@ def test_a_scenario_says_what_its_file_says() -> None:
         ("faults: [pause random, drop 10%]", "faults: nothing", r"mine\.yaml:15: random\.faults: expected a list"),
     ],
 )
-def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str, new: str, complaint: str) -> None:
+def test_an_error_names_the_line_the_field_and_the_accepted_values(old: str, new: str, complaint: str) -> None:
     assert old in GOOD
 
     with pytest.raises(BadScenario, match=complaint):
@@ -127,7 +127,7 @@ def test_a_mistake_is_told_with_its_line_its_field_and_what_is_accepted(old: str
         ("flapping 1us", "flapping: shape.flapping.half_period_ms: Input should be greater than or equal to 1"),
     ],
 )
-def test_a_fault_that_no_such_cluster_can_have_is_refused_before_one_starts(fault: str, complaint: str) -> None:
+def test_an_inapplicable_fault_is_refused_before_the_cluster_starts(fault: str, complaint: str) -> None:
     """Such a fault began a cluster first; and where the seed drew it, it was skipped each time, and the run passed."""
     head = "name: x\ndoc: y.\n"
     for text in (f"{head}schedule: [{{at: 0s, fault: '{fault}'}}]", f"{head}random: {{faults: ['{fault}']}}"):
@@ -146,19 +146,19 @@ def test_forged_frames_are_for_runs_that_must_fail(fault: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "just words", "- a\n- b", "name: x\ndoc: y", "\x00", "[" * 2_000, "a: 1\n---\nb: 2"])
-def test_what_is_no_scenario_is_refused_with_the_file(text: str) -> None:
+def test_an_invalid_scenario_is_refused_with_the_file_name(text: str) -> None:
     with pytest.raises(BadScenario, match=r"^mine\.yaml"):
         scenario_files.from_text(text, "mine.yaml")
 
 
-def test_a_name_that_there_is_not_lists_those_that_there_are() -> None:
+def test_an_unknown_scenario_name_lists_the_known_names() -> None:
     with pytest.raises(BadScenario, match=r"unknown scenario 'nothing'.*leader-kill-loop"):
         scenario_files.find("nothing")
     with pytest.raises(BadScenario, match=r"cannot read .*none\.yaml"):
         scenario_files.find("./none.yaml")
 
 
-def test_a_file_is_read_where_it_is(tmp_path: Path) -> None:
+def test_a_scenario_is_loaded_by_path(tmp_path: Path) -> None:
     path = tmp_path / "mine.yaml"
     path.write_text(GOOD)
 
@@ -166,7 +166,7 @@ def test_a_file_is_read_where_it_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", scenario_files.names())
-def test_every_scenario_of_the_package_is_sound_and_has_its_files_name(name: str) -> None:
+def test_every_bundled_scenario_is_valid_and_named_after_its_file(name: str) -> None:
     made = scenario_files.named(name)
 
     assert name == made.name
@@ -174,7 +174,7 @@ def test_every_scenario_of_the_package_is_sound_and_has_its_files_name(name: str
     assert made.doc.endswith(".")
 
 
-def test_the_scenarios_that_were_promised_are_there() -> None:
+def test_the_expected_scenarios_are_bundled() -> None:
     promised = """leader-kill-loop rolling-pause minority-partition majority-partition one-way bridge majorities-ring flapping
     jitter-and-reorder drop-and-duplicate corrupt-frames slow-disk full-disk clock-jumps membership-churn snapshot-catch-up lost-writes
     all-crash-restart everything control-lying-disks control-no-sessions control-log-shipping"""

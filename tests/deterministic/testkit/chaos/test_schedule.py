@@ -49,27 +49,27 @@ def test_the_last_faults_end_with_the_plan_so_that_the_load_stops_while_they_act
             assert made.duration_s == max(planned.until_s for planned in schedule(made, seed, made.duration_s)), (name, seed)
 
 
-def test_what_overlaps_or_touches_the_last_fault_comes_later_with_it() -> None:
+def test_faults_that_overlap_or_adjoin_the_last_fault_are_shifted_with_it() -> None:
     steps = "{at: 0s, for: 1s, fault: kill n1}, {at: 2s, for: 4s, fault: kill n2}, {at: 3s, for: 1s, fault: kill n3}"
     plan = schedule(scenario(f"schedule: [{steps}, {{at: 6s, for: 1s, fault: kill n1}}]"), 1, 10)
 
     assert [(0, 1), (5, 9), (6, 7), (9, 10)] == times(plan)
 
 
-def test_rounds_repeat_while_a_whole_one_has_room() -> None:
+def test_rounds_repeat_while_a_complete_round_fits() -> None:
     once = scenario("schedule: [{at: 1s, for: 2s, fault: kill n1}]")
 
     assert 1 == len(schedule(once, 1, 3 + ROUND_PAUSE_S + 2.9))
     assert [(1, 3), (4 + ROUND_PAUSE_S, 6 + ROUND_PAUSE_S)] == times(schedule(once, 1, 3 + ROUND_PAUSE_S + 3))
 
 
-def test_every_means_as_often_as_there_is_room_for_all_of_it() -> None:
+def test_a_periodic_fault_repeats_as_often_as_it_fits_completely() -> None:
     plan = schedule(scenario("schedule: [{every: 4s, for: 2s, fault: kill n1}]"), 1, 9)
 
     assert [(0, 2), (7, 9)] == times(plan)
 
 
-def test_a_duration_that_would_leave_out_a_step_or_cut_it_short_is_refused_with_the_least_that_does() -> None:
+def test_a_duration_too_short_for_all_steps_is_refused_with_the_minimum() -> None:
     """Steps that began after the duration were once dropped, and the run passed without them."""
     made = scenario("schedule: [{at: 8s, for: 5s, fault: kill n1}, {after: 1s, for: 1s, fault: kill n2}]")
     with pytest.raises(Unplannable) as refused:
@@ -79,7 +79,7 @@ def test_a_duration_that_would_leave_out_a_step_or_cut_it_short_is_refused_with_
     assert [(8, 13), (14, 15)] == times(schedule(made, 1, 15))
 
 
-def test_the_seed_has_room_for_each_fault_that_it_may_draw() -> None:
+def test_the_schedule_has_room_for_every_fault_that_the_seed_may_draw() -> None:
     made = scenario("random: {faults: [kill n1], for: 1s..9s}")
 
     assert all(schedule(made, seed, 9) for seed in range(50))
@@ -87,12 +87,12 @@ def test_the_seed_has_room_for_each_fault_that_it_may_draw() -> None:
         schedule(made, 1, 8.9)
 
 
-def test_more_faults_than_a_record_can_hold_are_refused_and_not_cut_off() -> None:
+def test_more_faults_than_a_record_can_hold_are_refused_and_not_truncated() -> None:
     with pytest.raises(Unplannable, match="more than 5,000 faults in 86400s"):
         schedule(scenario_files.named("everything"), 1, 86_400)
 
 
-def test_what_repeats_a_step_or_was_drawn_may_be_left_out_and_a_step_may_not() -> None:
+def test_repetitions_and_random_faults_are_optional_and_steps_are_not() -> None:
     steps = "schedule: [{every: 4s, for: 1s, fault: kill n1}, {at: 0s, for: 3s, fault: kill n2}]"
     plan = schedule(scenario(f"{steps}\nrandom: {{faults: [kill n3]}}"), 1, 9)
 
@@ -100,7 +100,7 @@ def test_what_repeats_a_step_or_was_drawn_may_be_left_out_and_a_step_may_not() -
     assert {"kill n1", "kill n2", "kill n3"} == {planned.text for planned in plan if not planned.is_needed}
 
 
-def test_random_faults_overlap_up_to_the_bound_and_leave_the_cluster_in_peace_after_that() -> None:
+def test_random_faults_overlap_up_to_the_bound_and_are_followed_by_a_quiet_period() -> None:
     made = scenario("random: {faults: [kill n1, kill n2], every: 1s..2s, for: 1s..4s, stable: 1500ms, together: 2}")
     overlapped = 0
     for seed in range(30):
@@ -123,7 +123,7 @@ def test_each_fault_has_a_seed_of_its_own() -> None:
     assert list(range(1, len(plan) + 1)) == [planned.number for planned in plan]
 
 
-def test_everything_is_all_that_three_nodes_survive() -> None:
+def test_the_everything_scenario_has_all_faults_that_three_nodes_tolerate() -> None:
     """A ring takes four. After the other two, acknowledged writes may be gone."""
     drawn = scenario_files.named("everything").random
     assert drawn is not None

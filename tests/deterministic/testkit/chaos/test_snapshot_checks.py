@@ -18,7 +18,7 @@ def line(event: str, at_s: float, group: str = "default") -> str:
     return json.dumps({"group": group, "index": 7, "event": event, "level": "info", "timestamp": timestamp}) + "\n"
 
 
-def test_a_log_tells_when_its_node_restored_what_it_was_sent(tmp_path: Path) -> None:
+def test_a_nodes_log_shows_when_it_restored_a_received_snapshot(tmp_path: Path) -> None:
     """Not what a node took itself, nor what another group restored, nor what happened before the run; its last words may be cut off."""
     told = [line("snapshot restored", -5), line("snapshot taken", 1), line("snapshot restored", 2, "users"), line("snapshot restored", 9.5)]
     log = tmp_path / "node.log"
@@ -28,7 +28,7 @@ def test_a_log_tells_when_its_node_restored_what_it_was_sent(tmp_path: Path) -> 
     assert [] == restored_ms(tmp_path / "none.log", BEGAN)
 
 
-def test_each_time_that_a_node_was_away_needs_a_snapshot_of_its_own() -> None:
+def test_each_outage_of_a_node_requires_its_own_snapshot() -> None:
     late = "No snapshot reached n2 after `wipe-disk one-follower (n2)`, so the run does not show that the node can catch up from one."
 
     assert [] == list(missing([KILLED, WIPED], {"n2": [9_900.0, 18_000.0]}))
@@ -36,5 +36,5 @@ def test_each_time_that_a_node_was_away_needs_a_snapshot_of_its_own() -> None:
     assert 2 == len(list(missing([KILLED, WIPED], {"n2": [1_900.0]})))
 
 
-def test_faults_of_links_alone_take_nobody_away() -> None:
+def test_link_faults_alone_do_not_count_as_outages() -> None:
     assert ["No fault took a node down, so no node could catch up from a snapshot."] == list(missing([CUT], {"n3": [6_000.0]}))

@@ -26,7 +26,7 @@ SOUND = Evidence(
 V, U, I = RunVerdict.VIOLATED, RunVerdict.UNKNOWN, RunVerdict.INCONCLUSIVE  # noqa: E741
 
 
-def test_a_sound_run_passes() -> None:
+def test_a_correct_run_passes() -> None:
     assert RunVerdict.PASSED is judge(SOUND)[0]
 
 
@@ -38,7 +38,7 @@ def test_a_sound_run_passes() -> None:
     ],
     ids=["planned and not done", "growth"],
 )
-def test_what_changes_no_verdict_stands_beside_every_one(change: dict[str, Any], said: str) -> None:
+def test_notes_accompany_every_verdict_without_changing_it(change: dict[str, Any], said: str) -> None:
     for evidence in (SOUND, replace(SOUND, checks=()), replace(SOUND, checks=(INVALID,))):
         verdict, reasons = judge(replace(evidence, **change))
 
@@ -91,23 +91,23 @@ def test_what_changes_no_verdict_stands_beside_every_one(change: dict[str, Any],
         ({"hot_key": False}, I, "The load had no hot key, and clients that never contend cannot reveal an inconsistency."),
     ],
 )
-def test_each_reason_alone_takes_the_pass_away(change: dict[str, object], verdict: RunVerdict, reason: str) -> None:
+def test_each_reason_alone_prevents_a_pass(change: dict[str, object], verdict: RunVerdict, reason: str) -> None:
     assert (verdict, (reason,)) == judge(replace(SOUND, **change))  # type: ignore[arg-type]
 
 
-def test_one_of_many_that_the_seed_drew_may_come_to_nothing() -> None:
+def test_one_of_many_random_faults_may_have_no_effect() -> None:
     bands = (KILLED, replace(KILLED, id="2", touched={"frames torn": 0}))
 
     assert RunVerdict.PASSED is judge(replace(SOUND, bands=bands, drawn=frozenset({"2"})))[0]
 
 
-def test_a_node_that_a_fault_stopped_is_no_violation() -> None:
+def test_a_node_that_a_fault_stopped_is_not_a_violation() -> None:
     ending = NodeExit("n2", 12_340.0, "its replica stopped: OSError: no space", "full-disk n2", ())
 
     assert RunVerdict.PASSED is judge(replace(SOUND, endings=(ending,)))[0]
 
 
-def test_nothing_is_asked_of_a_time_without_a_majority() -> None:
+def test_no_progress_is_required_without_a_majority() -> None:
     assert RunVerdict.PASSED is judge(replace(SOUND, acknowledged_during=0, majority_ms=0.0))[0]
 
 
@@ -115,7 +115,7 @@ def test_states_at_different_indexes_may_differ() -> None:
     assert RunVerdict.PASSED is judge(replace(SOUND, converged={"n1": ReplicaDigest(7, "a"), "n2": ReplicaDigest(8, "b")}))[0]
 
 
-def test_a_violation_stands_whatever_else_is_wrong_and_is_told_first() -> None:
+def test_a_violation_takes_precedence_and_is_reported_first() -> None:
     verdict, reasons = judge(replace(SOUND, checks=(OPEN, INVALID), acknowledged_after=0))
 
     assert V is verdict

@@ -99,13 +99,13 @@ NAMES = ("n1", "n2", "n3")
         ("transfer", Transfer()),
     ],
 )
-def test_words_say_a_fault_that_reads_back_the_same(text: str, fault: Fault) -> None:
+def test_a_fault_specification_round_trips(text: str, fault: Fault) -> None:
     assert fault == parse(text)
     assert fault == parse(str(fault)), str(fault)
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_has_an_example_that_is_one_and_reads_back_the_same(verb: str) -> None:
+def test_every_verb_has_a_valid_example_that_round_trips(verb: str) -> None:
     fault = parse(VERBS[verb].example)
 
     assert verb == fault.verb
@@ -114,7 +114,7 @@ def test_every_verb_has_an_example_that_is_one_and_reads_back_the_same(verb: str
 
 
 @pytest.mark.parametrize("fault", [fault for verb in VERBS.values() if isinstance(fault := parse(verb.example), LinkFault)], ids=str)
-def test_the_proxy_takes_every_fault_of_links(fault: LinkFault) -> None:
+def test_the_proxy_accepts_every_link_fault(fault: LinkFault) -> None:
     said = TransactionPayload.model_validate({"id": "x", "ttl_s": 1, "faults": [fault.payload()]})
 
     assert (said.faults[0].links is None) != (said.faults[0].shape is None)
@@ -176,7 +176,7 @@ def test_a_mix_is_one_fault_for_the_proxy() -> None:
         ("delay 5ms + drop 10% --only Vote", "a `drop` fault that uses --only or --first cannot be joined"),
     ],
 )
-def test_a_mistake_names_the_field_and_what_it_accepts(text: str, complaint: str) -> None:
+def test_an_error_names_the_field_and_what_it_accepts(text: str, complaint: str) -> None:
     with pytest.raises(NotAFault) as refused:
         parse(text)
 
@@ -184,12 +184,12 @@ def test_a_mistake_names_the_field_and_what_it_accepts(text: str, complaint: str
 
 
 @pytest.mark.parametrize("text", ["kill n9", "isolate n9", "drop 1% n1:n9", "delay 1ms n9:* + drop 1% n9:*", "ring n1,n9"])
-def test_a_node_that_is_not_there_is_named_with_those_that_are(text: str) -> None:
+def test_an_unknown_node_is_reported_with_the_known_nodes(text: str) -> None:
     with pytest.raises(NotAFault, match=r"unknown node 'n9'; the nodes are n1, n2, n3, and the selectors are leader, follower"):
         check_nodes(parse(text), NAMES)
 
 
-def test_all_words_for_nodes_are_known() -> None:
+def test_all_node_selectors_are_recognized() -> None:
     assert ("leader", "*") == nodes_in(parse("partition leader / all"))
     assert ("client", "n1", "n2") == nodes_in(parse("delay 5ms --link client:n1,n2"))
 
@@ -227,5 +227,5 @@ def test_the_manual_lists_every_alias_of_a_verb() -> None:
         ("bandwidth 1MB/s", False),
     ],
 )
-def test_which_faults_let_nothing_through(text: str, expected: bool) -> None:
+def test_faults_that_block_all_traffic_are_identified(text: str, expected: bool) -> None:
     assert expected == blocks_links(parse(text))

@@ -48,7 +48,7 @@ def test_a_read_that_saw_money_leave_and_not_arrive_names_the_transfer() -> None
     assert moved in finding.operations and other not in finding.operations
 
 
-def test_a_half_transfer_is_found_among_whole_ones_and_after_it_was_acknowledged() -> None:
+def test_a_partial_transfer_is_found_among_complete_ones_even_after_acknowledgement() -> None:
     whole = (transfer(1, "a", "b", 3, 0, 1), transfer(2, "b", "c", 2, 2, 20))
     half = transfer(4, "c", "a", 5, 3, 4)
     (finding,) = check(*whole, half, read(3, 7, 11, 7, 6, 7)).findings
@@ -57,7 +57,7 @@ def test_a_half_transfer_is_found_among_whole_ones_and_after_it_was_acknowledged
     assert half in finding.operations
 
 
-def test_two_half_transfers_are_named_both() -> None:
+def test_two_partial_transfers_are_both_named() -> None:
     one, two = transfer(1, "a", "b", 4, 0, 9), transfer(2, "c", "b", 3, 1, 8)
     (finding,) = check(one, two, read(3, 6, 13, 10, 2, 3)).findings
 
@@ -73,14 +73,14 @@ def test_without_opening_balances_the_first_read_gives_them() -> None:
     assert "it was 15 in the first read" in verdict.findings[0].why and half in verdict.findings[0].operations
 
 
-def test_a_total_that_no_transfer_explains_is_wrong_all_the_same() -> None:
+def test_a_total_that_no_transfer_explains_is_still_a_violation() -> None:
     verdict = check(read(3, 10, 10, 11, 2, 3), transfer(1, "a", "b", 1, 0, 9))
 
     assert "it was 30 initially (+1), and the difference equals the amount of a concurrent transfer." in verdict.findings[0].why
     assert check(read(3, 10, 10, 17, 2, 3)).findings[0].why.endswith("it was 30 initially (+7).")
 
 
-def test_debts_and_accounts_that_come_and_go_are_told() -> None:
+def test_negative_balances_and_changing_account_sets_are_reported() -> None:
     owing = transfer(1, "a", "b", 12, 0, 1), read(2, -2, 22, 10, 2, 3)
     less = Operation(0, "read", None, None, (("a", 10), ("b", 10)), OK, 0, 1)
     more = Operation(0, "read", None, None, (*OPENING, ("d", 0)), OK, 0, 1)
@@ -93,7 +93,7 @@ def test_debts_and_accounts_that_come_and_go_are_told() -> None:
     assert "process 0 read account 'd', which was not present initially." == check(more).findings[0].why
 
 
-def test_a_stale_read_adds_up_and_is_found_by_the_order() -> None:
+def test_a_stale_read_with_the_correct_total_is_found_by_the_order_check() -> None:
     verdict = check(transfer(1, "a", "b", 4, 0, 1), read(2, 10, 10, 10, 2, 3))
 
     assert Validity.INVALID is verdict.answer
@@ -104,7 +104,7 @@ def test_a_stale_read_adds_up_and_is_found_by_the_order() -> None:
     assert Validity.VALID is check(transfer(1, "a", "b", 4, 0, 2), read(2, 10, 10, 10, 1, 3)).answer
 
 
-def test_unknown_transfers_may_and_failed_ones_must_not_show() -> None:
+def test_unknown_transfers_may_be_visible_and_failed_ones_must_not_be() -> None:
     for seen in (read(2, 6, 14, 10, 2, 3), read(2, 10, 10, 10, 2, 3)):
         assert Validity.VALID is check(transfer(1, "a", "b", 4, 0, 1, UNKNOWN), seen).answer
     assert Validity.INVALID is check(transfer(1, "a", "b", 4, 0, 1, FAILED), read(2, 6, 14, 10, 2, 3)).answer
@@ -117,7 +117,7 @@ def test_findings_beyond_the_first_few_are_counted() -> None:
     assert 7 == sum(finding.omitted for finding in verdict.findings)
 
 
-def test_out_of_budget_is_unknown_and_says_what_holds() -> None:
+def test_an_exhausted_budget_gives_unknown_and_reports_what_was_verified() -> None:
     many = [transfer(number, "a", "b", 1, number, 1_000 - number) for number in range(9)]
     operations = (*many, read(99, 8, 12, 10, 50, 60), read(99, 9, 11, 10, 70, 80))
     verdict = check_bank(History(operations, {"initial": OPENING}), Budget(seconds=-1))
@@ -126,7 +126,7 @@ def test_out_of_budget_is_unknown_and_says_what_holds() -> None:
     assert "the correct accounts and total, with no forbidden overdraft" in verdict.reason
 
 
-def test_too_many_unknown_transfers_to_tell_are_unknown_and_not_invalid() -> None:
+def test_too_many_uncertain_transfers_give_unknown_and_not_invalid() -> None:
     pairs = ("a", "b"), ("b", "c"), ("c", "a"), ("b", "a")
     unknown = [transfer(number, *pairs[number % 4], 2, number, number, UNKNOWN) for number in range(40)]
     verdict = check(*unknown, read(99, 11, 9, 10, 50, 51))
@@ -147,7 +147,7 @@ def test_too_many_unknown_transfers_to_tell_are_unknown_and_not_invalid() -> Non
         (Operation(0, "read", None, None, None, OK, 0, 1, line=5), "file:5: balances must be"),
     ],
 )
-def test_a_history_of_another_form_is_refused_with_its_line(operation: Operation, message: str) -> None:
+def test_a_malformed_history_is_refused_with_the_line_number(operation: Operation, message: str) -> None:
     with pytest.raises(BadHistory, match=message):
         checks.check(History((operation,), source="file"), "bank")
 
@@ -232,7 +232,7 @@ def oracle(history: History) -> bool:
     return False
 
 
-def test_nothing_is_found_in_what_a_serial_bank_did() -> None:
+def test_a_serial_bank_history_is_valid() -> None:
     for seed in range(1_500):
         random = Random(seed)
         verdict = check_bank(random_history(random, random.randint(2, 25), bent=False), Budget())
@@ -240,7 +240,7 @@ def test_nothing_is_found_in_what_a_serial_bank_did() -> None:
         assert Validity.VALID is verdict.answer, (seed, verdict)
 
 
-def test_the_verdict_is_that_of_trying_all_orders() -> None:
+def test_the_verdict_matches_an_exhaustive_search() -> None:
     answers: Counter[bool] = Counter()
     for seed in range(1_500):
         made = random_history(Random(seed), 5, bent=True)

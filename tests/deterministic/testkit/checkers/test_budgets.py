@@ -41,7 +41,7 @@ class Turns:
         return self.ms
 
 
-def test_out_of_time_is_unknown_with_the_keys_that_are_open() -> None:
+def test_a_timeout_gives_unknown_and_lists_the_undecided_keys() -> None:
     verdict = check_linearizable(History((*hard("h"), *easy("e"))), MODEL, Budget(seconds=10), now_ms=Turns())
 
     assert Validity.UNKNOWN is verdict.answer
@@ -67,7 +67,7 @@ def test_a_violation_counts_even_if_another_key_ran_out_of_memory() -> None:
     assert 1 == verdict.facts["partitions_open"]
 
 
-def test_out_of_memory_is_unknown_and_the_memory_was_kept_within_bounds() -> None:
+def test_reaching_the_memory_limit_gives_unknown_without_exceeding_the_limit() -> None:
     budget = Budget(seconds=1000, states_max=20_000)
     verdict = check_linearizable(History((*hard("g"), *hard("h"), *easy("e"))), MODEL, budget, now_ms=Turns())
 
@@ -78,7 +78,7 @@ def test_out_of_memory_is_unknown_and_the_memory_was_kept_within_bounds() -> Non
     assert budget.states_max < verdict.facts["states_max"] <= budget.states_max + STEPS_PER_TURN
 
 
-def test_what_is_hard_is_decided_where_the_budget_allows() -> None:
+def test_a_hard_history_is_decided_if_the_budget_allows() -> None:
     verdict = check_linearizable(History(tuple(hard("h", 12))), MODEL, now_ms=Turns())
 
     assert Validity.INVALID is verdict.answer
@@ -127,7 +127,7 @@ def ask(numbers: "count[int]") -> Callable[[Random], Asked]:
 
 @pytest.mark.parametrize("revisions", [True, False])
 @pytest.mark.parametrize("unknown", [0.0, 0.05])
-def test_two_thousand_operations_of_fifty_clients_over_ten_keys(revisions: bool, unknown: float) -> None:
+def test_two_thousand_operations_of_fifty_clients_are_checked_in_bounded_steps(revisions: bool, unknown: float) -> None:
     """Good, and with one read in the second half that is stale. The time is shown and the steps are bounded."""
     history = generate(Random(5), ask(count()), Service(revisions=revisions).answer, count=2000, clients=50, unknown=unknown)
     began = perf_counter()

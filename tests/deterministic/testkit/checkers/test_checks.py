@@ -18,7 +18,7 @@ def test_a_history_without_operations_proves_nothing(model: str, level: str | No
     assert "the history has no operations, so nothing was checked." == verdict.reason
 
 
-def test_where_all_operations_failed_something_was_checked() -> None:
+def test_a_history_of_only_failed_operations_counts_as_checked() -> None:
     assert Validity.VALID is check(line(failed(did(1, "write", "x", 1))), "register").answer
 
 
@@ -56,7 +56,7 @@ def test_true_is_not_1_and_a_history_with_both_is_refused(model: str) -> None:
         check(line(*MIXED[model]), model)
 
 
-def test_true_is_not_1_in_what_was_there_before_and_in_keys() -> None:
+def test_true_differs_from_1_in_initial_values_and_keys() -> None:
     with pytest.raises(BadHistory, match="history:1: true and 1 both occur as a value"):
         check(line(did(1, "read", "x", None, True), initial=1), "register")
     first = did(1, "write", "x", "a")
@@ -64,7 +64,7 @@ def test_true_is_not_1_in_what_was_there_before_and_in_keys() -> None:
         check(line(replace(first, key=1), replace(first, key=True)), "register")
 
 
-def test_answers_that_are_true_do_not_meet_values_that_are_1() -> None:
+def test_boolean_results_do_not_conflict_with_values_of_1() -> None:
     assert Validity.VALID is check(line(did(1, "write", "x", 1), did(1, "cas", "x", (1, 0), True)), "cas").answer
     assert Validity.VALID is check(line(did(1, "enqueue", "x", 1, True), did(1, "dequeue", "x", None, 1)), "queue").answer
     assert Validity.VALID is check(line(did(1, "acquire", "x", 1, True), did(1, "release", "x", 1, True)), "lock").answer

@@ -59,7 +59,7 @@ def ran(body: str, shell: Shell) -> str:
     return "".join(f"$ {command}\n{shell.run(command)}" for command in commands)
 
 
-def test_the_commands_and_programs_of_the_page_do_what_it_shows(tmp_path: Path) -> None:
+def test_the_documented_commands_and_programs_print_the_documented_output(tmp_path: Path) -> None:
     shell = Shell(tmp_path)
     text = PAGE.read_text("utf-8")
     now = text
@@ -84,7 +84,7 @@ def test_the_example_of_the_format_is_a_history() -> None:
     assert 2 == len(history.operations)
 
 
-def test_every_model_function_and_level_stands_in_the_page() -> None:
+def test_every_model_function_and_level_is_documented() -> None:
     text = REFERENCE.read_text("utf-8")
     rows = dict(re.findall(r"^\| `([\w-]+)` \| (.*)", text, re.MULTILINE))
 

@@ -55,7 +55,7 @@ def judged(model: str, seed: int, without: str | None = None) -> Verdict:
 
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("seed", range(6))
-def test_a_sound_cluster_gives_a_history_that_is_accepted(model: str, seed: int) -> None:
+def test_a_correct_cluster_gives_a_history_that_is_accepted(model: str, seed: int) -> None:
     assert Validity.VALID is judged(model, seed).answer
 
 
@@ -69,5 +69,5 @@ def test_a_sound_cluster_gives_a_history_that_is_accepted(model: str, seed: int)
         ("list-append", "AppliesEveryCopy"),
     ],
 )
-def test_a_broken_cluster_gives_one_that_is_refused(model: str, without: str) -> None:
+def test_a_broken_cluster_gives_a_history_that_is_rejected(model: str, without: str) -> None:
     assert any(judged(model, seed, without).answer is Validity.INVALID for seed in range(80))

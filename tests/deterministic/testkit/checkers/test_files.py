@@ -30,7 +30,7 @@ def told(operation: Operation) -> tuple[object, ...]:
     return operation.process, operation.function, operation.key, operation.argument, operation.result, operation.outcome.value
 
 
-def test_our_own_lines(tmp_path: Path) -> None:
+def test_the_native_format_is_read(tmp_path: Path) -> None:
     lines = HEADER + WRITE + '{"type": "invoke", "process": 1, "f": "read", "key": "x", "time": 12}\n' + WRITTEN
     history = read(written(tmp_path, lines + '\n{"type": "ok", "process": 1, "value": 1, "time": 30}\n'))
 
@@ -50,17 +50,17 @@ def test_our_own_lines(tmp_path: Path) -> None:
         (True, True),
     ],
 )
-def test_a_value_has_one_form_and_comes_back(value: object, expected: object) -> None:
+def test_a_value_has_one_encoding_and_round_trips(value: object, expected: object) -> None:
     assert expected == to_json(normalize(value))
     assert normalize(value) == from_json(to_json(normalize(value)))
     assert normalize(value) == normalize(normalize(value))
 
 
-def test_bytes_that_were_written_as_bytes_are_text_if_they_can_be() -> None:
+def test_bytes_are_read_as_text_if_they_are_valid_text() -> None:
     assert "x" == from_json({"hex": "78"})
 
 
-def test_a_value_that_no_history_can_hold() -> None:
+def test_an_unsupported_value_is_refused() -> None:
     with pytest.raises(TypeError, match=r"a history value must be .* got 1\.5"):
         normalize((1, 1.5))
 
@@ -72,7 +72,7 @@ def test_a_crash_of_the_recorder_leaves_a_history(tmp_path: Path) -> None:
     assert 'line 3: only its first 32 bytes were written: \'{"type": "ok", "process": 0, "ti\'' == history.facts["cut_off"]
 
 
-def test_a_last_line_without_its_end_counts_if_it_is_whole(tmp_path: Path) -> None:
+def test_a_complete_last_line_without_a_newline_is_read(tmp_path: Path) -> None:
     history = read(written(tmp_path, HEADER + WRITE + WRITTEN.strip()))
 
     assert ([Outcome.OK], False) == ([operation.outcome for operation in history.operations], "cut_off" in history.facts)
@@ -135,7 +135,7 @@ def test_a_last_line_without_its_end_counts_if_it_is_whole(tmp_path: Path) -> No
         (b"INFO  jepsen.util - 4  :invoke  :read  nil\n\xff\xfe\n", 2, "expected UTF-8 text"),
     ],
 )  # fmt: skip
-def test_a_damaged_or_foreign_file_is_told_by_its_line(tmp_path: Path, text: str | bytes, line: int, problem: str) -> None:
+def test_a_damaged_or_foreign_file_is_reported_with_the_line_number(tmp_path: Path, text: str | bytes, line: int, problem: str) -> None:
     path = written(tmp_path, text)
 
     with pytest.raises(BadHistory) as caught:
@@ -145,13 +145,13 @@ def test_a_damaged_or_foreign_file_is_told_by_its_line(tmp_path: Path, text: str
     assert problem in caught.value.message
 
 
-def test_a_time_without_end_is_none() -> None:
+def test_an_infinite_timestamp_is_read_as_zero() -> None:
     event, *_ = edn_events([(1, "{:process 0 :type :invoke :f :read :value nil :time 1e999}")], "run.edn")
 
     assert 0 == event.time_ns
 
 
-def test_a_byte_order_mark_before_the_file_is_passed_over(tmp_path: Path) -> None:
+def test_a_leading_byte_order_mark_is_skipped(tmp_path: Path) -> None:
     for text in (HEADER + WRITE, PLAIN_EDN):
         history = read(written(tmp_path, b"\xef\xbb\xbf" + text.encode()))
 
@@ -169,7 +169,7 @@ def test_a_pipe_is_read_as_a_file_is(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("model", ["kv", "session", "bank", "queue", "counter"])
-def test_facts_that_are_none_of_the_models_are_refused(tmp_path: Path, model: str) -> None:
+def test_invalid_header_facts_are_refused(tmp_path: Path, model: str) -> None:
     invocation = {"bank": ("read", "null", "null"), "queue": ("dequeue", "null", "null"), "counter": ("read", '"x"', "null")}
     function, key, value = invocation.get(model, ("put", '"x"', '"1"'))
     event = f'{{"type": "invoke", "process": 0, "f": "{function}", "key": {key}, "value": {value}}}\n'
@@ -180,7 +180,7 @@ def test_facts_that_are_none_of_the_models_are_refused(tmp_path: Path, model: st
         check(history, model)
 
 
-def test_jepsens_operations_with_a_timeout_a_nemesis_and_an_open_write() -> None:
+def test_a_jepsen_history_with_a_timeout_a_nemesis_and_an_open_write_is_read() -> None:
     expected = [
         (0, "write", None, 3, None, "ok"),
         (1, "read", None, None, 3, "ok"),
@@ -197,7 +197,7 @@ def test_jepsens_operations_with_a_timeout_a_nemesis_and_an_open_write() -> None
     assert Validity.VALID is check(history, "cas").answer
 
 
-def test_jepsens_vector_of_independent_keys() -> None:
+def test_a_jepsen_vector_of_independent_keys_is_read() -> None:
     history = read(FIXTURES / "independent-stale.edn")
 
     expected = [(0, "write", 7, 1, None, "ok"), (1, "write", 8, 5, None, "ok"), (0, "cas", 7, (1, 2), True, "ok")]
@@ -207,7 +207,7 @@ def test_jepsens_vector_of_independent_keys() -> None:
     assert "process 1 read 1 (line 9) on key 7,\nbut 2 was written after 1" in verdict.findings[0].why
 
 
-def test_jepsens_list_append() -> None:
+def test_a_jepsen_list_append_history_is_read() -> None:
     asked = (("r", 3, None), ("append", 4, 1))
     history = read(FIXTURES / "list-append.edn")
 
@@ -215,7 +215,7 @@ def test_jepsens_list_append() -> None:
     assert (0, "txn", None, (("append", 3, 2),), None, "info") == told(history.operations[2])
 
 
-def test_jepsens_older_log() -> None:
+def test_the_older_jepsen_log_format_is_read() -> None:
     history = read(FIXTURES / "etcd.log")
 
     expected = [(1, "cas", None, (2, 3), None, "info"), (4, "cas", None, (1, 2), None, "fail"), (2, "read", None, None, None, "fail")]
@@ -225,20 +225,20 @@ def test_jepsens_older_log() -> None:
     assert "the object is 3, which rules out the next operation: process 0 read 2 (line 15)." in verdict.findings[0].why
 
 
-def test_edn_forms() -> None:
+def test_edn_forms_are_parsed() -> None:
     text = '#{1 2} (a \\newline \\u0041 "\\u0042\\n\\"") #_ skipped #inst "2020" #_#_ 1 2 [-3N 1.5M 2e3 :a/b nil true] {:k #_ 1 {}} ; end'
 
     expected = [(1, 2), ("a", "\n", "A", 'B\n"'), "2020", (-3, 1.5, 2000.0, "a/b", None, True), {"k": {}}]
     assert expected == [form for _, form in forms([(1, text)])]
 
 
-def test_edn_of_any_depth() -> None:
+def test_deeply_nested_edn_is_parsed() -> None:
     deep = "[" * 50_000 + "]" * 50_000
 
     assert 1 == len(list(forms([(1, deep)])))
 
 
-def test_a_string_that_lacks_its_end_does_not_swallow_the_file() -> None:
+def test_an_unterminated_string_does_not_swallow_the_file() -> None:
     lines = [(number, '{:a "unfinished' + "x" * 100 + "\n" if number == 3 else "{:a 1 }" * 100 + "\n") for number in range(1, 10_000)]
 
     with pytest.raises(BadEdn, match="unterminated string") as caught:

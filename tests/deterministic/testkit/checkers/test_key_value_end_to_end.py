@@ -105,7 +105,7 @@ def judged(seed: int, application: KeyValues) -> Verdict:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_the_service_on_a_sound_engine_gives_histories_that_are_accepted(seed: int) -> None:
+def test_the_service_on_a_correct_engine_gives_histories_that_are_accepted(seed: int) -> None:
     assert Validity.VALID is judged(seed, KeyValues()).answer
 
 

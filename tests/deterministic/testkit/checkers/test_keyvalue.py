@@ -19,7 +19,7 @@ MODEL = MODELS["kv"]
 
 
 @pytest.mark.parametrize("revisions", [True, False])
-def test_whatever_the_state_machine_does_the_model_explains(revisions: bool) -> None:
+def test_the_model_accepts_every_behaviour_of_the_state_machine(revisions: bool) -> None:
     for seed in range(300):
         rng = Random(seed)
         service = Service(revisions=revisions)
@@ -118,7 +118,7 @@ ANOMALIES: dict[str, tuple[Operation, ...]] = {
 
 
 @pytest.mark.parametrize("name", ANOMALIES)
-def test_a_planted_anomaly_is_found_among_innocent_operations(name: str) -> None:
+def test_a_planted_anomaly_is_found_among_valid_operations(name: str) -> None:
     innocent = [did(9, "put", f"z{number}", str(number)) for number in range(5)]
     finding = found(*innocent, *ANOMALIES[name])
 
@@ -143,11 +143,11 @@ INNOCENT: dict[str, tuple[Operation, ...]] = {
 
 
 @pytest.mark.parametrize("name", INNOCENT)
-def test_what_looks_odd_and_is_right(name: str) -> None:
+def test_unusual_but_valid_histories_are_accepted(name: str) -> None:
     assert found(*INNOCENT[name]) is None
 
 
-def test_what_was_there_before_has_a_revision_that_a_read_may_tell() -> None:
+def test_a_read_may_reveal_the_revision_of_an_initial_value() -> None:
     reads = (did(1, "get", "x", None, ("1", 3, 2)), did(2, "get", "x", None, ("1", 3, 2)))
 
     assert found(*reads, initial=(("x", "1"),)) is None
@@ -155,7 +155,7 @@ def test_what_was_there_before_has_a_revision_that_a_read_may_tell() -> None:
     assert found(*reads) is not None
 
 
-def test_a_put_that_nobody_heard_of_has_a_revision_above_those_before_it() -> None:
+def test_an_unacknowledged_put_has_a_revision_above_those_before_it() -> None:
     unknown = at(did(2, "put", "x", "2"), 2, None)
     after = [at(did(1, "put", "x", "1", 5), 0, 1), unknown]
 
@@ -206,14 +206,14 @@ LEARNT_LATE: dict[str, tuple[tuple[Operation, ...], tuple[Operation, ...]]] = {
 
 
 @pytest.mark.parametrize("name", LEARNT_LATE)
-def test_a_revision_that_is_learnt_late_has_its_place_between_the_others(name: str) -> None:
+def test_a_revision_that_is_learnt_late_is_ordered_between_the_others(name: str) -> None:
     right, wrong = LEARNT_LATE[name]
 
     assert found(*right) is None
     assert found(*wrong) is not None
 
 
-def test_what_was_there_before_lies_below_the_first_revision_that_was_told() -> None:
+def test_initial_values_precede_the_first_reported_revision() -> None:
     first = did(1, "put", "y", "1", 5)
     both: dict[str, object] = {"initial": (("x", "1"), ("y", "0"))}
 
@@ -223,7 +223,7 @@ def test_what_was_there_before_lies_below_the_first_revision_that_was_told() -> 
     assert found(UNTOLD_Y, BOTH_READ, seen("x", 4, 2), seen("y", 4, 3), **both) is not None
 
 
-def test_what_a_transaction_reads_after_its_own_put_says_nothing_of_other_states() -> None:
+def test_a_read_after_a_put_in_one_transaction_does_not_constrain_other_states() -> None:
     """Its first version does not fit at revision 2; after the put of unknown outcome it is the second, and does."""
     history = History(
         (
@@ -235,7 +235,7 @@ def test_what_a_transaction_reads_after_its_own_put_says_nothing_of_other_states
     assert Validity.VALID is check(history, "kv").answer
 
 
-def test_what_depends_on_a_revision_that_nobody_knows_is_unknown_and_never_invalid() -> None:
+def test_a_history_that_depends_on_an_unknown_revision_is_unknown_and_not_invalid() -> None:
     """The swap may have won: if revision 7 was that of the unknown put. Then "3" is explained; the history does not tell."""
     history = History(
         (
@@ -251,14 +251,14 @@ def test_what_depends_on_a_revision_that_nobody_knows_is_unknown_and_never_inval
     assert "key 'x'" in verdict.reason and "a revision that may or may not match the key's" in verdict.reason
 
 
-def test_ranges_that_overlap_where_a_key_was_before_are_checked_together() -> None:
+def test_ranges_that_overlap_at_an_initial_key_are_checked_together() -> None:
     deleted = did(1, "delete_range", None, ("a", "", 0), (1, None))
 
     assert found(deleted, did(2, "prefix", None, ("a", 0), ((), 0, None)), initial=(("a", "1"),)) is None
     assert found(deleted, did(2, "prefix", None, ("a", 0), ((("a", "1"),), 1, None)), initial=(("a", "1"),)) is not None
 
 
-def test_keys_that_nothing_joins_are_checked_apart() -> None:
+def test_independent_keys_are_checked_separately() -> None:
     operations = [did(1, "put", key, "1") for key in "abcdefg"]
     operations += [did(1, "range", None, ("b", "d", 0)), did(1, "range", None, ("x", "y", 0)), did(1, "prefix", None, ("g", 0))]
     operations += [did(1, "txn", None, ((("version", "c", "=", 0),), (("put", "e", "1"),), (("range", "f", "g", 0),)))]
@@ -288,17 +288,17 @@ def test_keys_that_nothing_joins_are_checked_apart() -> None:
         (did(1, "txn", None, ((), (("swap", "x", "1"),), ()), (True, (None,), None)), "invalid argument .* for `txn`, which takes"),
     ],
 )
-def test_operations_that_are_none_of_the_models(operation: Operation, problem: str) -> None:
+def test_operations_outside_the_model_are_refused(operation: Operation, problem: str) -> None:
     with pytest.raises(BadHistory, match=f"history:1: {problem}"):
         found(operation)
 
 
-def test_initial_pairs_that_are_none() -> None:
+def test_invalid_initial_pairs_are_refused() -> None:
     with pytest.raises(BadHistory, match=r"facts.initial in the header of a kv history must be ..key, value."):
         found(PUT_1, initial=3)
 
 
-def test_the_sentence_of_a_contradiction_across_keys() -> None:
+def test_a_contradiction_across_keys_is_explained() -> None:
     finding = found(*ANOMALIES["a revision that falls, across keys"])
 
     assert finding is not None
@@ -310,7 +310,7 @@ def test_the_sentence_of_a_contradiction_across_keys() -> None:
     assert ["x", "y"] == [operation.key for operation in finding.operations]
 
 
-def test_the_states_are_told_in_words() -> None:
+def test_the_states_are_described_in_words() -> None:
     finding = found(did(1, "put", "x", "1", 5), did(1, "put", "x", "2", 6), did(3, "get", "x", None, ("1", 5, 1)))
 
     assert finding is not None
@@ -322,7 +322,7 @@ def test_the_states_are_told_in_words() -> None:
     assert expected == finding.why.splitlines()[1]
 
 
-def test_a_lost_write_is_told_with_the_put() -> None:
+def test_a_lost_write_is_reported_with_the_put() -> None:
     finding = found(PUT_1, did(2, "delete", "y", None), did(3, "get", "x", None, None))
 
     assert finding is not None
@@ -332,7 +332,7 @@ def test_a_lost_write_is_told_with_the_put() -> None:
     )
 
 
-def test_where_nothing_small_explains_it_the_end_of_the_longest_order_is_shown() -> None:
+def test_without_a_small_counterexample_the_end_of_the_longest_order_is_shown() -> None:
     """Twenty swaps that each need the one before it, then one that comes too late: sixteen are needed to see that."""
     chain = [did(number, "cas", "x", (str(number), str(number + 1)), True) for number in range(20)]
     finding = found(*chain, did(30, "cas", "x", ("15", "22"), True), initial=(("x", "0"),))
@@ -343,7 +343,7 @@ def test_where_nothing_small_explains_it_the_end_of_the_longest_order_is_shown()
     assert (5, 16, 4) == (len(finding.operations), finding.omitted, finding.stuck[0])
 
 
-def test_a_spoiled_answer_among_many_is_told_in_few_operations() -> None:
+def test_one_corrupted_result_among_many_is_explained_by_few_operations() -> None:
     rng = Random(3)
     history = generate(rng, ask, Service().answer, count=60, clients=3)
     operations = list(history.operations)

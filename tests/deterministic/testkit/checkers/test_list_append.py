@@ -81,14 +81,14 @@ PLANTED = [
 
 
 @pytest.mark.parametrize(("expected", "planted"), PLANTED, ids=lambda value: ", ".join(sorted(value)) if isinstance(value, set) else "")
-def test_a_planted_anomaly_is_found_by_its_name_and_by_no_other(expected: set[str], planted: History) -> None:
+def test_a_planted_anomaly_is_reported_under_its_own_name_only(expected: set[str], planted: History) -> None:
     verdict = check(planted)
 
     assert Validity.INVALID is verdict.answer
     assert expected == {finding.name for finding in verdict.findings}
 
 
-def test_what_looks_odd_and_is_not_wrong_is_not_found() -> None:
+def test_unusual_but_valid_histories_are_accepted() -> None:
     for fine in (
         history("ax1 rx1 ax2 rx12", "rx12"),
         history("?ax1", "rx1"),
@@ -158,7 +158,7 @@ def test_the_cycle_shown_is_the_shortest_one() -> None:
     assert ("G1c", 2) == (finding.name, len(finding.cycle))
 
 
-def test_a_worse_cycle_is_shown_in_the_place_of_a_shorter_one_that_it_is_tied_to() -> None:
+def test_a_more_severe_cycle_is_preferred_to_a_shorter_connected_one() -> None:
     # T1 to T3 overwrite each other in a circle; T1 and T4 only read each other.
     component = history("ax1 az2 ae1 rd1", "ax2 ay1", "ay2 az1", "ad1 re1", "rx12 ry12 rz12")
     assert {"G0"} == names(component)
@@ -169,7 +169,7 @@ def test_a_worse_cycle_is_shown_in_the_place_of_a_shorter_one_that_it_is_tied_to
     assert Validity.INVALID is check(fork, "snapshot-isolation").answer
 
 
-def test_the_way_through_time_costs_no_length() -> None:
+def test_real_time_edges_do_not_add_to_the_length_of_a_cycle() -> None:
     # T1 returned long before T5 was called, with other returns and calls between; T2 and T3 make a longer way round.
     between = [txn(7, "aq1", 2, 3), txn(7, "aq2", 4, 5), txn(7, "aq3", 6, 7), txn(7, "aq4", 8, 9)]
     stale = History((txn(0, "ax1 ay1", 0, 1), *between, txn(2, "ry1 az1", 10, 20), txn(3, "rz1 aw1", 11, 21), txn(4, "rx rw1", 12, 22)))
@@ -221,12 +221,12 @@ def test_an_unknown_level_is_refused_with_the_known_ones() -> None:
         ((txn(0, (("r", "x", 1),), 0, 1, line=4),), "file:4: process 0: the result of a read must be a list, got 1"),
     ],
 )
-def test_a_history_of_another_form_is_refused_with_its_line(operations: tuple, message: str) -> None:  # type: ignore[type-arg]
+def test_a_malformed_history_is_refused_with_the_line_number(operations: tuple, message: str) -> None:  # type: ignore[type-arg]
     with pytest.raises(BadHistory, match=message):
         check(History(operations, source="file"))
 
 
-def test_a_result_that_does_not_repeat_what_was_asked_is_refused() -> None:
+def test_a_result_that_does_not_match_its_request_is_refused() -> None:
     asked = txn(0, "ax1 rx1", 0, 1, line=3)
     for changes, message in (
         ({"result": asked.result[:1]}, "the argument has 2 steps, but the result has 1"),  # type: ignore[index]
@@ -238,11 +238,11 @@ def test_a_result_that_does_not_repeat_what_was_asked_is_refused() -> None:
             check(History((replace(asked, **changes),)))  # type: ignore[arg-type]
 
 
-def test_a_read_that_was_told_nothing_found_an_empty_list() -> None:
+def test_a_null_read_counts_as_an_empty_list() -> None:
     assert {"G-single-realtime"} == names(History((txn(0, "ax1", 0, 1), txn(1, (("r", "x", None),), 2, 3))))
 
 
-def test_out_of_budget_is_unknown_and_what_was_found_by_then_counts() -> None:
+def test_an_exhausted_budget_gives_unknown_and_keeps_earlier_findings() -> None:
     fine, bad = history("ax1", "rx1", "rx1"), history("ax1", "rx1", "ay1 ry")
 
     assert Validity.UNKNOWN is check_list_append(fine, Budget(states_max=3)).answer
@@ -268,7 +268,7 @@ def test_findings_beyond_the_first_few_are_counted() -> None:
 # Against executors and oracles
 
 
-def test_nothing_is_found_in_what_a_serial_executor_did() -> None:
+def test_a_serial_execution_is_valid() -> None:
     for seed in range(1_500):
         random = Random(seed)
         verdict = check(serial_history(random, random.randint(2, 30), random.randint(1, 4), random.randint(1, 6)))
@@ -294,7 +294,7 @@ ORDERS = {"strict-serializable": "realtime", "strong-session-serializable": "pro
 SNAPSHOTS = {"strong-snapshot-isolation": "realtime", "strong-session-snapshot-isolation": "process", "snapshot-isolation": "none"}
 
 
-def test_the_verdict_is_that_of_trying_all_serial_orders() -> None:
+def test_the_verdict_matches_a_search_of_all_serial_orders() -> None:
     answers: Counter[tuple[str, bool]] = Counter()
     for seed in range(1_500):
         made = small_history(Random(seed))
@@ -306,7 +306,7 @@ def test_the_verdict_is_that_of_trying_all_serial_orders() -> None:
     assert min(answers.values()) > 150, answers
 
 
-def test_the_verdict_is_that_of_trying_all_snapshots_when_all_keys_are_read_at_the_end() -> None:
+def test_the_verdict_matches_a_search_of_all_snapshots_when_all_keys_are_read_at_the_end() -> None:
     answers: Counter[tuple[str, bool]] = Counter()
     for seed in range(1_000):
         made = read_at_the_end(small_history(Random(seed), count_max=4))
@@ -332,7 +332,7 @@ def test_one_changed_read_changes_the_verdict_as_the_oracle_says() -> None:
     assert changed > 500
 
 
-def test_every_cycle_that_is_shown_is_one_and_has_the_class_that_its_name_says() -> None:
+def test_every_reported_cycle_exists_and_is_classified_correctly() -> None:
     for seed in range(1_500):
         random = Random(seed)
         made = mutated(random, mutated(random, snapshot_history(random, 20, 4, 6, real_time=False)))
@@ -351,13 +351,13 @@ def test_every_cycle_that_is_shown_is_one_and_has_the_class_that_its_name_says()
             assert order == ("realtime" if "realtime" in kinds else "process" if "process" in kinds else "")
 
 
-def test_ok_is_what_the_generators_mostly_make() -> None:
+def test_the_generators_mostly_produce_successful_operations() -> None:
     outcomes = Counter(operation.outcome for seed in range(50) for operation in serial_history(Random(seed), 20, 3, 4).operations)
 
     assert outcomes[OK] > outcomes[UNKNOWN] > 20 and outcomes[FAILED] > 20
 
 
-def test_a_file_of_jepsens_operations_is_judged_by_the_models_name(tmp_path: Path) -> None:
+def test_a_jepsen_file_is_checked_with_the_named_model(tmp_path: Path) -> None:
     path = tmp_path / "history.edn"
     path.write_text(
         "{:process 0, :type :invoke, :f :txn, :value [[:append 3 1] [:r 4 nil]]}\n"

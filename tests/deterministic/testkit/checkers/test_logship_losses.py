@@ -48,7 +48,7 @@ def judged(model: str, mode: str, seed: int, omitted: frozenset[int] = frozenset
 
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("mode", MODES)
-def test_acknowledged_writes_are_lost_and_the_history_checkers_say_so(model: str, mode: str) -> None:
+def test_acknowledged_writes_are_lost_and_the_history_checkers_detect_it(model: str, mode: str) -> None:
     verdict, checker, faults = judged(model, mode, 0)
 
     assert MANUAL_PROMOTION in faults
@@ -58,7 +58,7 @@ def test_acknowledged_writes_are_lost_and_the_history_checkers_say_so(model: str
 
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("mode", MODES)
-def test_the_same_world_without_a_promotion_by_hand_loses_nothing(model: str, mode: str) -> None:
+def test_the_same_run_without_a_manual_promotion_loses_nothing(model: str, mode: str) -> None:
     """Everything else that goes wrong in it still does."""
     verdict, checker, faults = judged(model, mode, 0, NOBODY_PROMOTES)
 
@@ -72,7 +72,7 @@ def test_the_same_world_without_a_promotion_by_hand_loses_nothing(model: str, mo
     ("mode", "seed", "invariant"),
     [("async", 0, QUORUM_DURABLE), ("async", 10, ONE_LEADER), ("semisync", 0, LEADER_COMPLETE), ("semisync", 1, QUORUM_DURABLE)],
 )
-def test_the_invariants_of_consensus_do_not_hold_and_the_eye_of_all_other_engines_says_so(mode: str, seed: int, invariant: str) -> None:
+def test_the_consensus_invariant_checker_rejects_log_shipping(mode: str, seed: int, invariant: str) -> None:
     result = Campaign(in_mode(mode), seed, checker_class=InvariantChecker).run(STEPS, liveness=False)
 
     assert result.violation is not None

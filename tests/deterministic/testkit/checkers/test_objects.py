@@ -121,7 +121,7 @@ def test_the_checker_agrees_with_every_permutation(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OBJECTS)
-def test_long_histories_are_explained(name: str) -> None:
+def test_long_histories_are_accepted(name: str) -> None:
     ask, kind = OBJECTS[name]
     for seed in range(20):
         history = generate(Random(seed), ask, kind().answer, count=80, clients=3, unknown=0.02, failed=0.05, facts=FACTS)
@@ -137,7 +137,7 @@ def why(model: str, *operations: Operation, **facts: object) -> str:
 ACQUIRED, ALSO = did(1, "acquire", "l", None, True), did(2, "acquire", "l", None, True)
 
 
-def test_a_lock_held_by_two() -> None:
+def test_a_lock_with_two_holders_is_detected() -> None:
     expected = (
         "process 1 acquired (line 1); then process 2 acquired (line 2):\n"
         "after the longest valid order, key 'l' is held by 1, which rules out the next operation: process 2 acquired (line 2)."
@@ -146,7 +146,7 @@ def test_a_lock_held_by_two() -> None:
     assert expected == why("lock", ACQUIRED, ALSO)
 
 
-def test_a_lock_that_was_released_is_not_taken() -> None:
+def test_a_failure_to_acquire_a_released_lock_is_detected() -> None:
     released = did(1, "release", "l", None)
     refused = did(3, "acquire", "l", None, False)
 
@@ -154,19 +154,19 @@ def test_a_lock_that_was_released_is_not_taken() -> None:
     assert Validity.VALID is check(line(ACQUIRED, refused, released, ALSO), "lock").answer
 
 
-def test_a_lock_released_by_another() -> None:
+def test_a_release_by_a_nonholder_is_detected() -> None:
     assert "rules out the next operation: process 2 released (line 2)" in why("lock", ACQUIRED, did(2, "release", "l", None, True))
     assert Validity.VALID is check(line(ACQUIRED, did(2, "release", "l", None, False)), "lock").answer
 
 
-def test_a_lock_has_the_owner_that_is_named() -> None:
+def test_a_lock_belongs_to_the_named_owner_and_not_to_the_process() -> None:
     taken = did(1, "acquire", "l", "worker-1", True)
 
     assert Validity.VALID is check(line(taken, did(2, "release", "l", "worker-1", True), ALSO), "lock").answer
     assert "process 1 acquired for 'worker-1'" in why("lock", taken, ALSO)
 
 
-def test_a_fencing_token_that_falls() -> None:
+def test_a_decreasing_fencing_token_is_detected() -> None:
     operations = did(1, "acquire", "l", None, 7), did(1, "release", "l", None), did(2, "acquire", "l", None, 7)
 
     expected = "process 2 acquired with token 7 (line 3) on key 'l',\nbut token 7 had been issued earlier (process 1, line 1)."
@@ -174,14 +174,14 @@ def test_a_fencing_token_that_falls() -> None:
     assert "token 7 had been issued" in why("lock", operations[0], did(2, "acquire", "l", None, 6), expires=True)
 
 
-def test_a_lock_that_ends_by_itself_may_go_to_another_with_a_higher_token() -> None:
+def test_an_expiring_lock_may_pass_to_another_holder_with_a_higher_token() -> None:
     operations = did(1, "acquire", "l", None, 7), did(2, "acquire", "l", None, 8), did(1, "release", "l", None, False)
 
     assert Validity.VALID is check(line(*operations, expires=True), "lock").answer
     assert Validity.INVALID is check(line(*operations), "lock").answer
 
 
-def test_a_semaphore_with_one_too_many() -> None:
+def test_a_semaphore_with_too_many_holders_is_detected() -> None:
     first, second, third = (did(process, "acquire", "s", None, True) for process in (1, 2, 3))
     released = did(1, "release", "s", None)
 
@@ -208,21 +208,21 @@ def test_a_release_without_an_answer_may_have_freed_the_lock() -> None:
     assert Validity.VALID is check(History((at(ACQUIRED, 0, 1), unknown, at(ALSO, 3, 4))), "lock").answer
 
 
-def test_a_lost_increment() -> None:
+def test_a_lost_increment_is_detected() -> None:
     increments = [did(number, "increment", None, None) for number in range(3)]
 
     expected = "process 9 read 2 (line 4) on the object,\nbut the additions acknowledged before the read give a total of at least 3."
     assert expected == why("counter", *increments, did(9, "read", None, None, 2))
 
 
-def test_an_increment_counted_twice() -> None:
+def test_an_increment_counted_twice_is_detected() -> None:
     expected = "process 9 read 2 on the object,\nbut the additions invoked by then give a total of at most 1."
     history = History((at(did(1, "increment", None, None), 0, None), at(did(9, "read", None, None, 2), 1, 2)))
 
     assert expected == check(history, "counter").findings[0].why
 
 
-def test_a_counter_that_tells_the_same_value_twice() -> None:
+def test_a_counter_that_returns_a_value_twice_is_detected() -> None:
     adds = did(1, "add", "c", 5, 5), did(2, "add", "c", 5, 5)
 
     assert "process 1 added 5 and received 5 (line 1); then process 2 added 5 and received 5 (line 2)" in why("counter", *adds)
@@ -232,31 +232,31 @@ def test_a_counter_that_tells_the_same_value_twice() -> None:
 ENQUEUED = did(1, "enqueue", "q", 1), did(1, "enqueue", "q", 2)
 
 
-def test_a_queue_that_changes_the_order() -> None:
+def test_a_reordering_queue_is_detected() -> None:
     assert "key 'q' holds 1, 2, which rules out the next operation: process 2 dequeued 2 (line 3)." in why(
         "queue", *ENQUEUED, did(2, "dequeue", "q", None, 2)
     )
 
 
-def test_a_value_dequeued_twice() -> None:
+def test_a_value_dequeued_twice_is_detected() -> None:
     twice = did(2, "dequeue", "q", None, 1), did(3, "dequeue", "q", None, 1)
 
     assert "but 1 was dequeued more often than it was enqueued (process 2, line 3)." in why("queue", *ENQUEUED, *twice)
 
 
-def test_a_value_that_was_lost() -> None:
+def test_a_lost_value_is_detected() -> None:
     assert "rules out the next operation: process 2 found the queue empty (line 2)" in why(
         "queue", ENQUEUED[0], did(2, "dequeue", "q", None)
     )
 
 
-def test_a_value_that_came_from_nowhere_or_from_a_failure() -> None:
+def test_a_value_that_was_never_successfully_enqueued_is_detected() -> None:
     assert "but 9 was never enqueued." in why("queue", *ENQUEUED, did(2, "dequeue", "q", None, 9))
     history = History((failed(at(did(1, "enqueue", "q", 9), 0, 1)), at(did(2, "dequeue", "q", None, 9), 2, 3)))
     assert "but 9 was enqueued only by an operation that failed (process 1)." in check(history, "queue").findings[0].why
 
 
-def test_a_dequeue_without_an_answer_may_have_taken_one() -> None:
+def test_a_dequeue_without_an_answer_may_have_removed_a_value() -> None:
     unknown = at(did(2, "dequeue", "q", None), 4, None)
     enqueued = [at(each, 2 * number, 2 * number + 1) for number, each in enumerate(ENQUEUED)]
 
@@ -264,7 +264,7 @@ def test_a_dequeue_without_an_answer_may_have_taken_one() -> None:
         assert Validity.VALID is check(History((*enqueued, unknown, at(did(3, "dequeue", "q", None, value), 5, 6))), "queue").answer
 
 
-def test_a_queue_that_was_not_empty_at_first() -> None:
+def test_a_queue_may_have_initial_contents() -> None:
     assert Validity.VALID is check(line(did(1, "dequeue", None, None, 5), did(1, "dequeue", None, None), initial=(5,)), "queue").answer
 
 
@@ -284,24 +284,24 @@ def test_a_queue_that_was_not_empty_at_first() -> None:
         ("queue", did(1, "peek", None, None), "the queue model has no function 'peek'; its functions are enqueue .*; dequeue "),
     ],
 )
-def test_operations_that_are_none_of_the_models(model: str, operation: Operation, problem: str) -> None:
+def test_operations_outside_the_model_are_refused(model: str, operation: Operation, problem: str) -> None:
     with pytest.raises(BadHistory, match=f"history:1: {problem}"):
         check(line(operation), model)
 
 
 @pytest.mark.parametrize("permits", [None, 0, True, "2"])
-def test_a_semaphore_needs_to_know_how_many_permits_there_are(permits: object) -> None:
+def test_the_semaphore_model_requires_the_permit_count(permits: object) -> None:
     with pytest.raises(BadHistory, match=r"facts\.permits in the history's header must be an integer of at least 1"):
         check(line(did(1, "acquire", "s", None, True), permits=permits), "semaphore")
 
 
 @pytest.mark.parametrize(("model", "operation"), [("counter", did(1, "increment", None, None)), ("queue", did(1, "enqueue", None, 1))])
-def test_a_beginning_that_is_none_of_the_models(model: str, operation: Operation) -> None:
+def test_an_invalid_initial_state_is_refused(model: str, operation: Operation) -> None:
     with pytest.raises(BadHistory, match="the initial value of"):
         check(line(operation, initial="x"), model)
 
 
-def test_an_explanation_leaves_room_for_what_was_invoked_later() -> None:
+def test_an_explanation_accounts_for_later_invocations() -> None:
     """Who found the queue empty cannot be left out: without that the dequeue of unknown outcome explains the 0."""
     empty = at(did(0, "dequeue", "q", None), 2, 8)
     operations = (

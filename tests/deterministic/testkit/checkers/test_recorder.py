@@ -57,7 +57,7 @@ EXPECTED = [
 ]
 
 
-def test_a_file_and_the_memory_hold_the_same(tmp_path: Path) -> None:
+def test_the_file_and_the_in_memory_history_are_equal(tmp_path: Path) -> None:
     with Recorder(tmp_path / "history", now_ns=Clock(), model="kv", seed=7, facts={"initial": ((b"a", b"1"),)}) as on_disk:
         run(on_disk)
     in_memory = Recorder(now_ns=Clock(), model="kv", seed=7, facts={"initial": ((b"a", b"1"),)})
@@ -78,7 +78,7 @@ def test_every_line_is_on_the_disk_before_anything_is_sent(tmp_path: Path) -> No
     assert [Outcome.UNKNOWN] == [each.outcome for each in read(tmp_path / "history").operations]
 
 
-def test_a_file_cut_anywhere_is_read_up_to_there(tmp_path: Path) -> None:
+def test_a_file_truncated_anywhere_is_read_up_to_that_point(tmp_path: Path) -> None:
     with Recorder(tmp_path / "history", now_ns=Clock()) as recorder:
         run(recorder)
     whole = (tmp_path / "history").read_bytes()
@@ -124,7 +124,7 @@ def test_after_a_line_that_could_not_be_written_nothing_is_sent(tmp_path: Path) 
     assert 1 == len(disk.taken)
 
 
-def test_a_value_that_no_history_can_hold_is_refused_before_it_is_written(tmp_path: Path) -> None:
+def test_an_unsupported_value_is_refused_before_it_is_written(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "history", now_ns=Clock())
     with pytest.raises(TypeError, match="a history value must be"):
         recorder.client().invoke("put", "x", {"a": 1})
@@ -132,7 +132,7 @@ def test_a_value_that_no_history_can_hold_is_refused_before_it_is_written(tmp_pa
     assert () == read(tmp_path / "history").operations
 
 
-def test_a_client_does_one_thing_at_a_time() -> None:
+def test_a_client_runs_one_operation_at_a_time() -> None:
     client = Recorder(now_ns=Clock()).client()
     client.invoke("put", "x", "1")
     with pytest.raises(AssertionError, match="is still waiting for the response to put"):
@@ -185,7 +185,7 @@ CALLS: list[tuple[str, Callable[[RecordedClient], Awaitable[object]], object, tu
 
 
 @pytest.mark.parametrize(("call", "answer", "expected"), [row[1:] for row in CALLS], ids=[row[0] for row in CALLS])
-async def test_what_a_client_is_told_is_what_the_model_reads(
+async def test_client_results_are_recorded_in_the_models_format(
     call: Callable[[RecordedClient], Awaitable[object]], answer: object, expected: tuple[object, ...]
 ) -> None:
     recorder = Recorder(now_ns=Clock())
@@ -208,7 +208,7 @@ async def test_what_a_client_is_told_is_what_the_model_reads(
         (ZeroDivisionError(), Outcome.UNKNOWN, 1),
     ],
 )
-async def test_an_error_leaves_open_what_it_does_not_rule_out(error: BaseException, outcome: Outcome, process: int) -> None:
+async def test_an_indefinite_error_is_recorded_as_an_unknown_outcome(error: BaseException, outcome: Outcome, process: int) -> None:
     recorder = Recorder(now_ns=Clock())
     client = RecordedClient(cast(Client, FakeClient(error)), recorder)
     for _ in range(2):
@@ -218,14 +218,14 @@ async def test_an_error_leaves_open_what_it_does_not_rule_out(error: BaseExcepti
     assert [(0, outcome), (process, outcome)] == [(each.process, each.outcome) for each in recorder.history().operations]
 
 
-async def test_what_a_history_cannot_tell_is_refused() -> None:
+async def test_calls_that_a_history_cannot_represent_are_refused() -> None:
     client = RecordedClient(cast(Client, FakeClient(None)), Recorder(now_ns=Clock()))
 
     with pytest.raises(ValueError, match="without options such as leases or past revisions"):
         await client.transaction([], [commands.put(b"x", b"1", lease=5)])
 
 
-def test_the_lines_are_those_of_the_format(tmp_path: Path) -> None:
+def test_recorded_lines_follow_the_history_format(tmp_path: Path) -> None:
     with Recorder(tmp_path / "history", now_ns=Clock(), model="kv") as recorder:
         client = recorder.client()
         client.invoke("get", b"\xff")
@@ -239,7 +239,7 @@ def test_the_lines_are_those_of_the_format(tmp_path: Path) -> None:
     assert expected == [json.loads(line) for line in (tmp_path / "history").read_text().splitlines()]
 
 
-def test_a_disk_that_is_full_is_told(tmp_path: Path) -> None:
+def test_a_full_disk_is_reported(tmp_path: Path) -> None:
     class Full:
         def write(self, _: bytes) -> int:
             raise OSError(errno.ENOSPC, "No space left on device")

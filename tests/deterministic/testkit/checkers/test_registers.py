@@ -70,7 +70,7 @@ class WithoutHints(CasRegister):
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_what_an_explanation_shows_is_true(seed: int) -> None:
+def test_an_explanation_is_a_true_counterexample(seed: int) -> None:
     """Its operations alone cannot be explained, nor with all others at whatever time; its order is one; the stuck ones fail after it."""
     rng = Random(seed)
     model = WithoutHints()
@@ -118,7 +118,7 @@ def why(*operations: Operation) -> str:
     return verdict.findings[0].why
 
 
-def test_a_stale_read_is_told_with_the_write_that_it_missed() -> None:
+def test_a_stale_read_is_reported_with_the_write_that_it_missed() -> None:
     expected = (
         "process 4 read 2 (line 5) on key 'x',\nbut 3 was written after 2 and was acknowledged before this read began (process 1, line 3)."
     )
@@ -135,11 +135,11 @@ def test_a_lost_write_is_one_that_a_later_read_does_not_see() -> None:
     assert expected == why(one(1, "write", 1, None, 0, 1, 1), one(2, "read", None, 0, 2, 3, 2))
 
 
-def test_a_read_of_what_nobody_wrote() -> None:
+def test_a_read_of_an_unwritten_value_is_detected() -> None:
     assert "process 2 read 9 on key 'x',\nbut 9 was never written." == why(one(1, "write", 1, None, 0, 1), one(2, "read", None, 9, 2, 3))
 
 
-def test_a_read_of_what_only_a_failed_write_wrote() -> None:
+def test_a_read_of_a_failed_write_is_detected() -> None:
     failed = replace(one(1, "write", 7, None, 0, 1, 1), outcome=Outcome.FAILED)
 
     assert "process 2 read 7 (line 2) on key 'x',\nbut 7 was written only by an operation that failed (process 1, line 1)." == why(
@@ -147,13 +147,13 @@ def test_a_read_of_what_only_a_failed_write_wrote() -> None:
     )
 
 
-def test_a_read_of_what_is_written_only_later() -> None:
+def test_a_read_of_a_future_write_is_detected() -> None:
     assert "process 2 read 7 on key 'x',\nbut 7 was not written until later (process 1)." == why(
         one(2, "read", None, 7, 0, 1), one(1, "write", 7, None, 2, 3)
     )
 
 
-def test_a_swap_that_two_clients_won() -> None:
+def test_a_swap_that_two_clients_won_is_detected() -> None:
     swaps = (one(1, "cas", (0, 1), True, 0, 2, 1), one(2, "cas", (0, 2), True, 1, 3, 2))
 
     assert "process 1 swapped 0 for 1 (line 1); meanwhile process 2 swapped 0 for 2 (line 2)" == why(*swaps).partition(":")[0]
@@ -204,6 +204,6 @@ def test_an_unknown_function_lists_the_known_ones() -> None:
         (one(1, "read", 1, 1, 0, 1, 7), "7: `read` takes no argument, got 1"),
     ],
 )
-def test_arguments_and_results_that_are_none_of_the_functions(operation: Operation, problem: str) -> None:
+def test_invalid_arguments_and_results_are_refused(operation: Operation, problem: str) -> None:
     with pytest.raises(BadHistory, match=problem):
         check(history(operation), "cas")

@@ -39,7 +39,7 @@ def findings(draw: st.DrawFn) -> Finding:
 
 
 @given(findings())
-def test_labels_never_overlap_and_points_stand_in_order_on_their_bars(finding: Finding) -> None:
+def test_labels_never_overlap_and_points_are_ordered_on_their_bars(finding: Finding) -> None:
     ranked = timeline._by_relevance(finding)
     layout = timeline._layout(finding, ranked, {})
     layout.stretch()
@@ -79,13 +79,13 @@ def test_the_bars_of_the_timeline_keep_the_order_of_calls_and_returns() -> None:
     assert [x for _, x in places] == sorted(x for _, x in places)
 
 
-def test_what_is_stuck_and_the_end_of_the_order_come_before_all_else() -> None:
+def test_stuck_operations_and_the_end_of_the_order_are_drawn_first() -> None:
     _, verdict = stale_read()
 
     assert [6, 4, 7, 2, 3, 0, 1] == timeline._by_relevance(verdict.findings[0])[:7]
 
 
-def test_a_process_that_goes_on_after_an_unknown_outcome_has_a_second_row() -> None:
+def test_a_process_that_continues_after_an_unknown_outcome_has_a_second_row() -> None:
     operations = (operation(0, "write", 1, called=0, returned=None), operation(0, "write", 2, called=1, returned=2))
     layout = timeline._layout(Finding("x", "why", operations=operations), (0, 1), {})
 
@@ -128,7 +128,7 @@ def test_a_cycle_that_is_too_long_is_not_drawn() -> None:
     assert "" == cycle.draw(verdict.findings[0].cycle, {}, "f")
 
 
-def test_the_steps_of_a_long_transaction_that_have_no_room_are_counted() -> None:
+def test_the_steps_of_a_long_transaction_that_do_not_fit_are_counted() -> None:
     steps = tuple(("append", "x", number) for number in range(40))
 
     box = cycle._box("T1", operation(0, "txn", steps, steps, called=0, returned=1))
@@ -149,13 +149,13 @@ def test_the_overview_counts_every_operation_of_the_history() -> None:
     assert 1 == drawn.count('class="failure"')
 
 
-def test_an_overview_of_what_takes_no_time_is_none() -> None:
+def test_a_history_without_duration_has_no_overview() -> None:
     assert "" == overview(history([]), [])
     assert "" == overview(history([operation(0, "read", called=0, returned=1)]), [])
 
 
 @pytest.mark.parametrize(("low", "high"), [(0, 10), (3, 3), (0, 7_123_456), (-5, 5), (10**9, 10**9 + 3)])
-def test_marks_are_round_few_and_within_the_axis(low: float, high: float) -> None:
+def test_axis_marks_are_round_few_and_within_the_axis(low: float, high: float) -> None:
     marks = list(svg.ticks(low, high, 9))
 
     assert 1 <= len(marks) <= 9
@@ -163,7 +163,7 @@ def test_marks_are_round_few_and_within_the_axis(low: float, high: float) -> Non
     assert all(one < other for one, other in pairwise(marks))
 
 
-def test_what_is_put_into_an_element_is_escaped() -> None:
+def test_element_content_is_escaped() -> None:
     said = svg.element("text", "</text><script>", x=1.25, class_='"><b', data_operation=None)
 
     assert '<text x="1.2" class="&#34;&gt;&lt;b">&lt;/text&gt;&lt;script&gt;</text>' == said

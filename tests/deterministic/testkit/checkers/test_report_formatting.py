@@ -30,7 +30,7 @@ from tests.support.testkit.checkers.made import history, operation, transactions
         ("\ud800", '"\\ud800"'),
     ],
 )
-def test_a_value_is_text_that_no_terminal_obeys_and_that_cannot_be_taken_for_another(thing: object, said: str) -> None:
+def test_a_value_is_formatted_unambiguously_and_without_control_characters(thing: object, said: str) -> None:
     assert said == formatting.value(thing)
 
 
@@ -49,7 +49,7 @@ def test_a_value_is_text_that_no_terminal_obeys_and_that_cannot_be_taken_for_ano
         (operation(0, "txn", (("r", "x", None), ("append", "y", 1)), called=0, returned=None), "read x · append y 1 ?"),
     ],
 )
-def test_an_operation_says_what_was_asked_and_what_the_client_was_told(each: Operation, said: str) -> None:
+def test_an_operation_shows_its_request_and_result(each: Operation, said: str) -> None:
     assert said == formatting.operation(each)
 
 
@@ -86,7 +86,9 @@ def test_an_operation_says_what_was_asked_and_what_the_client_was_told(each: Ope
         ("range", (1,), (2, 3, 4, 5), "range [1] → [2, 3, 4, 5]"),
     ],
 )
-def test_operations_of_the_service_are_told_shorter_than_their_tuples(function: str, argument: object, result: object, said: str) -> None:
+def test_key_value_operations_are_formatted_more_briefly_than_their_tuples(
+    function: str, argument: object, result: object, said: str
+) -> None:
     assert said == formatting.operation(operation(0, function, argument, result, called=0, returned=1))
 
 
@@ -100,16 +102,16 @@ def test_the_key_is_named_where_it_is_not_clear() -> None:
 @pytest.mark.parametrize(
     ("text", "columns", "said"), [("abcdefghi", 9, "abcdefghi"), ("abcdefghij", 9, "abcde…hij"), ("漢字漢字漢字", 7, "漢字…字")]
 )
-def test_a_long_text_is_cut_in_the_middle_and_never_wider_than_it_may_be(text: str, columns: int, said: str) -> None:
+def test_long_text_is_elided_in_the_middle_to_fit_its_width(text: str, columns: int, said: str) -> None:
     assert said == formatting.shorten(text, columns)
     assert formatting.display_width(said) <= columns
 
 
-def test_transactions_have_the_number_of_their_place_in_the_history() -> None:
+def test_transactions_are_numbered_by_their_position_in_the_history() -> None:
     assert {0: "T1", 1: "T2", 5: "T3"} == formatting.transaction_names(history(transactions()))
 
 
-def test_what_the_checker_left_out_is_counted() -> None:
+def test_findings_that_the_checker_omitted_are_counted() -> None:
     each = operation(0, "read", None, 1, called=0, returned=1)
 
     assert "" == formatting.left_out(Finding("G1a", "why"))

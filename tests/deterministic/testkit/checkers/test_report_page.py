@@ -35,7 +35,7 @@ def valid(count: int = 3) -> tuple[History, Verdict]:
     return history(operations), Verdict("register", Validity.VALID, f"{count} operations: all fit", (), {"seconds": 0.5})
 
 
-def test_a_failing_key_is_told_in_words_drawn_and_listed() -> None:
+def test_a_failing_key_is_described_drawn_and_listed() -> None:
     text = made(*stale_read())
     said = words(text)
 
@@ -67,7 +67,7 @@ def test_a_valid_history_says_what_was_checked() -> None:
     assert "1,234 with outcome ok" in said
 
 
-def test_an_unknown_verdict_is_said_to_be_no_pass() -> None:
+def test_an_unknown_verdict_is_not_shown_as_a_pass() -> None:
     recorded, _ = valid()
     reason = "Not decided for keys x and y (time: 60 s)"
 
@@ -77,7 +77,7 @@ def test_an_unknown_verdict_is_said_to_be_no_pass() -> None:
     assert "UNKNOWN is not a pass" in said
 
 
-def test_several_histories_share_a_page_and_links_lead_to_what_is_there() -> None:
+def test_several_histories_share_a_page_and_all_links_resolve() -> None:
     checked = [CheckedHistory(*each, "quorate verify") for each in (stale_read(), valid(), write_skew(), stale_read("y"))]
 
     reader = read(render(checked))
@@ -87,7 +87,7 @@ def test_several_histories_share_a_page_and_links_lead_to_what_is_there() -> Non
     assert set(targets) <= set(reader.ids)
 
 
-def test_the_page_asks_for_nothing_and_allows_nothing_but_its_own_script_and_style() -> None:
+def test_the_page_fetches_nothing_and_allows_only_its_own_script_and_style() -> None:
     text = made(*stale_read())
     reader = read(text)
 
@@ -103,7 +103,7 @@ def test_the_page_asks_for_nothing_and_allows_nothing_but_its_own_script_and_sty
 
 
 @pytest.mark.parametrize("evil", [EVIL, "\x00\x1b\u202e", "{% raw %}", "]]>", "&lt;", "漢字" * 40])
-def test_whatever_a_history_holds_stays_text(evil: str) -> None:
+def test_all_history_content_is_escaped(evil: str) -> None:
     operations = (
         operation(0, evil, evil, evil, called=0, returned=3, key=evil),
         operation(1, "txn", ((evil, evil, evil),), ((evil, evil, evil),), called=1, returned=2),
@@ -130,7 +130,7 @@ def test_findings_that_are_not_drawn_are_listed_or_counted() -> None:
     assert "7 further findings not listed." in said
 
 
-def test_operations_that_have_no_room_are_counted_exactly() -> None:
+def test_operations_that_do_not_fit_are_counted_exactly() -> None:
     count = page.ROWS_MAX + 300
     operations = tuple(operation(0, "write", number, called=2 * number, returned=2 * number + 1, key="x") for number in range(count))
     order, stuck = tuple(range(count - 100)), (count - 100,)
@@ -152,14 +152,14 @@ def test_operations_that_have_no_room_are_counted_exactly() -> None:
     assert "4,000 other operations on key x not shown; the violation does not depend on them." in said
 
 
-def test_a_cycle_too_long_to_be_drawn_is_listed_and_said_to_be() -> None:
+def test_a_cycle_too_long_to_be_drawn_is_listed_with_a_note() -> None:
     said = words(made(*write_skew(30)))
 
     assert "This cycle of 30 steps is not drawn, but all of its steps are listed." in said
     assert "T30 read key 29" in said
 
 
-def test_what_the_recorder_knew_of_the_run_is_shown() -> None:
+def test_the_recorded_run_metadata_is_shown() -> None:
     recorded, verdict = valid()
     run = {"seed": 12345678, "command": "quorate sim --seed 12345678", "initial": (("x", 1),)}
 
@@ -170,11 +170,11 @@ def test_what_the_recorder_knew_of_the_run_is_shown() -> None:
 
 
 @pytest.mark.parametrize("scheme", [0, 1], ids=["light", "dark"])
-def test_words_stand_out_from_what_is_behind_them(scheme: int) -> None:
+def test_text_has_sufficient_contrast(scheme: int) -> None:
     assert [] == faint(templating.source("style.css"), scheme, TEXTS)
 
 
-def test_the_command_that_makes_the_history_again_stands_at_the_top() -> None:
+def test_the_command_that_reproduces_the_history_is_at_the_top() -> None:
     recorded, verdict = valid()
 
     said = words(made(History(recorded.operations, {"replay": "quorate sim --seed 7 <x>"}, "f"), verdict))
@@ -182,7 +182,7 @@ def test_the_command_that_makes_the_history_again_stands_at_the_top() -> None:
     assert "Replay" not in words(made(recorded, verdict))
 
 
-def test_a_file_that_was_cut_off_says_so() -> None:
+def test_a_truncated_file_is_reported() -> None:
     recorded, verdict = valid()
 
     assert "The file is truncated: line 9" in words(made(History(recorded.operations, {"cut_off": "line 9"}, "f"), verdict))

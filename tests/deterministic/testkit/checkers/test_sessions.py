@@ -81,7 +81,7 @@ def deletion(process: int, at: int, outcome: Outcome = UNKNOWN) -> Operation:
         ("writes follow reads", (state(0, 4, 0), do(0, "cas", "x", (None, "b"), (True, 4), 2))),
     ],
 )
-def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[Operation, ...]) -> None:
+def test_each_violated_guarantee_is_reported_by_name(name: str, operations: tuple[Operation, ...]) -> None:
     verdict = check(*operations)
 
     assert Validity.INVALID is verdict.answer
@@ -106,7 +106,7 @@ def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[O
         (put(0, "a", 1, 0), do(0, "txn", None, ((), (("get", "x"), ("put", "y", "b")), ()), (True, (("a", 1, 1), None), 2), 2)),
     ],
 )
-def test_what_a_session_may_see_is_not_found(operations: tuple[Operation, ...]) -> None:
+def test_valid_session_histories_are_accepted(operations: tuple[Operation, ...]) -> None:
     assert Validity.VALID is (verdict := check(*operations)).answer, verdict.findings
 
 
@@ -126,14 +126,14 @@ def test_operations_of_one_session_that_overlap_have_no_order() -> None:
     ) == finding.why
 
 
-def test_a_write_says_itself_to_which_session_its_process_belongs() -> None:
+def test_a_write_identifies_the_session_of_its_process() -> None:
     assert (
         Validity.INVALID
         is check(write(0, 1, "a", 3, 0), write(1, 2, "b", None, 2, UNKNOWN), do(1, "range", None, ("a", "z", 0), ((), 0, 2), 4)).answer
     )
 
 
-def test_with_other_writers_nothing_is_said_of_effects_and_of_keys_that_are_gone() -> None:
+def test_with_external_writers_effects_and_missing_keys_are_not_checked() -> None:
     for operations in (
         (put(0, "a", 1, 0), get(2, "a", 2, 4)),
         (put(0, "a", 1, 0), get(0, None, 0, 2)),
@@ -143,7 +143,7 @@ def test_with_other_writers_nothing_is_said_of_effects_and_of_keys_that_are_gone
         assert Validity.VALID is check(*operations, other_writers=True).answer
 
 
-def test_answers_without_revisions_say_nothing_and_are_no_mistake() -> None:
+def test_results_without_revisions_are_ignored() -> None:
     silent = (
         do(0, "put", "x", "a", None, 0),
         do(0, "cas", "x", ("a", "b"), True, 2),
@@ -157,7 +157,7 @@ def test_answers_without_revisions_say_nothing_and_are_no_mistake() -> None:
     assert Validity.VALID is check(*silent, put(1, "c", 7, 12), get(1, "c", 7, 14), get(1, None, 0, 16), deletion(2, 13)).answer
 
 
-def test_a_value_that_was_there_before_is_not_counted() -> None:
+def test_an_initial_value_is_not_counted() -> None:
     operations = get(1, "a", 1, 0), put(0, "a", 2, 2), get(1, "a", 2, 4)
 
     assert Validity.INVALID is check(*operations).answer
@@ -169,11 +169,11 @@ def test_one_name_for_two_commands_is_refused_with_both_lines() -> None:
         checks.check(History((write(0, 1, "a", 1, 0), write(0, 1, "b", 1, 2)), source="file"), "session")
 
 
-def test_out_of_budget_is_unknown() -> None:
+def test_an_exhausted_budget_gives_unknown() -> None:
     assert Validity.UNKNOWN is check_sessions(History((put(0, "a", 1, 0),)), Budget(seconds=-1)).answer
 
 
-def test_nothing_is_found_in_what_a_correct_store_answered() -> None:
+def test_histories_of_a_correct_store_are_valid() -> None:
     for seed in range(300):
         verdict = check_sessions(observed(Random(seed), 400), Budget())
 
@@ -190,7 +190,7 @@ def test_nothing_is_found_in_what_a_correct_store_answered() -> None:
         ("failed write applied", "failed write applied"),
     ],
 )
-def test_a_store_with_a_bug_is_caught_by_chance(bug: str, name: str) -> None:
+def test_a_store_with_a_bug_is_caught_by_random_runs(bug: str, name: str) -> None:
     found = [{finding.name for finding in check_sessions(observed(Random(seed), 400, bug=bug), Budget()).findings} for seed in range(60)]
 
     assert sum(name in names for names in found) > 5, found

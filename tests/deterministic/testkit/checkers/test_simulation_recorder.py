@@ -37,7 +37,7 @@ def test_every_outcome_and_every_function_occurs() -> None:
     assert {(function, outcome) for function in ("write", "cas") for outcome in (Outcome.OK, Outcome.UNKNOWN)} <= set(seen)
 
 
-def test_what_was_read_was_written_by_a_call_that_began_before() -> None:
+def test_every_value_read_was_written_by_an_earlier_call() -> None:
     for seed in range(8):
         began: dict[object, int] = {}
         for operation in history_of(seed, Registers()).operations:
@@ -67,7 +67,7 @@ def test_lists_only_grow_at_their_ends() -> None:
                     longest[key] = other
 
 
-def test_listening_changes_nothing() -> None:
+def test_recording_does_not_change_the_run() -> None:
     heard = Campaign(RAFT, 3, observer=SimulationRecorder()).run(1_500, liveness=False)
 
     assert Campaign(RAFT, 3).run(1_500, liveness=False).fingerprint == heard.fingerprint

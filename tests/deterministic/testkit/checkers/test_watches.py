@@ -67,7 +67,7 @@ WHOLE = ("1 x=1", "2 y=2", "3 x=3")
         ("outside the watch", (watch("w", 1, 3, *WHOLE, at=6, selector=("range", "x", "y")),)),
     ],
 )
-def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[Operation, ...]) -> None:
+def test_each_violated_guarantee_is_reported_by_name(name: str, operations: tuple[Operation, ...]) -> None:
     verdict = check(*WRITES, *operations)
 
     assert Validity.INVALID is verdict.answer
@@ -95,11 +95,11 @@ def test_each_broken_promise_is_found_by_its_name(name: str, operations: tuple[O
         (watch("w", 1, 4, *WHOLE, "4 -x", at=9), Operation(9, "delete_range", None, ("a", "z", 0), (1, 4), OK, 6, 7)),
     ],
 )
-def test_what_a_watcher_may_hear_is_not_found(operations: tuple[Operation, ...]) -> None:
+def test_valid_watch_histories_are_accepted(operations: tuple[Operation, ...]) -> None:
     assert Validity.VALID is (verdict := check(*WRITES, *operations)).answer, verdict
 
 
-def test_two_watchers_must_agree_on_what_nobody_acknowledged() -> None:
+def test_two_watchers_must_agree_on_unacknowledged_writes() -> None:
     two = put(8, "z", "1", 0, 6, 7, UNKNOWN), put(9, "z", "2", 0, 6, 7, UNKNOWN)
     one, other = watch("v", 4, 4, "4 z=1", at=10), watch("w", 4, 4, "4 z=2", at=12)
     deaf = watch("d", 4, 4, at=14)
@@ -119,19 +119,19 @@ def test_the_changes_of_one_revision_come_in_one_order() -> None:
     assert {"out of order"} == {finding.name for finding in check(both, one, other).findings}
 
 
-def test_a_phantom_is_no_witness_against_other_watchers() -> None:
+def test_a_phantom_event_is_not_evidence_against_other_watchers() -> None:
     verdict = check(watch("v", 1, 1, "1 x=9", at=10), watch("w", 1, 1, at=12))
 
     assert ["phantom event"] == [finding.name for finding in verdict.findings]
 
 
-def test_with_other_writers_an_event_may_come_from_nowhere_but_not_for_one_watcher_alone() -> None:
+def test_with_external_writers_an_unexplained_event_must_reach_all_watchers() -> None:
     assert Validity.VALID is check(watch("v", 1, 1, "1 x=9", at=10), other_writers=True).answer
     verdict = check(watch("v", 1, 1, "1 x=9", at=10), watch("w", 1, 1, at=12), other_writers=True)
     assert ["missing event"] == [finding.name for finding in verdict.findings]
 
 
-def test_an_event_may_come_before_the_repetition_that_was_answered() -> None:
+def test_an_event_may_precede_the_retry_that_was_answered() -> None:
     first = Operation(0, "write", "x", ("s", 1, "1"), None, UNKNOWN, 0, None)
     repeated = Operation(1, "write", "x", ("s", 1, "1"), 1, OK, 8, 9)
 
@@ -139,7 +139,7 @@ def test_an_event_may_come_before_the_repetition_that_was_answered() -> None:
     assert Validity.INVALID is check(watch("w", 1, 1, "1 x=1", at=4), repeated).answer
 
 
-def test_bytes_that_are_no_text_are_keys_too() -> None:
+def test_binary_keys_are_supported() -> None:
     write = Operation(0, "put", b"\xff\xfe", "1", 1, OK, 0, 1)
     heard = Operation(1, "watch", None, ("w", ("prefix", b"\xff"), 1), (1, 1, (), None), OK, 2, 3)
 
@@ -159,23 +159,23 @@ def test_bytes_that_are_no_text_are_keys_too() -> None:
         (Operation(0, "push", "x", "1", 1, OK, 0, 1, line=7), "file:7: unknown function 'push'; the supported functions are put .*watch"),
     ],
 )
-def test_a_history_of_another_form_is_refused_with_its_line(operation: Operation, message: str) -> None:
+def test_a_malformed_history_is_refused_with_the_line_number(operation: Operation, message: str) -> None:
     with pytest.raises(BadHistory, match=message):
         checks.check(History((operation,), source="file"), "watch")
 
 
-def test_a_watcher_cannot_go_on_with_another_range_or_twice_at_once() -> None:
+def test_a_watcher_cannot_resume_with_another_range_or_twice_at_once() -> None:
     with pytest.raises(BadHistory, match="resumes with a different selector"):
         check(watch("w", 1, 1, at=0), watch("w", 2, 2, at=2, selector=("key", "x")))
     with pytest.raises(BadHistory, match="before its previous subscription has ended"):
         check(watch("w", 1, 1, at=0), Operation(5, "watch", None, ("w", ALL, 2), (2, 2, (), None), OK, 0, 4))
 
 
-def test_out_of_budget_is_unknown() -> None:
+def test_an_exhausted_budget_gives_unknown() -> None:
     assert Validity.UNKNOWN is check_watches(History((*WRITES, watch("w", 1, 3, *WHOLE, at=6))), Budget(states_max=2)).answer
 
 
-def test_nothing_is_found_in_what_a_correct_store_told_its_watchers() -> None:
+def test_watch_histories_of_a_correct_store_are_valid() -> None:
     for seed in range(300):
         verdict = check_watches(observed(Random(seed), 400), Budget())
 
@@ -195,7 +195,7 @@ def test_nothing_is_found_in_what_a_correct_store_told_its_watchers() -> None:
         ("failed write applied", "event of a failed write"),
     ],
 )
-def test_a_store_with_a_bug_is_caught_by_chance(bug: str, name: str) -> None:
+def test_a_store_with_a_bug_is_caught_by_random_runs(bug: str, name: str) -> None:
     found = [{finding.name for finding in check_watches(observed(Random(seed), 400, bug=bug), Budget()).findings} for seed in range(40)]
 
     assert sum(name in names for names in found) > 5, found

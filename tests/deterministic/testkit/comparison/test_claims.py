@@ -44,7 +44,7 @@ YES, NO, OPEN = Verdict.CONFIRMED, Verdict.REFUTED, Verdict.NOT_DECIDED
         (of(range(20)), of(range(9, 29)), OPEN),
     ],
 )
-def test_what_is_lower(lower: Measurement, higher: Measurement, verdict: Verdict) -> None:
+def test_a_figure_is_lower_only_if_the_samples_show_it(lower: Measurement, higher: Measurement, verdict: Verdict) -> None:
     assert verdict is below(lower, higher)
 
 
@@ -57,7 +57,7 @@ def verdict_of(made: Results, note: str, case: str) -> Verdict:
     ("raft", "zab", "verdict"),
     [([100, 110, 120], [200, 210, 220], YES), ([200, 210, 220], [100, 110, 120], NO), ([100, 150, 200], [140, 170, 210], OPEN)],
 )
-def test_who_elects_faster_is_decided_by_the_time_until_somebody_leads(raft: list[float], zab: list[float], verdict: Verdict) -> None:
+def test_election_speed_is_judged_by_the_time_until_there_is_a_leader(raft: list[float], zab: list[float], verdict: Verdict) -> None:
     made = results()
     made.put("election.closed.3.ms", "raft", of(raft))
     made.put("election.closed.3.ms", "zab", of(zab))
@@ -75,7 +75,7 @@ def test_who_elects_faster_is_decided_by_the_time_until_somebody_leads(raft: lis
         ([2, 3, 1], [1, 2, 1], OPEN),
     ],
 )
-def test_who_asks_for_votes_again_is_decided_by_the_seeds_that_did(raft: list[float], zab: list[float], verdict: Verdict) -> None:
+def test_repeated_elections_are_judged_by_the_seeds_that_needed_them(raft: list[float], zab: list[float], verdict: Verdict) -> None:
     made = results()
     made.put("election.closed.3.attempts", "raft", of(raft))
     made.put("election.closed.3.attempts", "zab", of(zab))
@@ -83,7 +83,7 @@ def test_who_asks_for_votes_again_is_decided_by_the_seeds_that_did(raft: list[fl
     assert verdict is verdict_of(made, ONE_ELECTION_ROUND, "3 nodes, connections closed")
 
 
-def test_what_looks_the_same_is_the_same() -> None:
+def test_figures_that_display_the_same_are_equal() -> None:
     """A difference below the digits that are shown is none."""
     made = results()
     made.put("lag.3.100000.served", "raft", of([120.004] * 3))
@@ -92,7 +92,7 @@ def test_what_looks_the_same_is_the_same() -> None:
     assert NO is verdict_of(made, SERVES_FIRST, "3 nodes, a follower 100,000 writes behind, needed for a quorum")
 
 
-def test_one_shape_in_which_nobody_can_write_refutes_that_partitions_do_no_harm() -> None:
+def test_one_partition_that_blocks_writes_refutes_the_partition_tolerance_claim() -> None:
     made = results(("raft", "zab"))
     made.put("cut.ring.leader", "zab", "3 another, 2 nobody")
     found = {claim.case: claim for claim in evaluate(made)[0] if claim.note == STAYS_AVAILABLE}
@@ -101,7 +101,7 @@ def test_one_shape_in_which_nobody_can_write_refutes_that_partitions_do_no_harm(
     assert (NO, "writes stopped in: ring") == (found["zab"].verdict, found["zab"].evidence)
 
 
-def test_a_write_that_a_minority_holds_is_no_safe_one() -> None:
+def test_a_write_that_a_minority_holds_is_not_safe() -> None:
     made = results(("raft", "logship"))
     made.put("cut.disks", "raft", of([2, 3, 2]))
     made.put("cut.disks", "logship", of([2, 1, 2]))
@@ -125,7 +125,7 @@ def test_a_write_that_a_minority_holds_is_no_safe_one() -> None:
         ([0.9, 0.9], OPEN),
     ],
 )
-def test_the_aim_for_live_engines_is_a_part_of_rafts_rate(ratios: list[float], verdict: Verdict) -> None:
+def test_the_target_for_live_engines_is_a_fraction_of_rafts_rate(ratios: list[float], verdict: Verdict) -> None:
     made = results()
     made.put("live.ratio.64", "zab", of(ratios))
 
@@ -147,7 +147,7 @@ def test_the_evidence_holds_the_figures() -> None:
     )
 
 
-def test_what_was_not_measured_is_listed_with_the_reason_and_not_judged() -> None:
+def test_an_unmeasured_claim_is_listed_with_the_reason_and_not_judged() -> None:
     claims, unmeasured = evaluate(results(("raft", "kraft")))
 
     assert not [claim for claim in claims if "zab" in claim.evidence]
@@ -160,14 +160,14 @@ def test_what_was_not_measured_is_listed_with_the_reason_and_not_judged() -> Non
     assert [(f"{ELECTS_FASTER} (3 nodes, connections closed)", "the required values were not measured in this run")] == evaluate(partly)[1]
 
 
-def test_an_engine_whose_election_is_by_hand_is_not_judged_by_it() -> None:
+def test_an_engine_with_manual_failover_is_not_judged_on_elections() -> None:
     made = results()
     made.put("election.closed.3.ms", "zab", "by hand")
 
     assert [f"{ELECTS_FASTER} (3 nodes, connections closed)"] == [what for what, _ in evaluate(made)[1]]
 
 
-def test_every_claim_asks_for_a_row_that_there_is() -> None:
+def test_every_claim_refers_to_an_existing_row() -> None:
     keys = {row.key for section in SECTIONS for row in section.rows}
 
     assert {question.key for question in comparisons()} <= keys

@@ -6,7 +6,7 @@ from quorate.testkit.closed_loop import Driver, longest_gap_ms
 from quorate.testkit.comparison.live import figures
 
 
-def test_speed_is_that_of_the_measured_time_and_costs_are_shared_by_all_operations() -> None:
+def test_throughput_covers_the_measured_interval_and_costs_are_averaged_over_all_operations() -> None:
     load = Driver()
     load.measured_from, load.measured_until = 10.0, 12.0
     load.recorded.append([(5.0, 9.0), (9.75, 10.0), (10.0, 10.5), (10.5, 11.5), (11.5, 16.0)])

@@ -18,7 +18,7 @@ def test_the_interval_leaves_out_as_many_samples_at_either_end_as_the_sign_test_
 
 
 @pytest.mark.parametrize("count", [6, 17, 64, 1_500])
-def test_the_interval_is_the_narrowest_that_is_sure_enough(count: int) -> None:
+def test_the_interval_is_the_narrowest_with_the_required_confidence(count: int) -> None:
     low, _ = of(range(count)).interval
     outside = [2 * sum(comb(count, heads) for heads in range(int(low) + more)) for more in (1, 2)]
 
@@ -26,7 +26,7 @@ def test_the_interval_is_the_narrowest_that_is_sure_enough(count: int) -> None:
     assert outside[0] * 20 <= 2**count < outside[1] * 20
 
 
-def test_the_order_of_samples_means_nothing() -> None:
+def test_the_order_of_samples_does_not_matter() -> None:
     assert of([3, 1, 2, 9, 8, 7, 5]).interval == of([9, 8, 7, 5, 3, 2, 1]).interval
     assert 5 == of([9, 1, 5]).median
 
@@ -45,5 +45,5 @@ def test_ratios_are_made_round_by_round() -> None:
     ("figure", "words"),
     [(exact(6), "6 messages"), (of([7] * 9), "7 messages"), (of([1_000, 2_000, 3_000]), "2,000 messages (1,000..3,000)")],
 )
-def test_a_figure_is_spoken_with_how_sure_it_is(figure: Measurement, words: str) -> None:
+def test_a_figure_is_formatted_with_its_uncertainty(figure: Measurement, words: str) -> None:
     assert words == format_measurement(figure, "messages", 0)

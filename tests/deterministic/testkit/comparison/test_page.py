@@ -47,7 +47,7 @@ def test_every_drawing_is_well_formed_and_names_its_engines() -> None:
     assert all(set(ENGINES) <= set(texts(drawing)) for drawing in bars)
 
 
-def test_the_page_needs_nothing_and_runs_nothing() -> None:
+def test_the_page_has_no_external_resources_or_scripts() -> None:
     page = render(results())
 
     assert "default-src &#39;none&#39;" in page
@@ -57,7 +57,7 @@ def test_the_page_needs_nothing_and_runs_nothing() -> None:
     assert "<script" not in page
 
 
-def test_what_errors_say_is_shown_and_never_run() -> None:
+def test_error_messages_are_escaped() -> None:
     made = results(("raft",))
     made.missing.append((EVIL, EVIL))
     made.put("write.kinds", "raft", EVIL)
@@ -67,7 +67,7 @@ def test_what_errors_say_is_shown_and_never_run() -> None:
 
 
 @pytest.mark.parametrize("keep", ["write.", "election.silent", "live.rate", "live.gap", "cut.ring", "lag.5.0"])
-def test_a_part_of_the_figures_makes_a_page_of_that_part(keep: str) -> None:
+def test_partial_results_produce_a_partial_page(keep: str) -> None:
     made = results(("zab",))
     made.cells = {key: cells for key, cells in made.cells.items() if key.startswith(keep)}
     page = render(made)
@@ -95,7 +95,7 @@ def test_a_rate_or_a_latency_that_all_engines_share_is_drawn() -> None:
     drawings(render(made))
 
 
-def test_the_table_aligns_its_numbers_and_shows_the_tail_of_what_chance_decides() -> None:
+def test_the_table_aligns_its_numbers_and_shows_the_tail_of_random_figures() -> None:
     made = results(("raft", "zab"))
     made.put("election.silent.5.ms", "raft", of(range(100, 200)))
     lines = list(text(made, 150))
@@ -107,7 +107,7 @@ def test_the_table_aligns_its_numbers_and_shows_the_tail_of_what_chance_decides(
     assert "Claims: " in "\n".join(lines)
 
 
-def test_what_is_no_engine_has_a_column_only_where_it_has_a_part() -> None:
+def test_a_baseline_has_a_column_only_where_it_was_measured() -> None:
     lines = list(text(results(("raft",)), 150))
     heads = [line.split() for line in lines if line.split()[:1] == ["raft"]]
 

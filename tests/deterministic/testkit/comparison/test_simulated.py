@@ -14,12 +14,12 @@ from quorate.testkit.comparison.simulated import MANUAL_FAILOVER, Effort, Step, 
 SMALL = Effort(2, (0, 50), shape_seeds_max=1, heavy_seeds_max=1)
 
 
-def test_an_unknown_engine_lists_the_known() -> None:
+def test_an_unknown_engine_lists_the_known_engines() -> None:
     with pytest.raises(UnknownEngine, match=r"unknown engine 'chain'; the engines are raft, zab, kraft, multipaxos"):
         check(["raft", "chain"])
 
 
-def test_engines_come_once_and_in_one_order() -> None:
+def test_engines_are_deduplicated_and_ordered() -> None:
     assert ("raft", "zab") == check(["zab", "raft", "zab"])
     assert "raft" == ENGINES[0]
 
@@ -43,7 +43,7 @@ def test_a_message_is_as_long_as_the_frame_that_carries_it() -> None:
 
 
 @pytest.mark.full
-def test_the_steps_fill_every_line_that_the_simulator_can() -> None:
+def test_the_steps_fill_every_row_that_the_simulator_can_measure() -> None:
     made = steps(("raft",), Effort(1, LAGS))
     simulated = {row.key for section in SECTIONS if section is not LIVE for row in section.rows}
     cheap = [step for step in made if step.name in ("basic", "commits")]
@@ -54,7 +54,7 @@ def test_the_steps_fill_every_line_that_the_simulator_can() -> None:
     assert {"basic", "commits", "election", "lag", "catch-up", "partition"} == {step.name for step in made}
 
 
-def test_who_runs_the_steps_and_in_which_order_changes_nothing() -> None:
+def test_results_do_not_depend_on_the_worker_or_the_order_of_steps() -> None:
     chosen = [step for step in steps(("raft", "zab"), SMALL) if step.name in ("election", "lag", "basic")]
     shown: list[str] = []
 
@@ -71,7 +71,7 @@ def test_who_runs_the_steps_and_in_which_order_changes_nothing() -> None:
     assert [] == here.missing
 
 
-def test_an_engine_without_elections_is_shown_as_by_hand() -> None:
+def test_an_engine_without_elections_is_shown_as_manual() -> None:
     cells, missing = run(Step("logship", "election", SMALL, 1.0, "closed 3"))
 
     assert ({f"election.closed.3.{what}" for what in ("ms", "served", "messages", "attempts")}, {MANUAL_FAILOVER}) == (
@@ -81,7 +81,7 @@ def test_an_engine_without_elections_is_shown_as_by_hand() -> None:
     assert [] == missing
 
 
-def test_what_an_engine_did_not_do_in_its_time_is_missing_with_the_reason() -> None:
+def test_a_measurement_that_times_out_is_reported_as_missing_with_the_reason() -> None:
     """Fifty writes are left in the log: there is nothing to stream a snapshot for."""
     cells, missing = run(Step("raft", "catch-up", Effort(1, (), catch_up_lag=50), 1.0, "snapshot"))
 
@@ -89,7 +89,7 @@ def test_what_an_engine_did_not_do_in_its_time_is_missing_with_the_reason() -> N
     assert ["raft, seed 0: expected the follower to catch up from a snapshot, but it used the log"] == missing
 
 
-def test_one_reason_for_many_steps_is_told_once() -> None:
+def test_one_reason_for_many_steps_is_reported_once() -> None:
     """Two steps of which each fails in the same way; the seed is part of the reason."""
     effort = Effort(1, (), catch_up_lag=50)
     work = [Step("raft", "catch-up", effort, weight, "snapshot") for weight in (1.0, 2.0)]

@@ -32,7 +32,7 @@ class Log:
         return result
 
 
-def test_a_sound_life_of_a_session_is_accepted() -> None:
+def test_a_valid_session_life_cycle_is_accepted() -> None:
     log = Log()
     log.add(open_session(NONCE, 1_000))
     results = [log.add(in_session(1, sequence, mark, b"a x %d" % sequence)) for sequence, mark in ((1, 0), (1, 0), (3, 0), (2, 0), (4, 3))]
@@ -65,7 +65,7 @@ def judge_with_session() -> ExactlyOnce:
     ],
     ids=["twice", "another answer", "lost session", "session from nowhere", "another node differs"],
 )
-def test_a_broken_promise_is_seen(index: int, data: bytes, result: bytes, took_effect: bool, invariant: str) -> None:
+def test_a_violated_guarantee_is_detected(index: int, data: bytes, result: bytes, took_effect: bool, invariant: str) -> None:
     with pytest.raises(Violation) as broken:
         judge_with_session().applied("n2", Entry(index, 1, 0, Kind.COMMAND, data), result, took_effect)
 
@@ -108,7 +108,7 @@ def test_envelopes_are_described_in_words(data: bytes, said: str) -> None:
     assert said == describe(data)
 
 
-def test_the_ordinary_workload_gives_sessions_something_to_do() -> None:
+def test_the_ordinary_workload_exercises_sessions() -> None:
     """What the judge must see, or it has judged nothing."""
     reached: set[str] = set()
     for seed in range(40):

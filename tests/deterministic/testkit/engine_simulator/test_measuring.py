@@ -33,7 +33,7 @@ from tests.support.protocols.measured_options import OPTIONS, RAFT, RAFT_OPTIONS
         ("kraft", {"Fetch": 6, "Fetched": 4}),
     ],
 )
-def test_a_lone_write_in_three_nodes_costs_these_messages(engine: str, kinds: dict[str, int]) -> None:
+def test_a_single_write_on_three_nodes_costs_the_expected_messages(engine: str, kinds: dict[str, int]) -> None:
     cost = single_request(load(engine), OPTIONS[engine], frame_bytes, 1)
 
     assert kinds == cost.kinds
@@ -44,11 +44,11 @@ def test_a_lone_write_in_three_nodes_costs_these_messages(engine: str, kinds: di
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_a_lone_write_costs_three_messages_for_each_follower_of_raft(nodes: int) -> None:
+def test_a_single_write_costs_three_messages_for_each_follower_of_raft(nodes: int) -> None:
     assert 3 * (nodes - 1) == single_request(RAFT, RAFT_OPTIONS, frame_bytes, 1, nodes=nodes).messages
 
 
-def test_who_asks_another_node_than_the_leader_pays_the_way_to_it() -> None:
+def test_a_write_through_a_follower_adds_the_trip_to_the_leader() -> None:
     cost = single_request(RAFT, RAFT_OPTIONS, frame_bytes, 1, at_leader=False)
 
     assert (4, True) == (cost.delays, cost.redirected)
@@ -61,7 +61,7 @@ def test_two_writes_at_two_nodes_at_once_cost_two_writes_where_one_leader_orders
     assert 10 <= cost.messages <= 12  # one notice of the commit index may do for both
 
 
-def test_writers_at_all_nodes_get_as_much_as_the_way_to_the_leader_allows() -> None:
+def test_throughput_with_writers_at_all_nodes_is_limited_by_the_trip_to_the_leader() -> None:
     """A write takes 4 ms at the leader, and 6 with the way to it, which two thirds of the writers have to go."""
     rate, slowest_ms = write_at_all_nodes(RAFT, RAFT_OPTIONS, frame_bytes, 1)
 
@@ -80,20 +80,20 @@ def test_reads_write_nothing_and_a_lease_sends_nothing() -> None:
     assert (0, 0, 0) == (lease.messages, lease.delays, lease.fsyncs)
 
 
-def test_writes_that_meet_in_a_turn_share_messages_and_fsyncs() -> None:
+def test_writes_in_the_same_turn_share_messages_and_fsyncs() -> None:
     messages, _, fsyncs = batched(RAFT, RAFT_OPTIONS, frame_bytes, 1, 64)
 
     assert 3 / 64 == fsyncs
     assert 4 / 64 <= messages <= 6 / 64
 
 
-def test_an_idle_leader_and_its_followers_beat_ten_times_a_second_each_way() -> None:
+def test_an_idle_leader_and_its_followers_exchange_ten_heartbeats_a_second_each_way() -> None:
     messages, _, kinds = idle(RAFT, RAFT_OPTIONS, frame_bytes, 1)
 
     assert (40.0, {"Heartbeat": 200, "HeartbeatReply": 200}) == (messages, kinds)
 
 
-def test_textbook_raft_says_nothing_but_append_entries() -> None:
+def test_textbook_raft_sends_only_append_entries() -> None:
     """The commit index rides on the next append, be it a heartbeat."""
     write, read = (single_request(TEXTBOOK_RAFT, RAFT_OPTIONS, frame_bytes, 1, kind=kind) for kind in ("write", "read"))
     messages, _, kinds = idle(TEXTBOOK_RAFT, RAFT_OPTIONS, frame_bytes, 1)
@@ -116,7 +116,7 @@ def test_basic_paxos_pays_two_phases_and_a_proposers_fsync_for_each_value() -> N
 # --- crashes ---
 
 
-def test_closed_connections_are_heard_of_at_once_and_silence_after_an_election_timeout() -> None:
+def test_closed_connections_are_detected_at_once_and_silence_after_an_election_timeout() -> None:
     closed, silent = (crash(RAFT, RAFT_OPTIONS, frame_bytes, 1, nodes=3, closes=closes) for closes in (True, False))
     timeout_ns = 100 * 10 * MILLISECOND
 
@@ -126,7 +126,7 @@ def test_closed_connections_are_heard_of_at_once_and_silence_after_an_election_t
     assert all(each.elected_ns < each.served_ns and each.messages < each.served_messages for each in (closed, silent))
 
 
-def test_the_news_of_a_death_comes_after_the_last_word() -> None:
+def test_a_disconnect_is_reported_after_the_last_message() -> None:
     """Else a follower would believe in the dead leader again, and wait for a whole election timeout."""
     slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 10_000, 1, latencies=Latencies(bytes_per_s=1_000_000))
     leader = slow.boot()
@@ -140,18 +140,18 @@ def test_the_news_of_a_death_comes_after_the_last_word() -> None:
 
 
 @pytest.mark.parametrize(("engine", "question"), [("raft", "PreVote"), ("kraft", "PreVote"), ("multipaxos", "Ask")])
-def test_each_time_that_a_candidate_asks_two_others_is_an_attempt(engine: str, question: str) -> None:
+def test_each_round_of_vote_requests_counts_as_one_attempt(engine: str, question: str) -> None:
     world = Harness(load(engine), OPTIONS[engine], frame_bytes, 1, latencies=Latencies())
     world.boot()
 
     assert world.counts.messages[question] == 2 * len(world.election_history.attempts) > 0
 
 
-def test_all_who_vote_in_one_round_of_zab_make_one_attempt() -> None:
+def test_one_zab_election_round_counts_as_one_attempt() -> None:
     assert {1} == {crash(load("zab"), OPTIONS["zab"], frame_bytes, seed, nodes=5, closes=True).attempts for seed in range(3)}
 
 
-def test_a_follower_that_lags_is_not_elected_and_holds_up_a_quorum_that_needs_it() -> None:
+def test_a_follower_that_lags_is_not_elected_and_delays_a_quorum_that_needs_it() -> None:
     needed, needless = (crash_with_lag(RAFT, RAFT_OPTIONS, frame_bytes, 1, nodes=nodes, lag=5_000) for nodes in (3, 5))
 
     assert not needed.leader_lagged
@@ -166,14 +166,14 @@ def test_textbook_raft_goes_back_one_entry_a_round_trip() -> None:
     assert gradual.aligned_ns - gradual.elected_ns > 100 * 2 * MILLISECOND
 
 
-def test_catching_up_by_a_snapshot_sends_what_is_left_instead_of_what_happened() -> None:
+def test_catching_up_by_a_snapshot_sends_the_state_instead_of_the_history() -> None:
     log, snapshot = (catch_up(RAFT, RAFT_OPTIONS, frame_bytes, 1, by_snapshot=by, lag=13_000) for by in (False, True))
 
     assert log.bytes > 4 * snapshot.bytes
     assert snapshot.took_ns < log.took_ns
 
 
-def test_a_way_of_catching_up_that_was_not_taken_is_not_measured() -> None:
+def test_an_unused_catch_up_method_is_not_measured() -> None:
     """What lies within the margin that engines keep below a snapshot is sent from the log."""
     with pytest.raises(MeasurementError, match="to catch up from a snapshot, but it used the log"):
         catch_up(RAFT, RAFT_OPTIONS, frame_bytes, 1, by_snapshot=True, lag=3_000)
@@ -182,14 +182,14 @@ def test_a_way_of_catching_up_that_was_not_taken_is_not_measured() -> None:
 # --- partitions ---
 
 
-def test_a_star_leaves_only_the_links_of_its_middle() -> None:
+def test_a_star_leaves_only_the_links_of_its_centre() -> None:
     names = ["n1", "n2", "n3", "n4", "n5"]
     pairs = {(one, other) for one in names for other in names if one != other}
 
     assert {pair for pair in pairs if "n5" in pair} == pairs - set(star(names))
 
 
-def test_the_middle_of_a_bridge_is_the_leader_where_it_shall_be() -> None:
+def test_the_leader_can_be_placed_at_the_centre_of_a_bridge() -> None:
     assert ["n2", "n3", "n1", "n4", "n5"] == in_the_middle(["n1", "n2", "n3", "n4", "n5"])
 
 
@@ -202,7 +202,7 @@ def test_the_middle_of_a_bridge_is_the_leader_where_it_shall_be() -> None:
         ("star, leader at its edge", "another"),
     ],
 )
-def test_who_leads_under_a_partition(shape: str, leader: str) -> None:
+def test_the_expected_node_leads_under_each_partition(shape: str, leader: str) -> None:
     found = measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 1, next(each for each in SHAPES if each.name == shape))
 
     assert leader == found.leader
@@ -236,7 +236,7 @@ def rig(seed: int = 1) -> Harness:
     return Harness(RAFT, RAFT_OPTIONS, frame_bytes, seed, latencies=COUNTABLE)
 
 
-def test_what_does_not_come_is_an_error_that_says_what_was_waited_for() -> None:
+def test_a_timeout_names_the_awaited_condition() -> None:
     world = rig()
     leader = world.boot()
     world.network.cut(isolate(list(world.nodes), leader.name))

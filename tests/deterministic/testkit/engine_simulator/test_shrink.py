@@ -47,7 +47,7 @@ class World:
 
 
 @pytest.mark.parametrize("needs", [set(), {0}, {7}, {59}, {3, 17}, {0, 1, 2}, {5, 20, 21, 40, 59}, set(range(10, 30))])
-def test_the_strikes_that_are_left_are_those_that_it_takes(needs: set[int]) -> None:
+def test_only_the_necessary_strikes_remain(needs: set[int]) -> None:
     world = World(needs)
     small = shrink(Case(1, 10_000), world.run)
 
@@ -56,13 +56,13 @@ def test_the_strikes_that_are_left_are_those_that_it_takes(needs: set[int]) -> N
     assert small.runs == len(world.runs) == len(set(world.runs)), "no case is run twice"
 
 
-def test_nodes_and_clients_are_as_few_as_it_takes() -> None:
+def test_the_numbers_of_nodes_and_clients_are_minimized() -> None:
     small = shrink(Case(1), World({3, 17}, nodes=3, clients=4).run)
 
     assert (3, 4) == (small.case.nodes, small.case.clients)
 
 
-def test_another_invariant_is_another_failure() -> None:
+def test_a_different_invariant_counts_as_a_different_failure() -> None:
     """Seven strikes at once break something else; that is never taken for the smaller case."""
     small = shrink(Case(1), World(set(range(8, 16))).run)
 
@@ -79,7 +79,7 @@ def test_a_failure_of_a_later_phase_is_given_fewer_steps_first() -> None:
     assert frozenset({3}) == small.case.only
 
 
-def test_the_budget_of_runs_is_kept_and_what_was_found_so_far_is_handed_back() -> None:
+def test_the_run_budget_is_respected_and_the_best_case_so_far_is_returned() -> None:
     world = World({5, 20, 21, 40, 59})
     whole = shrink(Case(1), world.run)
     for budget in (1, 2, 5, whole.runs - 1):
@@ -92,7 +92,7 @@ def test_the_budget_of_runs_is_kept_and_what_was_found_so_far_is_handed_back() -
         assert {5, 20, 21, 40, 59} <= (small.case.only or set(range(STRIKES)))
 
 
-def test_progress_is_told_and_never_grows() -> None:
+def test_progress_is_reported_and_the_case_never_grows() -> None:
     told: list[tuple[int, Case]] = []
     shrink(Case(1), World({3, 17}).run, progress=lambda runs, best: told.append((runs, best)))
 
@@ -101,7 +101,7 @@ def test_progress_is_told_and_never_grows() -> None:
     assert [runs for runs, _ in told] == sorted(runs for runs, _ in told)
 
 
-def test_ctrl_c_ends_it_with_the_smallest_so_far() -> None:
+def test_ctrl_c_returns_the_smallest_case_so_far() -> None:
     world = World({5, 20, 21, 40, 59})
 
     def run(case: Case) -> Result:
@@ -120,7 +120,7 @@ def test_shrinking_is_deterministic() -> None:
     assert shrink(Case(1), World({5, 20, 40}).run).runs == shrink(Case(1), World({5, 20, 40}).run).runs
 
 
-def test_a_case_that_holds_cannot_be_shrunk() -> None:
+def test_a_passing_case_cannot_be_shrunk() -> None:
     run: Run = World({1}, nodes=9).run
 
     with pytest.raises(NothingToShrink, match="seed 12 violates no invariant"):
@@ -139,7 +139,7 @@ def test_numbers_are_written_as_ranges_and_read_back(numbers: tuple[int, ...], t
 
 
 @pytest.mark.parametrize("text", ["", "x", "3-", "-3", "3,,4", "3, 4", "3;4", "1-2-3", "9-3", "9999999999"])
-def test_what_is_no_list_of_numbers_is_refused(text: str) -> None:
+def test_an_invalid_number_list_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match=r"3,5-9|a range must start"):
         parse_numbers(text)
 
@@ -161,7 +161,7 @@ LACKING = ("TermNotPersisted", "CommitsOldTermsByCounting")
 
 
 @pytest.mark.parametrize("name", [*LACKING, *(pytest.param(name, marks=pytest.mark.full) for name in ("VotesTwice", "NoCheckQuorum"))])
-def test_a_failing_world_becomes_small_and_fails_in_the_same_way(name: str) -> None:
+def test_a_shrunk_case_fails_in_the_same_way(name: str) -> None:
     [row] = [row for row in rows_of("raft") if row.name == name]
     subject = SystemUnderTest(row.engine, row.node_class, row.disk_class, row.sessions)
     case, before = next(

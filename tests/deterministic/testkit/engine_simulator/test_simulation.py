@@ -38,7 +38,7 @@ def test_tracing_does_not_change_what_happens() -> None:
     assert Campaign(RAFT, 5).run(1_000).fingerprint == Campaign(RAFT, 5, trace=True).run(1_000).fingerprint
 
 
-def test_seeds_differ() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert 20 == len({Campaign(RAFT, seed).run(300, liveness=False).fingerprint for seed in range(20)})
 
 
@@ -116,7 +116,7 @@ def test_a_disk_that_lies_about_fsync_is_found() -> None:
     assert {QUORUM_DURABLE, LEADER_COMPLETE} & found(range(40), Lies)
 
 
-def test_no_progress_of_a_healed_quorum_is_found() -> None:
+def test_a_healed_quorum_without_progress_is_detected() -> None:
     """The toy engine elects nobody: with its only leader outside the healed quorum it stands still."""
     settings = toy_settings(1)
     settings.nodes, settings.clients = 3, 1
@@ -204,7 +204,7 @@ def test_bounds_are_stated_in_virtual_time() -> None:
 # --- what is owed ---
 
 
-def test_no_client_goes_to_sleep_while_progress_is_owed_and_nothing_is_owed_while_all_sleep() -> None:
+def test_clients_stay_awake_while_progress_is_required_and_none_is_required_while_all_sleep() -> None:
     """KRaft's seed 41590: a lone client slept for longer than the bound."""
     campaign = Campaign(RAFT, 1, settings=Settings(clients=1, idle_ppm=1_000_000))
     campaign.run(1, liveness=False)

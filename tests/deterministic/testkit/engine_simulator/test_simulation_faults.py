@@ -52,7 +52,7 @@ def until(world: World, condition: Callable[[], bool], events: int = 50_000) -> 
 # --- death at any act ---
 
 
-def test_doom_counts_the_acts_that_it_is_about() -> None:
+def test_a_crash_point_counts_only_matching_actions() -> None:
     crash_point = CrashPoint(2, "write")
 
     assert [False, False, False, True] == [crash_point.reached(act, None) for act in ("write", "send", "sync", "write")]
@@ -60,7 +60,7 @@ def test_doom_counts_the_acts_that_it_is_about() -> None:
 
 
 @pytest.mark.parametrize("act", STEPS)
-def test_a_node_dies_at_every_kind_of_act(act: str) -> None:
+def test_a_node_can_crash_at_every_kind_of_action(act: str) -> None:
     """Everything that a node does to the world is a place to die: with a trap on each node all kinds of act are met."""
     campaign = quiet(compact_every=5, snapshot_ns=MILLISECOND, timeout_ns=100 * MILLISECOND)
     campaign._safety(2_000)
@@ -83,7 +83,7 @@ def test_a_node_dies_at_every_kind_of_act(act: str) -> None:
 
 
 @pytest.mark.full
-def test_seeds_reach_every_kind_of_death_and_every_branch_of_recovery() -> None:
+def test_seeds_reach_every_kind_of_crash_and_every_branch_of_recovery() -> None:
     reached: Counter[str] = Counter()
     for seed in range(160):
         campaign = Campaign(RAFT, seed)
@@ -117,7 +117,7 @@ def test_seeds_reach_every_kind_of_death_and_every_branch_of_recovery() -> None:
     assert set() == expected - reached.keys()
 
 
-def test_a_loop_of_deaths_ends() -> None:
+def test_a_crash_loop_ends() -> None:
     campaign = only("kill repeatedly", 5)
     result = campaign.run(3_000)
 
@@ -126,7 +126,7 @@ def test_a_loop_of_deaths_ends() -> None:
     assert campaign.world.nodes["n1"].incarnation > 2
 
 
-def test_all_may_restart_at_the_same_instant() -> None:
+def test_all_nodes_may_restart_at_the_same_instant() -> None:
     """Some of the strikes let every node begin its next life in one instant."""
     together = 0
     for seed in range(12):
@@ -155,7 +155,7 @@ def disk() -> tuple[Schedule, SimulatedDisk]:
 
 
 @pytest.mark.parametrize("fault", ["fail", "full"])
-def test_a_disk_that_fails_says_so_once_and_answers_nothing_more(fault: str) -> None:
+def test_a_failed_disk_reports_once_and_then_stays_silent(fault: str) -> None:
     schedule, made = disk()
     told: list[str] = []
     synced: list[int] = []
@@ -172,7 +172,7 @@ def test_a_disk_that_fails_says_so_once_and_answers_nothing_more(fault: str) -> 
     assert (1, []) == (len(told), synced)
 
 
-def test_a_full_disk_takes_no_image_and_says_so() -> None:
+def test_a_full_disk_refuses_a_snapshot_with_an_error() -> None:
     campaign = quiet(compact_every=5)
     campaign._safety(800)
     node = campaign.world.nodes["n2"]
@@ -228,7 +228,7 @@ def test_a_node_with_a_damaged_log_stays_down_until_its_disk_is_replaced() -> No
     assert world.start(node)
 
 
-def test_a_node_whose_replica_stopped_is_silent_though_nobody_hears_of_it() -> None:
+def test_a_node_whose_replica_stopped_goes_silent_without_notifying_peers() -> None:
     campaign = quiet()
     campaign._safety(1_000)
     world = campaign.world
@@ -254,7 +254,7 @@ def answered(world: World, name: str, change: AddLearner | RemoveMember) -> Outc
     return outcomes[0]
 
 
-def test_a_wiped_disk_has_no_vote_under_its_old_name_and_one_again_once_it_was_replaced() -> None:
+def test_a_wiped_node_cannot_vote_until_it_is_replaced() -> None:
     """Three nodes, n3 loses its disk. 1. With n2 down as well nobody can be elected and nothing commits: n3 is not heard.
     2. With n2 back, n3 is taken out and in again under its name. 3. Then n3 makes a quorum with the leader, without n2."""
     campaign = quiet()
@@ -341,7 +341,7 @@ def test_a_clock_may_jump_either_way() -> None:
     assert 4_000 == clock.ticks(0)
 
 
-def test_a_jump_back_is_no_time_at_all_for_the_core() -> None:
+def test_a_backward_clock_jump_gives_the_core_no_ticks() -> None:
     campaign = quiet()
     campaign._safety(1_000)
     node = campaign.world.nodes["n1"]
@@ -357,7 +357,7 @@ def test_a_jump_back_is_no_time_at_all_for_the_core() -> None:
     assert sum(told) <= RAFT.election_ticks + 2
 
 
-def test_no_world_has_both_clocks_that_jump_and_reads_by_lease() -> None:
+def test_no_run_combines_clock_jumps_with_lease_reads() -> None:
     at = ENGINE_FAULTS.index("clock")
     worlds = [swarm(seed) for seed in range(200)]
 

@@ -21,7 +21,7 @@ def decisions(rule: Rule, seed: int = 1) -> list[tuple[int, ...]]:
     return [decide(key, frame, rule) for frame in range(FRAMES)]
 
 
-def test_the_same_seed_link_frame_and_rule_decide_the_same() -> None:
+def test_the_same_seed_link_frame_and_rule_give_the_same_decision() -> None:
     rule = Rule(delay_ns=5, jitter_ns=1_000, drop_ppm=100_000, duplicate_ppm=100_000, reorder_ppm=100_000, reorder_ns=9_999)
 
     assert decisions(rule) == decisions(rule)
@@ -92,14 +92,14 @@ def test_pareto_jitter_has_a_heavy_tail_that_ends() -> None:
     assert 20_000 < got[-1] <= 1_000 * JITTER_SCALES_MAX
 
 
-def test_the_rarest_dice_stay_within_the_bounds() -> None:
+def test_extreme_random_draws_stay_within_the_bounds() -> None:
     for bits in (0, (1 << 64) - 1):
         assert 0 <= spread(Jitter.EXPONENTIAL, 1_000, bits) < 23_000
         assert 0 <= spread(Jitter.PARETO, 1_000, bits) <= 1_000 * JITTER_SCALES_MAX
         assert abs(spread(Jitter.NORMAL, 1_000, bits)) < 5_000
 
 
-def test_these_draws_are_the_same_on_every_machine() -> None:
+def test_random_draws_are_the_same_on_every_machine() -> None:
     """Integer arithmetic only: these figures are pinned."""
     pinned = {
         Jitter.UNIFORM: [507604, 374487, 955804],
@@ -111,13 +111,13 @@ def test_these_draws_are_the_same_on_every_machine() -> None:
     assert pinned == {jitter: [spread(jitter, 1_000_000, mix(7, number)) for number in range(3)] for jitter in Jitter}
 
 
-def test_a_delay_never_falls_below_nothing() -> None:
+def test_a_delay_is_never_negative() -> None:
     rule = Rule(delay_ns=100, jitter_ns=1_000, jitter=Jitter.NORMAL)
 
     assert 0 == min(copies[0] for copies in decisions(rule))
 
 
-def test_damage_comes_at_its_rate_and_on_dice_of_its_own() -> None:
+def test_corruption_occurs_at_its_rate_and_uses_independent_randomness() -> None:
     rule = Rule(drop_ppm=100_000, corrupt_ppm=100_000)
     key = link_key(1, "n1", "n2")
     damaged = {frame for frame in range(FRAMES) if corrupts(key, frame, rule)}
@@ -150,7 +150,7 @@ def test_bandwidth_adds_delay_and_leaves_latency_as_it_is() -> None:
     ]
 
 
-def test_what_waits_before_a_slow_line_is_bounded() -> None:
+def test_the_queue_of_a_slow_link_is_bounded() -> None:
     fates = put_all(Rule(bytes_per_s=1_000), [0] * (QUEUE_BYTES_MAX // 1_000 + 100))
     lost = fates.count(LOST)
 
@@ -193,7 +193,7 @@ def test_the_first_frames_of_each_type_in_each_term_are_dropped() -> None:
     assert [False, True, False, False, True, True] == fates
 
 
-def test_setting_a_rule_anew_counts_from_the_beginning() -> None:
+def test_setting_a_rule_again_resets_its_counters() -> None:
     lane = DirectedLink(1, Rule(drop_ppm=PPM, first=1))
     lane.put(0, "Append", 1, 1)
     lane.rule = Rule(drop_ppm=PPM, first=1)
@@ -251,7 +251,7 @@ class Heard:
             pass
 
 
-def test_a_damaged_frame_takes_what_is_under_way_with_it() -> None:
+def test_a_corrupt_frame_drops_the_frames_in_flight() -> None:
     """Frame 2 is damaged; 3 is under way behind it; 4 is sent on the next connection."""
     heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
     heard.send(1)
@@ -268,7 +268,7 @@ def test_a_damaged_frame_takes_what_is_under_way_with_it() -> None:
     assert 0 == heard.network.link("n1", "n2").queued
 
 
-def test_a_stream_that_was_cut_gives_all_it_held_in_order_once_it_is_healed() -> None:
+def test_a_stream_that_was_cut_delivers_its_held_frames_in_order_once_it_is_healed() -> None:
     heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.cut([("n1", "n2")])
     heard.send(1, 2, 3)
@@ -282,7 +282,7 @@ def test_a_stream_that_was_cut_gives_all_it_held_in_order_once_it_is_healed() ->
     assert 0 == heard.network.link("n1", "n2").queued
 
 
-def test_what_a_stream_has_under_way_is_not_held_up_by_a_rule_that_has_ended() -> None:
+def test_an_expired_rule_does_not_delay_stream_frames_in_flight() -> None:
     """Raft's seed 5000167. 1. Frame 1 is under way. 2. All that follows is lost again and again, for 12.6 s. 3. The link is healed."""
     heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
     heard.send(1)
@@ -296,7 +296,7 @@ def test_what_a_stream_has_under_way_is_not_held_up_by_a_rule_that_has_ended() -
     assert 0 == heard.network.link("n1", "n2").queued
 
 
-def test_a_line_made_faster_does_not_hold_up_what_waited_before_it() -> None:
+def test_raising_the_bandwidth_also_speeds_up_queued_frames() -> None:
     heard = Heard(Rule(delay_ns=MILLISECOND, stream=True, bytes_per_s=1_000_000))
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, stream=True, bytes_per_s=10))
     heard.send(1, 2)
@@ -307,7 +307,7 @@ def test_a_line_made_faster_does_not_hold_up_what_waited_before_it() -> None:
     assert [1, 2, 3] == heard.got
 
 
-def test_a_damaged_frame_of_a_stream_takes_what_is_under_way_with_it_however_it_was_hurried() -> None:
+def test_a_corrupt_stream_frame_drops_the_frames_in_flight_even_after_healing() -> None:
     """1 is damaged and held up; 2 is behind it; both are hurried by the heal, and so is the end of their connection."""
     heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, drop_ppm=PPM, corrupt_ppm=PPM, stream=True))
@@ -323,7 +323,7 @@ def test_a_damaged_frame_of_a_stream_takes_what_is_under_way_with_it_however_it_
     assert 0 == heard.network.link("n1", "n2").queued
 
 
-def test_the_next_connection_does_not_wait_for_what_held_the_last_one_up() -> None:
+def test_a_new_connection_does_not_inherit_the_delay_of_the_previous_one() -> None:
     heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, stream=True, bytes_per_s=10))
     heard.send(1)
@@ -335,7 +335,7 @@ def test_the_next_connection_does_not_wait_for_what_held_the_last_one_up() -> No
     assert [2] == heard.got
 
 
-def test_a_connection_that_ends_takes_what_a_cut_stream_held() -> None:
+def test_closing_a_connection_drops_the_frames_held_by_a_cut() -> None:
     heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.cut([("n1", "n2")])
     heard.send(1, 2)

@@ -107,7 +107,7 @@ def test_a_failed_disk_answers_nothing_any_more() -> None:
     assert [] == told
 
 
-def test_one_fsync_covers_all_batches_that_gathered_during_the_one_before() -> None:
+def test_one_fsync_covers_all_batches_queued_during_the_previous_fsync() -> None:
     schedule = Schedule(Random(1))
     told: list[tuple[int, int]] = []
     disk = SimulatedDisk(schedule, Random(1), lambda: MILLISECOND)

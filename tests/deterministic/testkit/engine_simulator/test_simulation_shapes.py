@@ -13,7 +13,7 @@ def reach(cut: list[tuple[str, str]]) -> dict[str, set[str]]:
     return {one: {other for other in NAMES if (one, other) not in cut and (other, one) not in cut} for one in NAMES}
 
 
-def test_shapes_cut_what_they_say() -> None:
+def test_partition_shapes_cut_the_expected_links() -> None:
     assert {"n3"} == reach(isolate(NAMES, "n3"))["n3"]
     assert {"n1", "n2"} == reach(halves(NAMES[:2], NAMES[2:]))["n1"]
     assert [("n1", "n2"), ("n1", "n3")] == one_way(["n1"], ["n1", "n2", "n3"])
@@ -27,14 +27,14 @@ def test_a_bridge_joins_two_halves_that_do_not_see_each_other() -> None:
     assert {"n3", "n4", "n5"} == seen["n5"]
 
 
-def test_on_a_ring_everyone_sees_a_majority_and_no_two_the_same() -> None:
+def test_on_a_ring_every_node_sees_a_different_majority() -> None:
     seen = reach(ring(NAMES))
 
     assert {3} == {len(one) for one in seen.values()}
     assert 5 == len({tuple(sorted(one)) for one in seen.values()})
 
 
-def test_a_minority_is_the_largest_part_that_decides_nothing() -> None:
+def test_a_minority_is_the_largest_part_without_a_quorum() -> None:
     for count, small in [(3, 1), (4, 1), (5, 2)]:
         seen = reach(minority(NAMES[:count]))
 

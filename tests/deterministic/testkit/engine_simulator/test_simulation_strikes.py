@@ -18,7 +18,7 @@ def run(seed: int, omitted: frozenset[int] = frozenset(), steps: int = 4_000) ->
     return Campaign(RAFT, seed, omitted=omitted).run(steps, liveness=False)
 
 
-def test_to_leave_one_strike_out_moves_no_other() -> None:
+def test_omitting_one_strike_does_not_move_the_others() -> None:
     whole = {strike.number: (strike.at_ns, strike.fault) for strike in run(13).injected_faults}
     assert len(whole) >= 5
     for left_out in list(whole)[:5]:
@@ -61,7 +61,7 @@ def test_strikes_choose_different_victims() -> None:
     assert {"n1", "n2", "n3", "n4", "n5"} == first
 
 
-def test_a_strike_says_what_it_hit() -> None:
+def test_a_strike_reports_its_target() -> None:
     strikes = {strike.fault: strike for seed in range(30) for strike in run(seed, steps=1_500).injected_faults}
 
     assert "(" in strikes["kill"].hit
@@ -79,7 +79,7 @@ def test_coverage_names_fault_role_and_phase() -> None:
     assert set(PHASES) == {phase for _, _, phase in seen}
 
 
-def test_a_violation_of_the_safety_phase_shows_again_when_the_run_is_cut_there() -> None:
+def test_a_safety_violation_recurs_when_the_run_is_truncated_at_its_step() -> None:
     class Trips(Node):
         def execute(self, effects: Effects) -> None:
             if self.host.checker.committed_log.end > 10:
@@ -99,7 +99,7 @@ def test_a_violation_of_the_safety_phase_shows_again_when_the_run_is_cut_there()
     assert shorter.violation is None
 
 
-def test_a_violation_of_a_later_phase_names_it() -> None:
+def test_a_violation_of_a_later_phase_names_the_phase() -> None:
     class Deaf(Node):
         def request(self, operation: Operation) -> None: ...
 

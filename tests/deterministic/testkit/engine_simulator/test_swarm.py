@@ -9,7 +9,7 @@ from quorate.testkit.fault_names import ENGINE_FAULTS
 WORLDS = [swarm(seed) for seed in range(400)]
 
 
-def test_every_profile_is_some_seeds_and_favours_its_faults() -> None:
+def test_every_profile_is_chosen_by_some_seed_and_favours_its_faults() -> None:
     for name, favoured in PROFILES.items():
         worlds = [world for world in WORLDS if world.profile == name]
         often = [
@@ -27,14 +27,14 @@ def test_every_fault_is_absent_from_some_worlds_and_present_in_others() -> None:
         assert {True, False} == {world.weights[at] > 0 for world in WORLDS}, fault
 
 
-def test_nobody_relies_on_a_lease_where_clocks_may_jump() -> None:
+def test_lease_reads_are_disabled_where_clocks_may_jump() -> None:
     jumping = [world for world in WORLDS if world.clocks_jump]
 
     assert jumping
     assert {0} == {world.lease_ppm for world in jumping}
 
 
-def test_raft_is_tried_with_options_that_hang_together() -> None:
+def test_raft_is_run_with_consistent_options() -> None:
     """RaftOptions refuses others; and both paces of elections occur."""
     tried = [RAFT.options(world) for world in WORLDS]
 

@@ -54,7 +54,7 @@ async def test_faults_of_the_disk_are_all_set_at_once() -> None:
 @pytest.mark.parametrize(
     ("wanted", "complaint"), [({"melt": 1}, "unknown disk fault 'melt'; known faults: fail_sync"), ({"fail_sync": "x"}, "must be a number")]
 )
-async def test_a_fault_that_is_none_is_refused_and_changes_nothing(wanted: dict[str, object], complaint: str) -> None:
+async def test_an_invalid_fault_is_refused_and_changes_nothing(wanted: dict[str, object], complaint: str) -> None:
     node = Node(FaultyFiles(RealFiles()))
     assert node.faulty_files is not None
     with pytest.raises(BadRequest, match=complaint):
@@ -63,7 +63,7 @@ async def test_a_fault_that_is_none_is_refused_and_changes_nothing(wanted: dict[
     assert Faults() == node.faulty_files.faults
 
 
-async def test_a_sound_disk_cannot_be_made_to_fail() -> None:
+async def test_a_disk_without_the_fault_layer_cannot_be_made_to_fail() -> None:
     with pytest.raises(BadRequest, match=r"faults\.files = true"):
         Node(None).ask("fault_disk", {"fail_sync": 5}, 0, "")
 
@@ -80,7 +80,7 @@ async def test_the_clock_jumps_once_and_drifts_from_then_on_and_a_later_fault_re
     assert (0, 200) == (node.clock.offset_ms, node.clock.drift_ppm)
 
 
-async def test_a_fault_is_ended_by_its_id_alone_and_not_after_another_has_replaced_it() -> None:
+async def test_a_fault_is_ended_only_by_its_id_and_not_after_it_was_replaced() -> None:
     node = Node(FaultyFiles(RealFiles()))
     for by, delay_ms in (("older", 20), ("newer", 50)):
         node.ask("fault_disk", {"sync_delay_ms": delay_ms}, 60_000, by)
@@ -94,7 +94,7 @@ async def test_a_fault_is_ended_by_its_id_alone_and_not_after_another_has_replac
     assert ({}, 0) == (after["disk"], after["clock_offset_ms"])
 
 
-async def test_a_time_to_live_ends_by_itself_and_a_later_fault_brings_its_own() -> None:
+async def test_a_fault_expires_after_its_ttl_and_a_later_fault_has_its_own_ttl() -> None:
     node = Node(FaultyFiles(RealFiles()))
     node.ask("fault_disk", {"fail_sync": 5}, 20, "")
     node.ask("fault_clock", 1_000, 0, 20, "")
@@ -108,7 +108,7 @@ async def test_a_time_to_live_ends_by_itself_and_a_later_fault_brings_its_own() 
         node.ask("fault_disk", {}, -1, "")
 
 
-async def test_heal_puts_right_what_it_is_told_to_and_no_time_to_live_is_left() -> None:
+async def test_heal_clears_the_requested_faults_and_their_timers() -> None:
     node = Node(FaultyFiles(RealFiles()))
     node.ask("fault_disk", {"stall": True}, 60_000, "")
     node.ask("fault_clock", -500, 1_000, 60_000, "")
@@ -123,7 +123,7 @@ async def test_heal_puts_right_what_it_is_told_to_and_no_time_to_live_is_left() 
 
 
 @pytest.mark.parametrize("torn", [False, True])
-async def test_a_crash_tells_what_is_not_synced_and_then_ends_the_process(tmp_path: Path, torn: bool) -> None:
+async def test_a_crash_reports_unsynced_data_and_then_ends_the_process(tmp_path: Path, torn: bool) -> None:
     """Nothing of it reaches the disk; torn, all but the end of the last write."""
     node = Node(files := FaultyFiles(RealFiles()))
     path = str(tmp_path / "log")

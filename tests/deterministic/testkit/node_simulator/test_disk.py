@@ -52,7 +52,7 @@ class TestJournalOnASimulatedDisk(StorageContract):
         return DiskWorld()
 
 
-def test_a_write_is_durable_one_latency_later_and_those_that_gather_meanwhile_share_the_sync() -> None:
+def test_a_write_is_durable_one_latency_later_and_queued_writes_share_the_sync() -> None:
     world = DiskWorld()
     told: list[tuple[int, int]] = []
     log = world.storage("g")
@@ -74,7 +74,7 @@ def test_a_crash_during_the_latency_loses_the_write() -> None:
     assert ([], []) == (told, indexes(world.storage("g").load()))
 
 
-def test_a_write_that_a_crash_interrupts_is_there_or_not_but_never_in_part() -> None:
+def test_a_write_interrupted_by_a_crash_is_atomic() -> None:
     """By seed: before the write, between write and sync, after it."""
     found: set[int] = set()
     for seed in range(40):
@@ -90,7 +90,7 @@ def test_a_write_that_a_crash_interrupts_is_there_or_not_but_never_in_part() -> 
     assert {0, 1} == found
 
 
-def test_what_a_dead_process_still_tries_does_not_reach_the_disk() -> None:
+def test_writes_of_a_dead_process_do_not_reach_the_disk() -> None:
     world = DiskWorld()
     world.disk.freeze()
     with pytest.raises(Crash):
@@ -101,7 +101,7 @@ def test_what_a_dead_process_still_tries_does_not_reach_the_disk() -> None:
     assert world.crash_count > 0
 
 
-def test_files_in_memory_tell_a_missing_and_a_present_name() -> None:
+def test_in_memory_files_report_missing_and_existing_names() -> None:
     files = MemoryFiles()
     files.create("/a/b").write((b"one", b"two"), 2)
     assert b"\0\0onetwo" == read_file(files, "/a/b")

@@ -22,7 +22,7 @@ def pass_time(loop: SimulatedLoop, seconds: float) -> None:
     loop.run_until_complete(asyncio.sleep(seconds))
 
 
-def test_time_jumps_to_what_is_due_and_is_exact(loop: SimulatedLoop) -> None:
+def test_time_jumps_exactly_to_the_next_timer(loop: SimulatedLoop) -> None:
     seen: list[tuple[str, int]] = []
 
     async def sleeps(name: str, seconds: float) -> None:
@@ -39,7 +39,7 @@ def test_time_jumps_to_what_is_due_and_is_exact(loop: SimulatedLoop) -> None:
     assert [("early", SECOND // 1_000), ("late", 86_400 * SECOND + SECOND // 4)] == seen
 
 
-def test_a_timeout_ends_what_takes_too_long(loop: SimulatedLoop) -> None:
+def test_a_timeout_cancels_a_slow_operation(loop: SimulatedLoop) -> None:
     async def never() -> None:
         async with asyncio.timeout(5):
             await loop.create_future()
@@ -71,7 +71,7 @@ def test_a_killed_process_runs_no_cleanup(loop: SimulatedLoop) -> None:
     assert [] == done
 
 
-def test_a_paused_process_finds_everything_done_when_it_goes_on(loop: SimulatedLoop) -> None:
+def test_a_paused_process_finds_everything_done_when_it_resumes(loop: SimulatedLoop) -> None:
     ticks: list[int] = []
 
     async def ticking() -> None:
@@ -108,7 +108,7 @@ def test_a_context_follows_the_code_of_a_process(loop: SimulatedLoop) -> None:
     assert [process, process] == owners
 
 
-def test_work_beside_the_loop_takes_its_time_and_is_done_one_after_the_other(loop: SimulatedLoop) -> None:
+def test_executor_jobs_take_time_and_run_sequentially(loop: SimulatedLoop) -> None:
     process = loop.process("n1")
     process.work_ns = lambda: SECOND
     done: list[tuple[str, int]] = []
@@ -123,7 +123,7 @@ def test_work_beside_the_loop_takes_its_time_and_is_done_one_after_the_other(loo
     assert [("a", 1), ("b", 2)] == done
 
 
-def test_work_that_fails_tells_who_waits(loop: SimulatedLoop) -> None:
+def test_a_failed_executor_job_raises_in_its_waiter(loop: SimulatedLoop) -> None:
     process = loop.process("n1")
     process.work_ns = lambda: 0
 
@@ -183,12 +183,12 @@ async def _socket(loop: SimulatedLoop) -> None:
 
 
 @pytest.mark.parametrize("outside", [_signal, _datagrams, _name, _process, _thread, _socket])
-def test_what_the_seed_does_not_decide_is_fenced_off(loop: SimulatedLoop, outside: object) -> None:
+def test_nondeterministic_operations_are_refused(loop: SimulatedLoop, outside: object) -> None:
     with pytest.raises(NotSimulated):
         loop.run_until_complete(outside(loop))  # type: ignore[operator]
 
 
-def test_waiting_for_nothing_is_an_error(loop: SimulatedLoop) -> None:
+def test_a_wait_that_can_never_finish_is_an_error(loop: SimulatedLoop) -> None:
     async def forever() -> None:
         await loop.create_future()
 
@@ -196,7 +196,7 @@ def test_waiting_for_nothing_is_an_error(loop: SimulatedLoop) -> None:
         loop.run_until_complete(forever())
 
 
-def test_an_error_that_nobody_catches_is_kept(loop: SimulatedLoop) -> None:
+def test_an_uncaught_error_is_recorded(loop: SimulatedLoop) -> None:
     loop.call_soon(int, "x")
     pass_time(loop, 0)
 

@@ -100,7 +100,7 @@ def test_histories_of_the_runtime_are_accepted(results: list[Result]) -> None:
 
 
 @pytest.mark.full
-def test_the_runs_reach_what_they_are_for(results: list[Result]) -> None:
+def test_the_runs_cover_all_faults_and_recovery_paths(results: list[Result]) -> None:
     """Not one seed has to, but all together: every fault, recovery in all its branches, uncertain outcomes."""
     faults, events, operations = Counter[str](), Counter[str](), Counter[str]()
     for result in results:
@@ -142,7 +142,7 @@ def test_the_runs_reach_what_they_are_for(results: list[Result]) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS_OF_OTHERS)
 @pytest.mark.parametrize("engine", [engine for engine in CONSENSUS if engine != "raft"])
-def test_the_runtime_keeps_its_word_on_every_engine(engine: EngineName, seed: int) -> None:
+def test_the_runtime_keeps_its_guarantees_on_every_engine(engine: EngineName, seed: int) -> None:
     result = run(seed, swarm(seed, engine), check=judged)
 
     assert "" == result.violation, result.replay
@@ -151,7 +151,7 @@ def test_the_runtime_keeps_its_word_on_every_engine(engine: EngineName, seed: in
 
 
 @pytest.mark.full
-def test_what_is_whole_passes_the_settings_that_ablations_fail_in() -> None:
+def test_the_intact_runtime_passes_with_the_ablation_settings() -> None:
     """The control: otherwise the rejections below would say nothing."""
     cut = [run(seed, power_cuts(), check=judged) for seed in range(2)]
     led = run(0, lost_leaders(), check=judged)
@@ -270,11 +270,11 @@ def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
 
 
 @pytest.mark.full
-def test_a_write_repeated_without_a_session_is_found_in_the_history() -> None:
+def test_a_write_retried_without_a_session_is_found_in_the_history() -> None:
     assert rejected(lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(client=Repeats, exactly_once=False)))
 
 
-def test_one_node_alone_is_a_cluster() -> None:
+def test_a_single_node_cluster_works() -> None:
     settings = RunSettings(nodes=1, fault_ns=300 * MILLISECOND, weights={"kill": 1, "kill soon": 1, "pause": 1}, faults_ns=5 * SECOND)
 
     assert "" == run(3, settings, check=judged).violation

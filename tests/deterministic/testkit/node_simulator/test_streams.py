@@ -84,7 +84,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_stream_arrives_whole_and_in_order_over_the_worst_of_links(seed: int) -> None:
+def test_a_stream_arrives_complete_and_in_order_over_the_worst_of_links(seed: int) -> None:
     rule = Rule(MILLISECOND, 30 * MILLISECOND, 200_000, 200_000, 200_000, 500 * MILLISECOND)
     world = World(rule, seed)
     ours, theirs = world.connected()
@@ -115,7 +115,7 @@ def test_a_loss_is_a_stall_and_then_a_burst() -> None:
     assert b"one two three" == theirs.data
 
 
-def test_a_port_where_nobody_listens_refuses() -> None:
+def test_a_port_without_a_listener_refuses_connections() -> None:
     world = World()
     task = world.dial(port=2)
     world.wait(1)
@@ -123,7 +123,7 @@ def test_a_port_where_nobody_listens_refuses() -> None:
     assert isinstance(task.exception(), ConnectionRefusedError)
 
 
-def test_a_dark_machine_does_not_answer_at_all() -> None:
+def test_a_powered_off_machine_does_not_answer_at_all() -> None:
     world = World()
     world.streams.died(world.b, power_loss=True)
     task = world.dial()
@@ -134,7 +134,7 @@ def test_a_dark_machine_does_not_answer_at_all() -> None:
     assert isinstance(task.exception(), TimeoutError)
 
 
-def test_a_killed_process_is_heard_of_at_once() -> None:
+def test_a_killed_process_is_detected_at_once() -> None:
     world = World()
     ours, _ = world.connected()
     world.b.kill()
@@ -144,7 +144,7 @@ def test_a_killed_process_is_heard_of_at_once() -> None:
     assert [ConnectionResetError] == [type(error) for error in ours.lost]
 
 
-def test_a_machine_that_lost_its_power_is_heard_of_when_it_is_back_and_written_to() -> None:
+def test_a_power_loss_is_detected_by_the_first_write_after_the_reboot() -> None:
     world = World()
     ours, _ = world.connected()
     world.b.kill()
@@ -174,7 +174,7 @@ def test_a_silent_partition_ends_a_connection_after_the_time_that_its_socket_all
     assert [] == theirs.lost, "it was not told to look"
 
 
-def test_an_idle_end_notices_by_probes_and_a_paused_process_is_not_gone() -> None:
+def test_keepalive_probes_detect_a_dead_peer_but_tolerate_a_paused_one() -> None:
     """The kernel answers for a stopped process."""
     world = World()
     ours, _ = world.connected()
@@ -202,7 +202,7 @@ def test_a_one_way_cut_stalls_both_ways_because_nothing_is_acknowledged() -> Non
     assert [TimeoutError] == [type(error) for error in theirs.lost]
 
 
-def test_who_does_not_read_stops_who_writes() -> None:
+def test_a_stalled_reader_blocks_the_writer() -> None:
     world = World()
     ours, theirs = world.connected()
     theirs.end.pause_reading()
@@ -218,7 +218,7 @@ def test_who_does_not_read_stops_who_writes() -> None:
     assert 40 * (64 << 10) == len(theirs.data)
 
 
-def test_close_sends_what_is_written_and_abort_does_not() -> None:
+def test_close_sends_buffered_data_and_abort_does_not() -> None:
     world = World()
     ours, theirs = world.connected()
     ours.end.write(b"last words")
@@ -246,7 +246,7 @@ def test_a_dial_that_is_cancelled_leaves_nothing() -> None:
     assert {} == world.streams.ends
 
 
-def test_a_reset_in_between_is_heard_on_both_sides() -> None:
+def test_a_reset_by_the_network_reaches_both_sides() -> None:
     world = World()
     ours, theirs = world.connected()
     world.streams.reset("b", "a")
@@ -255,7 +255,7 @@ def test_a_reset_in_between_is_heard_on_both_sides() -> None:
     assert [[ConnectionResetError]] * 2 == [[type(error) for error in each.lost] for each in (ours, theirs)]
 
 
-def test_the_socket_of_an_end_takes_other_options_and_ignores_them() -> None:
+def test_a_simulated_socket_ignores_other_options() -> None:
     world = World()
     ours, _ = world.connected()
     ours.end.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -14,7 +14,7 @@ from tests.support.testkit.proxy.lines import packed
 HELLO = bytes(msgpack.packb((0, 0, "hello", (1, "demo", "n1", "n2", 3, "disk", -1, "127.0.0.1:1"))))
 
 
-def test_any_cutting_of_the_bytes_gives_the_same_frames() -> None:
+def test_any_chunking_of_the_bytes_gives_the_same_frames() -> None:
     messages = [Heartbeat(7, 1, 2), Append(8, 1, 7, 1, 3, b"x" * 70_000), Vote(300, 5, 4, False), HeartbeatReply(70_000, 1, 2)]
     stream = HELLO + b"".join(map(packed, messages))
     expected = [HELLO, *map(packed, messages)]
@@ -48,12 +48,12 @@ def test_every_message_that_engines_send_has_its_name_as_type() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x91\xcd", b"\x92\x06\xff", b"\x80", b"\x92\xcd\xff\xff\x01", b"\xdc\x00"])
-def test_a_payload_that_is_no_message_is_unknown(payload: bytes) -> None:
+def test_a_payload_that_is_not_a_message_is_unknown(payload: bytes) -> None:
     assert describe(payload)[0] in ("unknown", "Append")
 
 
 @pytest.mark.parametrize("garbage", [b"\xc1", b"\xdd\xff\xff\xff\xff"])
-def test_garbage_is_no_frame(garbage: bytes) -> None:
+def test_garbage_is_not_accepted_as_a_frame(garbage: bytes) -> None:
     with pytest.raises(FramingError, match="not msgpack-RPC"):
         PeerFramer().feed(packed(Heartbeat(1, 1, 1)) + garbage)
 
@@ -73,5 +73,5 @@ def test_client_frames_have_the_method_as_type() -> None:
     assert ["put", "reply", "watched"] == [frame.kind for frame in ClientFramer().feed(stream)]
 
 
-def test_bytes_of_an_unknown_protocol_are_taken_as_they_come() -> None:
+def test_bytes_of_an_unknown_protocol_are_passed_through() -> None:
     assert [b"GET /"] == [frame.data for frame in RawFramer().feed(b"GET /")]

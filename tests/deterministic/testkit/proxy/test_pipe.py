@@ -50,7 +50,7 @@ def test_every_jitter_reorders_messages_and_never_a_stream(jitter: Jitter) -> No
     assert 0 == kept.link.counts.inverted
 
 
-def test_decisions_are_those_of_the_simulators_policy() -> None:
+def test_decisions_match_the_simulators_policy() -> None:
     rule = Rule(drop_ppm=300_000, duplicate_ppm=200_000, reorder_ppm=300_000, reorder_ns=30 * MS)
     line = Line(Fault(rule), seed=77)
     line.beats(60)
@@ -65,7 +65,7 @@ def test_decisions_are_those_of_the_simulators_policy() -> None:
     assert line.link.counts.dropped > 0 and line.link.counts.duplicated > 0
 
 
-def test_a_cut_of_messages_loses_them_without_a_word_and_a_cut_of_a_stream_holds_them() -> None:
+def test_a_cut_silently_drops_messages_but_holds_stream_frames() -> None:
     lost, held = Line(Fault(Rule(cut=True))), Line(Fault(Rule(cut=True, stream=True)), mode=Mode.STREAM)
     for line in (lost, held):
         line.beats(3)
@@ -80,7 +80,7 @@ def test_a_cut_of_messages_loses_them_without_a_word_and_a_cut_of_a_stream_holds
     assert "" == lost.sink.end == held.sink.end
 
 
-def test_a_stream_behind_a_cut_of_one_type_holds_what_follows_too() -> None:
+def test_a_cut_of_one_frame_type_also_holds_the_later_frames_of_a_stream() -> None:
     line = Line(Fault(Rule(cut=True, stream=True, only=frozenset({"Vote"}))), mode=Mode.STREAM)
     line.send(Heartbeat(1, 0, 0), Vote(1, 0, 0, False))
     line.beats(1)
@@ -102,7 +102,7 @@ def test_the_first_append_of_each_term_is_dropped() -> None:
     ]
 
 
-def test_a_full_line_loses_messages_and_holds_back_the_source_of_a_stream() -> None:
+def test_a_saturated_link_drops_messages_and_applies_backpressure_to_a_stream() -> None:
     lost = Line(Fault(Rule(bytes_per_s=1_000_000)))
     held = Line(Fault(Rule(bytes_per_s=1_000_000, stream=True)), mode=Mode.STREAM)
     for line in (lost, held):
@@ -116,7 +116,7 @@ def test_a_full_line_loses_messages_and_holds_back_the_source_of_a_stream() -> N
     assert 0 == held.pipe.queued_bytes == held.pipe.queued_frames
 
 
-def test_what_is_under_way_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_in_flight_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipes, "HELD_BYTES_MAX", 10_000)
     line = Line(Fault(Rule(delay_ns=100 * MS)))
     sent = 0
@@ -130,7 +130,7 @@ def test_what_is_under_way_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sent == line.link.counts.delivered
 
 
-def test_a_sink_that_takes_nothing_stops_the_source() -> None:
+def test_a_blocked_sink_pauses_the_source() -> None:
     line = Line()
     line.sink.takes = False
     line.beats(2)
@@ -155,7 +155,7 @@ def test_a_damaged_frame_differs_in_one_byte_of_its_header_or_its_payload(header
     assert all((changed[0] < 4) == header and (changed[0] >= len(whole) - 110) == (not header) for changed in places)
 
 
-def test_a_forged_frame_differs_in_one_bit_and_has_a_right_checksum() -> None:
+def test_a_forged_frame_differs_in_one_bit_and_has_a_valid_checksum() -> None:
     line = Line(Fault(Rule(corrupt_ppm=PPM), forges=True))
     whole = packed(Append(1, 0, 1, 0, 1, b"x" * 100))
     for _ in range(50):
@@ -168,7 +168,7 @@ def test_a_forged_frame_differs_in_one_bit_and_has_a_right_checksum() -> None:
     assert {1} == {(int.from_bytes(forged, "big") ^ payload).bit_count() for _, _, forged in frames}
 
 
-def test_a_torn_frame_is_cut_inside_and_the_connection_reset() -> None:
+def test_a_torn_frame_is_truncated_and_the_connection_reset() -> None:
     line = Line(Fault(tear_ppm=PPM))
     line.beats(1)
     whole = packed(Heartbeat(1, 0, 0))
@@ -178,7 +178,7 @@ def test_a_torn_frame_is_cut_inside_and_the_connection_reset() -> None:
     assert "reset" == line.sink.end == line.source.end
 
 
-def test_a_handshake_is_never_doubled_or_damaged() -> None:
+def test_a_handshake_is_never_duplicated_or_corrupted() -> None:
     line = Line(Fault(Rule(corrupt_ppm=PPM, duplicate_ppm=PPM), tear_ppm=PPM))
     line.pipe.put([Frame(b"hello", "hello", handshake=())])
 
@@ -197,7 +197,7 @@ def test_slices_are_written_one_by_one_and_nothing_comes_between() -> None:
     assert 3 == line.link.counts.sliced
 
 
-def test_exactly_so_many_bytes_pass() -> None:
+def test_a_byte_limit_passes_exactly_that_many_bytes() -> None:
     whole = packed(Heartbeat(1, 0, 0))
     line = Line(Fault(close_after_bytes=2 * len(whole) + 5))
     line.beats(4)
@@ -207,7 +207,7 @@ def test_exactly_so_many_bytes_pass() -> None:
     assert 1 == line.link.counts.closes
 
 
-def test_a_black_hole_takes_everything_and_a_stream_that_lost_bytes_so_is_reset() -> None:
+def test_a_black_hole_drops_everything_and_a_stream_that_lost_bytes_is_reset() -> None:
     line = Line(Fault(Rule(stream=True), black_hole=True), mode=Mode.STREAM)
     line.beats(10)
     line.pipe.source_ended()
@@ -217,7 +217,7 @@ def test_a_black_hole_takes_everything_and_a_stream_that_lost_bytes_so_is_reset(
     assert "reset" == line.sink.end
 
 
-def test_the_end_of_a_connection_is_told_late_or_after_the_cut() -> None:
+def test_a_connection_close_is_delivered_late_or_after_the_cut() -> None:
     slow, cut = Line(Fault(slow_close_ns=30 * MS)), Line(Fault(Rule(cut=True)))
     for line in (slow, cut):
         line.pipe.source_ended()
@@ -230,7 +230,7 @@ def test_the_end_of_a_connection_is_told_late_or_after_the_cut() -> None:
     assert (1, 0) == (slow.link.counts.closes, cut.link.counts.closes)
 
 
-def test_a_stream_ends_after_all_that_is_under_way() -> None:
+def test_a_stream_closes_after_delivering_the_data_in_flight() -> None:
     line = Line(Fault(Rule(delay_ns=10 * MS, stream=True)), mode=Mode.STREAM)
     line.beats(2)
     line.pipe.source_ended()
@@ -241,7 +241,7 @@ def test_a_stream_ends_after_all_that_is_under_way() -> None:
     assert "closed" == line.sink.end
 
 
-def test_messages_under_way_arrive_on_the_next_connection_of_the_same_two_only() -> None:
+def test_messages_in_flight_arrive_only_on_the_next_connection_of_the_same_peers() -> None:
     """
     1. Three frames are under way for 50 ms; the connection ends.
     2. A connection of others (a node that was restarted, a disk that was exchanged) gets none of them.
@@ -271,7 +271,7 @@ def test_a_half_open_connection_is_reset_for_the_destination_alone() -> None:
     assert "reset" == line.source.end
 
 
-def test_a_reset_comes_when_it_was_asked_for() -> None:
+def test_a_reset_happens_at_the_requested_time() -> None:
     line = Line(Fault(reset_after_ns=10 * MS))
     line.timing.pass_ms(9)
     assert "" == line.sink.end
@@ -280,7 +280,7 @@ def test_a_reset_comes_when_it_was_asked_for() -> None:
     assert "reset" == line.sink.end == line.source.end
 
 
-def test_a_rule_that_follows_another_does_not_let_a_stream_overtake_itself() -> None:
+def test_a_rule_change_does_not_reorder_a_stream() -> None:
     line = Line(Fault(Rule(delay_ns=50 * MS, stream=True)), mode=Mode.STREAM)
     line.beats(2)
     line.link.open()
@@ -302,7 +302,7 @@ def test_the_same_seed_and_frames_give_the_same_faults_again() -> None:
     assert runs[0] == runs[1] != runs[2]
 
 
-def test_what_a_slow_line_holds_up_leaves_when_the_rule_ends() -> None:
+def test_frames_queued_on_a_slow_link_are_sent_when_the_rule_ends() -> None:
     line = Line(Fault(Rule(bytes_per_s=1, stream=True)), mode=Mode.STREAM)
     line.beats(5)
     line.timing.pass_ms(1_000)

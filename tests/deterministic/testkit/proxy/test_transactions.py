@@ -36,7 +36,7 @@ class World:
         return next(link.by for link in self.network.links.values() if link.name == name)
 
 
-async def test_a_transaction_is_set_on_all_its_links_and_ends_by_itself() -> None:
+async def test_a_fault_transaction_applies_to_all_its_links_and_expires() -> None:
     world = World()
     await world.put("slow", {"links": ["n1>n2", "n3>*"], "delay_ms": 5}, ttl_s=2)
     slow = [link.name for link in world.network.links.values() if link.fault.rule.delay_ns == 5 * MS]
@@ -49,7 +49,7 @@ async def test_a_transaction_is_set_on_all_its_links_and_ends_by_itself() -> Non
     assert {"slow": "expired"} == await world.transactions.heal("slow")
 
 
-async def test_nothing_is_changed_where_anything_is_wrong() -> None:
+async def test_a_partly_invalid_transaction_changes_nothing() -> None:
     world = World()
     with pytest.raises(BadRequest, match="unknown node 'n9'; the nodes are n1, n2, n3, n4, n5, and the selectors are leader"):
         await world.put("x", {"links": ["n1>n2"], "cut": True}, {"links": ["n1>n9"], "cut": True})
@@ -72,7 +72,7 @@ async def test_nothing_is_changed_where_anything_is_wrong() -> None:
         ({"shape": {"kind": "ring", "nodes": ["n1", "n2", "n3"]}}, "does not cut any links"),
     ],
 )
-async def test_a_fault_that_cannot_be_is_an_error_that_says_why(fault: dict[str, object], message: str) -> None:
+async def test_an_impossible_fault_is_refused_with_the_reason(fault: dict[str, object], message: str) -> None:
     with pytest.raises(BadRequest, match=message):
         await World().put("x", fault)
 
@@ -96,7 +96,7 @@ async def test_a_fault_that_cannot_be_is_an_error_that_says_why(fault: dict[str,
         ({"faults": [{"shape": {"kind": "star"}}]}, "faults.0.shape: Input tag 'star'"),
     ],
 )
-def test_a_wrong_field_is_named(changed: dict[str, object], message: str) -> None:
+def test_an_invalid_field_is_named(changed: dict[str, object], message: str) -> None:
     good: dict[str, object] = {"id": "x", "ttl_s": 1, "faults": [{"links": ["n1>n2"], "cut": True}]}
     with pytest.raises(ValidationError) as raised:
         TransactionPayload.model_validate(good | changed)
@@ -104,7 +104,7 @@ def test_a_wrong_field_is_named(changed: dict[str, object], message: str) -> Non
     assert message in explain(raised.value)
 
 
-async def test_on_a_link_of_two_transactions_the_newer_rules_until_it_ends() -> None:
+async def test_the_newer_of_two_transactions_controls_a_link_until_it_ends() -> None:
     """
     1. "slow" takes all links, then "cut" one of them.
     2. "cut" ends: "slow" rules again there; the other links never changed, and their frames count on.
@@ -126,7 +126,7 @@ async def test_on_a_link_of_two_transactions_the_newer_rules_until_it_ends() -> 
     assert "" == world.by("n1>n2")
 
 
-async def test_an_id_that_lives_is_replaced_in_one_step() -> None:
+async def test_an_active_id_is_replaced_atomically() -> None:
     world = World()
     await world.put("x", {"links": ["n1>n2"], "cut": True}, ttl_s=1)
     await world.put("x", {"links": ["n2>n3"], "cut": True}, ttl_s=10)
@@ -135,7 +135,7 @@ async def test_an_id_that_lives_is_replaced_in_one_step() -> None:
     assert ["n2>n3"] == world.cut()
 
 
-async def test_to_heal_again_says_how_it_ended_and_to_heal_what_never_was_is_an_error() -> None:
+async def test_healing_twice_reports_the_outcome_and_healing_an_unknown_id_is_an_error() -> None:
     world = World()
     await world.put("x", {"links": ["n1>n2"], "cut": True})
     assert {"x": "healed"} == await world.transactions.heal("x")
@@ -145,7 +145,7 @@ async def test_to_heal_again_says_how_it_ended_and_to_heal_what_never_was_is_an_
         await world.transactions.heal("y")
 
 
-async def test_shapes_take_the_links_that_their_names_say() -> None:
+async def test_partition_shapes_select_the_expected_links() -> None:
     for shape, expected in (
         ({"kind": "isolate", "node": "leader"}, {"n2"}),
         ({"kind": "partition", "left": ["n1", "n2"], "right": ["n3", "n4", "n5"]}, {"n1", "n2"}),
@@ -188,7 +188,7 @@ async def test_a_shape_with_a_fault_of_its_own_does_that_instead_of_cutting() ->
 
 
 @pytest.mark.parametrize(("count", "last"), [({}, True), ({"count": 3}, False)])
-async def test_flapping_links_go_down_and_up_so_often_or_until_the_end(count: dict[str, int], last: bool) -> None:
+async def test_flapping_links_go_down_and_up_the_given_number_of_times_or_until_the_end(count: dict[str, int], last: bool) -> None:
     world = World("n1", "n2", "n3")
     await world.put("x", {"shape": {"kind": "flapping", "links": ["n1>n2"], "half_period_ms": 100, **count}}, ttl_s=60)
     seen = []
@@ -204,7 +204,7 @@ async def test_flapping_links_go_down_and_up_so_often_or_until_the_end(count: di
     assert [] == world.cut()
 
 
-async def test_swizzled_links_stop_one_by_one_and_heal_one_by_one_again_and_again() -> None:
+async def test_swizzled_links_stop_one_by_one_and_heal_one_by_one_repeatedly() -> None:
     world = World("n1", "n2", "n3")
     await world.put("x", {"shape": {"kind": "swizzle", "step_ms": 100}}, seed=3)
     counts = []
@@ -215,7 +215,7 @@ async def test_swizzled_links_stop_one_by_one_and_heal_one_by_one_again_and_agai
     assert [1, 2, 3, 4, 5, 6, 5, 4, 3, 2, 1, 0, 1, 2, 3] == counts
 
 
-async def test_the_leader_is_asked_for_only_where_it_is_named_and_nobody_leads_is_an_error() -> None:
+async def test_the_leader_is_looked_up_only_if_named_and_a_missing_leader_is_an_error() -> None:
     world = World(leader=None)
     await world.put("x", {"links": ["n1>n2"], "cut": True})
     assert 0 == world.asked

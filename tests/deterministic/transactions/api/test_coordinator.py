@@ -119,7 +119,7 @@ def test_participants_are_closed_without_an_event_loop_too() -> None:
 
 
 @pytest.mark.parametrize("seed", first_in_gate(range(3)))
-def test_money_is_neither_lost_nor_made_and_nothing_stays_open_whatever_fails(seed: int) -> None:
+def test_money_is_conserved_and_all_transactions_finish_under_faults(seed: int) -> None:
     bank = run_bank(seed)
 
     assert bank.moved_count > 20
@@ -127,5 +127,5 @@ def test_money_is_neither_lost_nor_made_and_nothing_stays_open_whatever_fails(se
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", campaign_seeds(range(3, 23)))
-def test_nor_with_many_seeds(seed: int) -> None:
+def test_money_is_conserved_with_many_seeds(seed: int) -> None:
     run_bank(seed)

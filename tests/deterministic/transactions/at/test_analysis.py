@@ -8,7 +8,7 @@ from quorate.transactions.at.syntax.analysis import analyze
 from quorate.transactions.at.syntax.statement import Kind, OnConflict
 
 
-def test_is_distinct_from_is_no_clause() -> None:
+def test_is_distinct_from_is_not_parsed_as_a_from_clause() -> None:
     statement = analyze("UPDATE item SET ok = a IS DISTINCT FROM b WHERE name IS DISTINCT FROM 'x'", "postgres").statement
 
     assert ("name IS DISTINCT FROM 'x'", False) == (statement.where, statement.is_joined)

@@ -77,7 +77,7 @@ def test_all_groups_are_written_or_none(program: Program) -> None:
     program.run(work)
 
 
-def test_a_block_sees_its_own_writes_and_the_same_each_time(program: Program) -> None:
+def test_a_block_sees_its_own_writes_and_has_repeatable_reads(program: Program) -> None:
     async def work(program: Program) -> None:
         plain = program.client.group("g1")
         for number in range(5):
@@ -100,7 +100,7 @@ def test_a_block_sees_its_own_writes_and_the_same_each_time(program: Program) ->
     program.run(work)
 
 
-def test_ranges_have_the_writes_of_the_block_laid_over_them(program: Program) -> None:
+def test_range_reads_include_the_writes_of_the_block(program: Program) -> None:
     async def work(program: Program) -> list[object]:
         plain = program.client.group("g1")
         for number in range(6):
@@ -123,7 +123,7 @@ def test_ranges_have_the_writes_of_the_block_laid_over_them(program: Program) ->
     assert expected == program.run(work)
 
 
-def test_a_key_that_others_add_to_a_range_that_was_read_refuses_the_commit(program: Program) -> None:
+def test_a_phantom_key_in_a_read_range_fails_the_commit(program: Program) -> None:
     async def work(program: Program) -> list[Outcome]:
         outcomes = []
         for added in "phantom/5", "phantom/9":
@@ -143,7 +143,7 @@ def test_a_key_that_others_add_to_a_range_that_was_read_refuses_the_commit(progr
     assert [Outcome.ROLLED_BACK, Outcome.COMMITTED] == program.run(work), "the second is behind what was read"
 
 
-def test_two_increments_at_once_both_count_or_one_is_refused(program: Program) -> None:
+def test_two_concurrent_increments_both_count_or_one_is_refused(program: Program) -> None:
     async def work(program: Program) -> tuple[int, int]:
         done = 0
 
@@ -169,7 +169,7 @@ def test_two_increments_at_once_both_count_or_one_is_refused(program: Program) -
     assert done >= 10
 
 
-def test_conditions_and_leases(program: Program) -> None:
+def test_conditions_and_leases_work_in_a_transaction(program: Program) -> None:
     async def work(program: Program) -> None:
         plain = program.client.group("g1")
         async with plain.lease(ttl=10) as lease:

@@ -21,7 +21,7 @@ from tests.deterministic.transactions.coordinator.driven_coordinator import GID,
 RETRY_MS = BACKOFF_MS.first
 
 
-def test_the_process_that_decided_has_time_to_finish_its_own_branches_and_others_are_asked_at_once() -> None:
+def test_the_deciding_process_gets_time_for_its_own_branches_and_others_are_dispatched_at_once() -> None:
     world = World(branch("a"), branch("b", "other"), workers=("caller", "other"))
     world.write(0, Command.DECIDE, GID, True, ["a", "b"], [], "")
 
@@ -30,7 +30,7 @@ def test_the_process_that_decided_has_time_to_finish_its_own_branches_and_others
     assert [("caller", "a", True)] == world.orders(GRACE_MS)
 
 
-def test_when_that_process_is_gone_another_that_can_do_it_is_asked_again_and_again_with_longer_pauses() -> None:
+def test_branches_of_a_dead_process_are_retried_on_another_process_with_backoff() -> None:
     world = World(branch("a"), workers=("other",))
     world.write(0, Command.DECIDE, GID, False, [], [], "")
 
@@ -64,7 +64,7 @@ def test_local_transactions_of_one_database_are_undone_one_by_one_and_committed_
         assert {} == world.machine.unfinished
 
 
-def test_steps_are_taken_back_one_by_one_the_latest_first() -> None:
+def test_saga_steps_are_compensated_sequentially_in_reverse_order() -> None:
     world = World(*(branch(f"book.{number}", mode=Mode.ACTION, action="book") for number in (1, 2)), workers=("other",))
     world.write(0, Command.DECIDE, GID, False, [], [], "")
 
@@ -74,7 +74,7 @@ def test_steps_are_taken_back_one_by_one_the_latest_first() -> None:
     assert [("other", "book.1", False)] == world.orders(2)
 
 
-def test_what_a_dead_process_has_not_decided_is_rolled_back_long_before_its_deadline() -> None:
+def test_an_undecided_transaction_of_a_dead_process_is_rolled_back_long_before_its_deadline() -> None:
     world = World(branch("a"))
     caller = world.driver.workers["caller"]
     world.driver.on_heartbeat("caller", HEARTBEAT_TIMEOUT_MS)
@@ -99,7 +99,7 @@ def test_a_transaction_past_its_deadline_is_rolled_back() -> None:
     assert [(GID, "")] == world.scan(60_000).expired
 
 
-def test_of_very_many_each_look_goes_through_some_and_those_just_decided_come_first() -> None:
+def test_each_scan_is_bounded_and_newly_decided_transactions_come_first() -> None:
     world = World(branch("a"), workers=("other",))
     others = [f"{NOW_MS:012x}{number:020x}" for number in range(2, 2 * SCANNED_MAX)]
     for gid in others:

@@ -28,7 +28,7 @@ def test_transactions_are_strictly_serializable_and_nothing_stays_locked_whateve
 @pytest.mark.full
 @pytest.mark.parametrize("model", ["bank", "list-append"])
 @pytest.mark.parametrize("seed", campaign_seeds(range(100, 105), 1))
-def test_they_are_in_long_runs_too(seed: int, model: str) -> None:
+def test_transactions_are_strictly_serializable_in_long_runs(seed: int, model: str) -> None:
     _, verdict = run_transactions(seed, model, faults=40)
 
     assert verdict.answer is Validity.VALID, verdict

@@ -184,7 +184,7 @@ ABLATIONS = {
 
 
 @pytest.mark.parametrize("rule", ABLATIONS)
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_any_rule_causes_a_violation(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*ABLATIONS[rule])
 
     with pytest.raises(AssertionError):
@@ -192,7 +192,7 @@ def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkey
             World(seed).run()
 
 
-def test_a_snapshot_holds_everything() -> None:
+def test_a_snapshot_contains_the_complete_state() -> None:
     log, restored = Log(), CoordinatorMachine()
     log.write(Command.IDENTIFY, "c1")
     for number in range(1_200):
@@ -243,7 +243,7 @@ def test_locks_are_in_the_snapshot() -> None:
     assert log.machine.query(packb((Query.TAKEN, gid(2), ROWS))) == restored.query(packb((Query.TAKEN, gid(2), ROWS)))
 
 
-def test_a_row_is_free_again_with_the_commit_or_once_it_is_undone() -> None:
+def test_a_row_lock_is_released_on_commit_or_after_the_undo() -> None:
     log = Log()
 
     def lock(number: int, name: str, *rows: bytes) -> list[object]:
@@ -261,7 +261,7 @@ def test_a_row_is_free_again_with_the_commit_or_once_it_is_undone() -> None:
     assert ResultTag.TAKEN == lock(2, "b", b"r1")[0]  # the first branch's, which is still to be undone
 
 
-def test_what_was_forgotten_is_said_to_be_and_never_taken_for_rolled_back() -> None:
+def test_a_forgotten_transaction_is_reported_as_forgotten_and_not_as_rolled_back() -> None:
     log = Log()
     log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [branch("a")])
     log.write(Command.DECIDE, gid(1), True, ["a"], [], "")
@@ -278,7 +278,7 @@ def test_what_was_forgotten_is_said_to_be_and_never_taken_for_rolled_back() -> N
     assert len(log.machine.outcomes) <= RETAINED_MAX
 
 
-def test_a_branch_that_did_otherwise_is_kept_until_somebody_has_looked_at_it() -> None:
+def test_a_heuristic_branch_is_kept_until_it_is_resolved() -> None:
     log = Log()
     log.write(Command.BEGIN, gid(1), "w1", 5_000, 2, [branch("a"), branch("b")])
     log.write(Command.DECIDE, gid(1), True, ["a", "b"], [], "")
@@ -319,7 +319,7 @@ def test_a_transaction_is_rolled_back_at_its_deadline_or_when_its_caller_is_gone
         (Command.LOCK, gid(1), "w1", 5_000, 2, ["a"], [b"r"]),
     ],
 )
-def test_a_command_that_makes_no_sense_is_refused_in_a_sentence_and_changes_nothing(command: tuple[object, ...]) -> None:
+def test_an_invalid_command_is_refused_with_a_message_and_changes_nothing(command: tuple[object, ...]) -> None:
     log = Log()
 
     answer = log.write(*command)

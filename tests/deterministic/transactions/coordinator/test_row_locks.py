@@ -5,7 +5,7 @@ from quorate.transactions.coordinator.row_locks import RowLocks
 from quorate.transactions.records import row_scope
 
 
-def test_a_row_that_several_branches_have_written_is_free_when_the_last_of_them_is() -> None:
+def test_a_row_written_by_several_branches_is_unlocked_with_the_last_branch() -> None:
     locks = RowLocks()
     for branch in ("first", "second", "third", "third"):  # a command may be repeated
         locks.take("mine", branch, [b"row"])
@@ -19,7 +19,7 @@ def test_a_row_that_several_branches_have_written_is_free_when_the_last_of_them_
     assert 0 == len(locks)
 
 
-def test_nobody_takes_a_row_of_another_transaction() -> None:
+def test_a_row_locked_by_another_transaction_cannot_be_locked() -> None:
     locks = RowLocks()
     locks.take("mine", "first", [b"row"])
     locks.take("another", "first", [b"row", b"free"])

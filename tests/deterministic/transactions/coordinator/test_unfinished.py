@@ -23,7 +23,7 @@ def told(world: World, at_ms: int) -> StatusReport:
     return StatusReport.from_row(unpackb(packb(found.row)))
 
 
-def test_who_is_awaited_is_told_with_the_attempts_the_next_one_and_the_last_error() -> None:
+def test_a_pending_branch_is_reported_with_its_attempts_next_retry_and_last_error() -> None:
     world = World(branch("a"), workers=("other",))
     world.write(0, Command.DECIDE, GID, True, ["a"], [], "")
     world.scan(100)
@@ -37,7 +37,7 @@ def test_who_is_awaited_is_told_with_the_attempts_the_next_one_and_the_last_erro
     assert NOW_MS + 200 == told(world, 200).shown[0].awaited[0].next_ms
 
 
-def test_what_an_operator_has_to_resolve_comes_first_and_what_is_undecided_last() -> None:
+def test_transactions_that_need_an_operator_come_first_and_undecided_ones_last() -> None:
     world = World(branch("a"), workers=())
     awaited, heuristic = (GID[:-1] + digit for digit in "23")
     for gid in awaited, heuristic:
@@ -64,7 +64,7 @@ def test_what_an_operator_has_to_resolve_comes_first_and_what_is_undecided_last(
     } == values
 
 
-def test_of_very_many_the_oldest_are_looked_at_and_long_ones_that_are_undecided_hide_none() -> None:
+def test_the_survey_covers_the_oldest_transactions_and_long_undecided_ones_hide_none() -> None:
     world = World(workers=())
     [undecided] = world.machine.unfinished.values()
     stuck = undecided._replace(state=State.COMMITTED, decided_ms=NOW_MS, branches=(Branch("a", Mode.XA, "a"),))
@@ -77,7 +77,7 @@ def test_of_very_many_the_oldest_are_looked_at_and_long_ones_that_are_undecided_
     assert EXAMINED_MAX == counts["quorate_transactions_awaited_branches"]
 
 
-def test_a_node_that_does_not_lead_tells_what_its_log_has_and_claims_nothing_about_workers() -> None:
+def test_a_follower_reports_its_log_state_and_nothing_about_workers() -> None:
     world = World(branch("a"), workers=("other",))
     world.write(0, Command.DECIDE, GID, True, ["a"], [], "")
     found = build_report(world.machine, None, limit=10, now_ms=0, unix_ms=NOW_MS)
@@ -87,7 +87,7 @@ def test_a_node_that_does_not_lead_tells_what_its_log_has_and_claims_nothing_abo
     assert "no connected process" not in found.shown[0].reason
 
 
-def test_a_database_that_is_away_is_named_until_it_is_back() -> None:
+def test_an_unavailable_database_is_listed_until_it_recovers() -> None:
     server = Server({"a": 0})
     server.is_up = False
     with quiet_cluster(1) as cluster:

@@ -30,7 +30,7 @@ PROCEDURES = {
         ("CREATE TABLE t (n int)", None),
     ],
 )
-def test_postgresql(sql: str, ending: str | None) -> None:
+def test_postgresql_statements_that_end_a_transaction_are_recognized(sql: str, ending: str | None) -> None:
     assert ending == standard_ending(sql)
     assert not (ending and is_ordinary(sql))
 
@@ -70,6 +70,6 @@ def test_the_body_of_a_sqlite_trigger_does_not_end_the_transaction() -> None:
         ("INSERT INTO `a;commit` VALUES ('it\\'s; COMMIT', \"; DROP TABLE t\");", None),
     ],
 )
-def test_mysql(sql: str, ending: str | None) -> None:
+def test_mysql_statements_that_end_a_transaction_are_recognized(sql: str, ending: str | None) -> None:
     assert ending == mysql_ending(sql, lambda routine: PROCEDURES.get(routine, ""))
     assert not (ending and is_ordinary(sql))

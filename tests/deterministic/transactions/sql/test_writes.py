@@ -55,7 +55,7 @@ WRITES = [
 
 
 @pytest.mark.parametrize("is_mysql", [False, True])
-def test_reads_are_told_from_writes(is_mysql: bool) -> None:
+def test_reads_are_distinguished_from_writes(is_mysql: bool) -> None:
     assert WRITES == [sql for sql in (*READS, *WRITES) if is_write(sql, is_mysql=is_mysql)]
 
 

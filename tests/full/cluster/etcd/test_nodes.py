@@ -51,7 +51,7 @@ async def test_a_follower_reads_its_own_writes_and_both_apis_see_the_same_revisi
 
 @pytest.mark.failover
 @pytest.mark.every_engine
-async def test_forwarded_writes_are_applied_once_and_a_lease_lives_on_when_the_leader_is_killed(cluster: LocalCluster) -> None:
+async def test_forwarded_writes_are_applied_once_and_a_lease_survives_if_the_leader_is_killed(cluster: LocalCluster) -> None:
     outcomes: dict[bytes, str] = {}
 
     async def write(writer: int) -> None:

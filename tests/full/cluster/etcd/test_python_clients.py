@@ -84,7 +84,7 @@ def test_etcd3gw_writes_reads_and_compares_keys(gateway) -> None:
     assert gateway.status()["leader"] in [member["ID"] for member in gateway.members()]
 
 
-def test_etcd3gw_sees_a_key_go_with_its_lease(gateway) -> None:
+def test_etcd3gw_sees_a_key_deleted_with_its_lease(gateway) -> None:
     lease = gateway.lease(600)
     gateway.put("visit/1", "open", lease=lease)
     [(_, metadata)] = gateway.get("visit/1", metadata=True)

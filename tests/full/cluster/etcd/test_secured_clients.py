@@ -171,7 +171,7 @@ async def test_patroni_keeps_its_leader_key_with_a_password_while_its_token_expi
         await process.wait()
 
 
-async def test_a_client_without_tls_is_told_so_unless_the_mode_is_both(cluster, tmp_path):
+async def test_a_client_without_tls_gets_an_error_unless_the_mode_is_both(cluster, tmp_path):
     body, code, _ = await curl(cluster, "/version", scheme="http")
     plain = Etcdctl(cluster.endpoint(), "--dial-timeout=1s", "--command-timeout=1s")
 

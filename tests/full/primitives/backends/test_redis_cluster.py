@@ -68,7 +68,7 @@ async def test_names_with_braces_are_locks_of_their_own(world: RedisClusterWorld
         await hold.release()
 
 
-async def test_a_crowd_needs_one_connection_for_each_primary_and_one_more(world: RedisClusterWorld, name: str, monkeypatch) -> None:
+async def test_many_waiters_need_one_connection_for_each_primary_and_one_more(world: RedisClusterWorld, name: str, monkeypatch) -> None:
     # The relays count every connection ever made, and on a busy machine one can be idle for long enough to be closed.
     monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.IDLE_MS_MIN", 10_000)
     place = await world.place(max_connections=1)
@@ -89,7 +89,7 @@ async def test_a_user_without_channels_is_served_by_polling(world: RedisClusterW
         await (await world.place(username="plain", password="wrong")).acquire(lock(name))
 
 
-async def test_a_client_for_a_single_server_is_told_to_use_that_for_a_cluster(servers: list[Server], name: str) -> None:
+async def test_a_single_server_client_gets_advice_to_use_the_cluster_client(servers: list[Server], name: str) -> None:
     async with RedisBackend(Redis(port=servers[0].port)) as place:
         with pytest.raises(Refused, match="RedisCluster"):
             await place.acquire(lock(name))

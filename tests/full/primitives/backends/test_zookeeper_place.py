@@ -26,7 +26,7 @@ def world(entered: AsyncExitStack, zookeeper_server: Server) -> ZooKeeperWorld:
 
 
 @pytest.mark.parametrize("lost", Lost)
-async def test_a_node_that_has_to_be_asked_for_twice_is_one(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
+async def test_a_retried_create_makes_only_one_znode(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
     place = await world.place()
     await (await place.acquire(lock(name))).release()
     [through] = world.relays[place]
@@ -53,7 +53,7 @@ async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
             await session.request(lambda client: client.delete_async(path))
 
 
-async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_timer_has_run(world: ZooKeeperWorld, name: str) -> None:
+async def test_a_lock_is_invalid_after_a_system_suspend_before_any_timer_runs(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
     hold = await place.acquire(lock(name))
     timing = (await place._pool.get(LONG_S)).timing
@@ -75,14 +75,14 @@ async def test_a_holder_learns_that_its_node_was_deleted(world: ZooKeeperWorld, 
     assert "operator" in hold.loss_reason
 
 
-async def test_an_ensemble_that_does_not_answer_is_not_waited_for_longer_than_allowed(name: str, tmp_path) -> None:
+async def test_the_timeout_bounds_the_wait_for_an_unresponsive_ensemble(name: str, tmp_path) -> None:
     [port] = free_ports(1, tmp_path)
     async with ZooKeeperBackend(f"127.0.0.1:{port}") as place:
         with pytest.raises(Busy, match="without a response"):
             await place.acquire(lock(name, timeout=0.1))
 
 
-async def test_what_the_recipe_cannot_do_is_refused_with_a_reason(world: ZooKeeperWorld, name: str) -> None:
+async def test_unsupported_requests_are_refused_with_a_reason(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
     with pytest.raises(BadRequest, match="Quorate cluster"):
         await ReadWriteLock(name, on=place).read().acquire()

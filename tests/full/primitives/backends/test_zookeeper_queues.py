@@ -49,7 +49,9 @@ async def pass_through(waiting: "list[asyncio.Task[LockHandle]]") -> None:
 
 class TestScaling(ScalingContract):
     @pytest.mark.parametrize("is_spread", [False, True])
-    async def test_a_turn_of_a_wide_semaphore_costs_the_same_in_any_crowd(self, world: ZooKeeperWorld, name: str, is_spread: bool) -> None:
+    async def test_the_cost_of_acquiring_a_large_semaphore_does_not_grow_with_the_waiters(
+        self, world: ZooKeeperWorld, name: str, is_spread: bool
+    ) -> None:
         """A waiter watches one node for each permit, so here the permits do not grow with the crowd. Neighbours in one process share
         their watches, so the processes line up one after another, which gives both crowds the same share of such neighbours."""
 
@@ -81,7 +83,7 @@ class TestProbing(PlaceContract):
 
 @pytest.mark.parametrize("order", ["oldest first", "shuffled"])
 @pytest.mark.parametrize(("want", "is_spread"), [(crowded_lock, False), (semaphore, True)])
-async def test_timing_out_one_by_one_costs_the_same_in_any_crowd(
+async def test_the_cost_of_a_timeout_does_not_grow_with_the_waiters(
     world: ZooKeeperWorld, name: str, want, is_spread: bool, order: str
 ) -> None:
     async def measure(count: int) -> Cost:
@@ -98,7 +100,7 @@ async def test_timing_out_one_by_one_costs_the_same_in_any_crowd(
 
 
 @pytest.mark.parametrize(("permits", "seed"), [(1, 1), (1, 2), (3, 3), (8, 4)])
-async def test_a_crowd_with_cancellations_never_exceeds_the_permits(world: ZooKeeperWorld, name: str, permits: int, seed: int) -> None:
+async def test_many_waiters_with_cancellations_never_exceed_the_permits(world: ZooKeeperWorld, name: str, permits: int, seed: int) -> None:
     places, rng = [await world.place() for _ in range(4)], random.Random(seed)
     wanted, holds, tokens = LockRequest("semaphore", name, LONG_S, None, permits=permits), set(), []
 
@@ -142,7 +144,7 @@ async def test_a_foreign_node_deep_in_a_long_queue_is_waited_for(world: ZooKeepe
     await pass_through(behind)
 
 
-async def test_the_waiters_of_a_dead_process_are_passed_over(world: ZooKeeperWorld, name: str) -> None:
+async def test_the_waiters_of_a_dead_process_are_skipped(world: ZooKeeperWorld, name: str) -> None:
     place, dying = await world.place(), await world.place()
     hold = await place.acquire(lock(name))
     dead = [await line_up(dying, lock(name)) for _ in range(LONG_COUNT)]
@@ -210,7 +212,7 @@ async def test_a_connection_lost_in_a_burst_leaves_one_node_for_each_waiter(worl
     assert [] == await place.contenders("lock", name)
 
 
-async def test_a_folder_without_the_right_to_write_it_still_serves(world: ZooKeeperWorld, name: str) -> None:
+async def test_a_folder_without_write_permission_still_works(world: ZooKeeperWorld, name: str) -> None:
     place = await world.place()
     await (await place.acquire(lock(name))).release()
     acl = make_acl("world", "anyone", read=True, create=True, delete=True)

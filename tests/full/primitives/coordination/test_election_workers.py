@@ -35,7 +35,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_of_eight_workers_one_runs_the_jobs_and_another_after_its_death(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_one_of_eight_workers_runs_the_jobs_and_another_takes_over_when_it_dies(cluster: LocalCluster, tmp_path: Path) -> None:
     [program] = [block.body for block in blocks(page("docs/guides/leader-election.md"), "python") if block.body.startswith("# worker.py")]
     assert 'Election("scheduler", on=client)' in program
     faster = program.replace("on=client)", "on=client, ttl=5)").replace("asyncio.sleep(1)", "asyncio.sleep(0.02)")
@@ -74,7 +74,7 @@ def test_of_eight_workers_one_runs_the_jobs_and_another_after_its_death(cluster:
                 worker.wait()
 
 
-def test_the_next_one_is_in_after_the_death_of_a_holder_and_of_a_leader() -> None:
+def test_the_next_waiter_acquires_after_a_holder_and_a_leader_die() -> None:
     done = subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "primitives" / "next_grant.py"), "1"], capture_output=True, text=True, timeout=120
     )

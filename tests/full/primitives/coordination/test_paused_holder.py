@@ -153,17 +153,17 @@ def judge(before: list[Event], after: list[Event], next_token: int) -> str:
     raise AssertionError(f"{before}, and then {after}")
 
 
-async def test_a_holder_that_stood_still_harms_nobody(node: LocalCluster, redis_server: Server, zookeeper_server: Server) -> None:
+async def test_a_paused_holder_does_not_affect_its_successor(node: LocalCluster, redis_server: Server, zookeeper_server: Server) -> None:
     await asyncio.to_thread(node.wait_ready)
     places = {"cluster": node.endpoints, "redis": redis_server.url(), "zookeeper": zookeeper_server.url()}
     await asyncio.gather(*(pause_in({WAITS, WORKS}, kind, address, SOME) for kind, address in places.items()))
 
 
-async def test_it_does_not_in_any_turn_on_a_cluster(cluster: LocalCluster) -> None:
+async def test_a_holder_paused_in_any_turn_is_harmless_on_a_cluster(cluster: LocalCluster) -> None:
     await pause_in(EVERY_PHASE, "cluster", cluster.endpoints, ALL)
 
 
-async def test_nor_where_snapshots_a_dead_leader_and_restarts_lie_between_two_grants(cluster: LocalCluster) -> None:
+async def test_a_paused_holder_is_harmless_across_snapshots_failover_and_restarts(cluster: LocalCluster) -> None:
     async def trouble() -> None:
         async with connect(cluster.endpoints) as client:
             for name in cluster.names:
@@ -180,9 +180,9 @@ async def test_nor_where_snapshots_a_dead_leader_and_restarts_lie_between_two_gr
     await pause_in({WAITS, WORKS}, "cluster", cluster.endpoints, SOME, trouble)
 
 
-async def test_it_does_not_in_any_turn_on_redis(redis_server: Server) -> None:
+async def test_a_holder_paused_in_any_turn_is_harmless_on_redis(redis_server: Server) -> None:
     await pause_in(EVERY_PHASE, "redis", redis_server.url(), ALL)
 
 
-async def test_it_does_not_in_any_turn_on_zookeeper(zookeeper_server: Server) -> None:
+async def test_a_holder_paused_in_any_turn_is_harmless_on_zookeeper(zookeeper_server: Server) -> None:
     await pause_in(EVERY_PHASE, "zookeeper", zookeeper_server.url(), ALL)

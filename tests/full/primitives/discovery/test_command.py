@@ -22,7 +22,7 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
         yield os.environ | {"QUORATE_ENDPOINTS": ",".join(map(cluster.client_address, cluster.names))}
 
 
-def test_a_command_is_found_while_it_runs(environment: dict[str, str]) -> None:
+def test_a_command_is_discoverable_while_it_runs(environment: dict[str, str]) -> None:
     inner = f"{' '.join(QUORATE)} service list billing --json; exit 3"
     words = [*QUORATE, "service", "register", "billing", "10.0.0.7:80", "--tag", "v2", "--zone", "a", "--", "sh", "-c", inner]
     ran = subprocess.run(words, env=environment, capture_output=True, text=True, timeout=60)

@@ -6,7 +6,7 @@ import sys
 from tests.support.paths import ROOT
 
 
-def test_a_killed_process_is_the_only_one_that_is_taken_for_dead() -> None:
+def test_only_the_killed_process_is_declared_dead() -> None:
     script = ROOT / "scripts" / "primitives" / "gossip_endurance.py"
     command = [sys.executable, str(script), "--processes", "4", "--minutes", "0.01"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=150)

@@ -10,7 +10,7 @@ from tests.support.documentation.tours import Tour
 from tests.support.waiting import PATIENCE_S
 
 
-async def test_a_user_without_rights_gets_no_part_of_the_rate(tmp_path: Path) -> None:
+async def test_a_user_without_permissions_gets_no_share_of_the_rate(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
         cluster.secure()
         cluster.start()

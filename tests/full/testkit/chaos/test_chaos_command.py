@@ -45,7 +45,7 @@ def terminal(tmp_path: Path) -> Iterator[ChaosTerminal]:
         made("down", "--wipe", "--yes")
 
 
-def test_links_are_cut_looked_at_and_healed_by_their_id(terminal: ChaosTerminal) -> None:
+def test_links_are_cut_inspected_and_healed_by_their_id(terminal: ChaosTerminal) -> None:
     told = terminal.chaos("isolate", "leader", "--for", "5m")
     [leader] = told["nodes"]
     status = terminal.chaos("status")
@@ -60,7 +60,7 @@ def test_links_are_cut_looked_at_and_healed_by_their_id(terminal: ChaosTerminal)
     assert (2, True) == (unknown.code, "unknown fault transaction 'nobody-1'" in unknown.err)
 
 
-def test_a_fault_whose_time_is_over_is_no_error_to_heal(terminal: ChaosTerminal) -> None:
+def test_healing_an_expired_fault_is_not_an_error(terminal: ChaosTerminal) -> None:
     for seconds in doubling(0.2, "frames are delayed"):
         told = terminal.chaos("delay", "1ms", "--for", f"{seconds}s", "--hold")
         if told["touched"]["frames delayed"] > 0:
@@ -71,7 +71,7 @@ def test_a_fault_whose_time_is_over_is_no_error_to_heal(terminal: ChaosTerminal)
     assert late.out in (f"{told['id']} had already expired.\n", f"{told['id']} is healed.\n")
 
 
-def test_disks_and_clocks_are_broken_and_heal_says_which(terminal: ChaosTerminal) -> None:
+def test_heal_reports_the_disk_and_clock_faults_that_it_ends(terminal: ChaosTerminal) -> None:
     terminal.chaos("slow-disk", "n2", "3ms", "--for", "5m")
     terminal.chaos("clock", "n3", "-300ms", "--for", "5m")
     status = terminal.chaos("status")
@@ -92,14 +92,14 @@ def test_a_signal_ends_a_pause_early(terminal: ChaosTerminal, number: signal.Sig
     assert not terminal.cluster.record.nodes["n1"].paused
 
 
-async def test_a_paused_node_goes_on_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
+async def test_a_paused_node_resumes_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
     with terminal.hold("pause", "n1", "--for", "5m") as running:
         assert terminal.cluster.record.nodes["n1"].paused
         running.kill()
     await until(lambda: not terminal.cluster.record.nodes["n1"].paused, "n1 goes on", blocking=True)
 
 
-def test_a_killed_node_is_back_however_the_command_ends_and_stays_when_it_has_ended(terminal: ChaosTerminal) -> None:
+def test_a_killed_node_is_restarted_however_the_command_ends_and_outlives_it(terminal: ChaosTerminal) -> None:
     with terminal.hold("kill", "one-follower", "--for", "5m") as running:
         [dead] = [name for name in terminal.cluster.names if not terminal.cluster.is_running(name)]
         running.send_signal(signal.SIGINT)
@@ -108,7 +108,7 @@ def test_a_killed_node_is_back_however_the_command_ends_and_stays_when_it_has_en
     terminal.cluster.wait_ready(dead)
 
 
-async def test_what_only_an_act_can_end_is_ended_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
+async def test_killed_and_removed_nodes_are_restored_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
     """A dead node, and a member that was taken out. A second heal finds nothing: they are back for good."""
     cluster = terminal.cluster
     with terminal.hold("kill", "n3", "--for", "5m") as running:
@@ -123,7 +123,7 @@ async def test_what_only_an_act_can_end_is_ended_although_the_command_was_killed
 
 
 @pytest.mark.parametrize("verb", ["kill", "wipe-disk", "stop", "restart", "flip-bit"])
-async def test_a_node_is_back_for_good_although_the_command_was_killed_while_its_fault_began(terminal: ChaosTerminal, verb: str) -> None:
+async def test_a_node_is_restored_although_the_command_was_killed_during_injection(terminal: ChaosTerminal, verb: str) -> None:
     cluster = terminal.cluster
     pid = cluster.pid("n3")
     with terminal.begin("chaos", verb, "n3", "--for", "5m") as running:

@@ -57,7 +57,7 @@ async def injector(cluster: LocalCluster) -> AsyncIterator[FaultInjector]:
         ("drop 100% --only Append,Proposal,Fetched,Accept --first 1 --link leader:*", "frames dropped"),
     ],
 )
-async def test_a_fault_of_links_touches_frames(cluster: LocalCluster, injector: FaultInjector, text: str, touched: str) -> None:
+async def test_a_link_fault_affects_frames(cluster: LocalCluster, injector: FaultInjector, text: str, touched: str) -> None:
     injection = await while_it_lasts(cluster, injector, text)
 
     assert injection.touched[touched] > 0, injection.touched
@@ -65,7 +65,7 @@ async def test_a_fault_of_links_touches_frames(cluster: LocalCluster, injector: 
     assert all(link.state == "open" for link in (await injector.status()).links.values())
 
 
-async def test_the_end_of_a_connection_is_told_late(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_a_connection_close_is_delayed(cluster: LocalCluster, injector: FaultInjector) -> None:
     injection = await injector.begin(parse("slow-close 50ms"), ttl_s=60)
     await injector.end(await injector.begin(parse("kill one-follower")))
     await injector.end(injection)
@@ -73,7 +73,7 @@ async def test_the_end_of_a_connection_is_told_late(cluster: LocalCluster, injec
     assert injection.touched["connections closed"] > 0
 
 
-async def test_a_mix_touches_with_each_of_its_parts_or_it_touched_nothing(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_a_mixed_fault_is_effective_only_if_all_its_parts_are(cluster: LocalCluster, injector: FaultInjector) -> None:
     injection = await injector.begin(parse("delay 1ms + duplicate 100%"))
     await until_touched(cluster, injector, injection)
     await write(cluster)
@@ -88,9 +88,7 @@ async def test_a_mix_touches_with_each_of_its_parts_or_it_touched_nothing(cluste
     assert injection.had_no_effect
 
 
-async def test_the_isolated_leader_is_another_node_s_follower_soon_and_named_in_the_fault(
-    cluster: LocalCluster, injector: FaultInjector
-) -> None:
+async def test_an_isolated_leader_is_replaced_and_named_in_the_fault(cluster: LocalCluster, injector: FaultInjector) -> None:
     leader = await asyncio.to_thread(cluster.wait_leader)
     injection = await injector.begin(parse("isolate leader"), ttl_s=60)
     await asyncio.to_thread(cluster.wait_leader, other_than=leader)
@@ -102,16 +100,14 @@ async def test_the_isolated_leader_is_another_node_s_follower_soon_and_named_in_
     assert injection.touched["frames dropped"] > 0
 
 
-async def test_what_touched_nothing_says_so(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_a_fault_without_effect_is_reported(cluster: LocalCluster, injector: FaultInjector) -> None:
     injection = await injector.end(await injector.begin(parse("drop 100% --only Snapshot --link client:n1")))
 
     assert {"frames dropped": 0, "frames held": 0} == injection.touched
     assert injection.had_no_effect
 
 
-async def test_a_time_to_live_is_kept_by_the_proxy_and_what_was_touched_is_told_afterwards(
-    cluster: LocalCluster, injector: FaultInjector
-) -> None:
+async def test_the_proxy_enforces_a_ttl_and_the_effect_is_reported_afterwards(cluster: LocalCluster, injector: FaultInjector) -> None:
     for ttl_s in doubling(0.2, "frames are delayed"):
         injection = await injector.begin(parse("delay 1ms"), ttl_s=ttl_s)
         await write(cluster)
@@ -121,7 +117,7 @@ async def test_a_time_to_live_is_kept_by_the_proxy_and_what_was_touched_is_told_
             break
 
 
-async def test_the_newer_of_two_faults_rules_the_link_that_both_name(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_the_newer_of_two_faults_controls_their_shared_link(cluster: LocalCluster, injector: FaultInjector) -> None:
     older = await injector.begin(parse("delay 1ms --link n1:*"))
     newer = await injector.begin(parse("cut --link n1:n2"))
     links = (await injector.status()).links
@@ -137,7 +133,7 @@ async def test_the_newer_of_two_faults_rules_the_link_that_both_name(cluster: Lo
 # -- processes
 
 
-async def test_a_killed_node_is_started_at_the_end(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_a_killed_node_is_restarted_when_the_fault_ends(cluster: LocalCluster, injector: FaultInjector) -> None:
     injection = await injector.begin(parse("kill leader"))
     [dead] = injection.nodes
     assert not cluster.is_running(dead)
@@ -149,7 +145,7 @@ async def test_a_killed_node_is_started_at_the_end(cluster: LocalCluster, inject
     assert f"kill leader ({dead})" == injection.text
 
 
-async def test_all_are_killed_and_healed_and_remember(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_all_nodes_keep_their_data_after_being_killed_and_healed(cluster: LocalCluster, injector: FaultInjector) -> None:
     async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("kept", "yes")
     injection = await injector.begin(parse("kill all"))
@@ -163,7 +159,7 @@ async def test_all_are_killed_and_healed_and_remember(cluster: LocalCluster, inj
     assert found is not None and b"yes" == found.value
 
 
-async def test_a_paused_node_stands_still_until_the_end(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_a_node_stays_paused_until_the_fault_ends(cluster: LocalCluster, injector: FaultInjector) -> None:
     injection = await injector.begin(parse("pause one-follower"), ttl_s=60)
     [name] = injection.nodes
     assert "paused" == (await injector.status()).nodes[name].process
@@ -173,13 +169,13 @@ async def test_a_paused_node_stands_still_until_the_end(cluster: LocalCluster, i
     assert "running" == (await injector.status()).nodes[name].process
 
 
-async def test_a_paused_node_goes_on_when_its_time_is_over_whoever_forgot_it(cluster: LocalCluster) -> None:
+async def test_a_paused_node_resumes_when_the_ttl_of_an_abandoned_fault_expires(cluster: LocalCluster) -> None:
     async with FaultInjector(cluster) as forgetful:
         [name] = (await forgetful.begin(parse("pause random"), ttl_s=0.3, seed=3)).nodes
         await until(lambda: not cluster.record.nodes[name].paused, f"{name} goes on", blocking=True)
 
 
-async def test_heal_finds_what_others_have_broken(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_heal_finds_faults_injected_by_others(cluster: LocalCluster, injector: FaultInjector) -> None:
     await asyncio.to_thread(cluster.pause, "n1")
     await asyncio.to_thread(cluster.kill, "n2")
     await asyncio.to_thread(cluster.call, "n3", "fault_clock", 700, 0, 0, "", timeout_s=PATIENCE_S)
@@ -216,7 +212,7 @@ async def test_a_power_cut_loses_what_was_not_synced_and_nothing_that_was_acknow
 
 
 @pytest.mark.parametrize(("text", "offset"), [("clock n3 +5s", 5_000), ("clock n3 -2s", -2_000)])
-async def test_a_clock_is_wrong_until_the_end(cluster: LocalCluster, injector: FaultInjector, text: str, offset: int) -> None:
+async def test_a_clock_is_skewed_until_the_fault_ends(cluster: LocalCluster, injector: FaultInjector, text: str, offset: int) -> None:
     injection = await injector.begin(parse(text))
     wrong = (await injector.status()).nodes["n3"].devices
     await injector.end(injection)
@@ -245,7 +241,7 @@ async def test_a_node_ends_its_faults_by_itself(cluster: LocalCluster, injector:
         ("fail-disk leader", "writes refused"),
     ],
 )
-async def test_a_bad_disk_is_felt_and_the_node_is_back_at_the_end(
+async def test_a_disk_fault_takes_effect_and_the_node_recovers_when_it_ends(
     cluster: LocalCluster, injector: FaultInjector, text: str, touched: str
 ) -> None:
     injection = await injector.begin(parse(text), ttl_s=60)
@@ -258,7 +254,7 @@ async def test_a_bad_disk_is_felt_and_the_node_is_back_at_the_end(
 
 
 @pytest.mark.parametrize(("first", "second"), [("slow-disk n1 5ms", "slow-disk n1 7ms"), ("clock n1 +5s", "clock n1 +2s")])
-async def test_the_newer_of_two_faults_of_a_device_rules_and_the_end_of_the_older_changes_nothing(
+async def test_the_newer_of_two_device_faults_applies_and_ending_the_older_changes_nothing(
     cluster: LocalCluster, injector: FaultInjector, first: str, second: str
 ) -> None:
     older = await injector.begin(parse(first))
@@ -326,7 +322,7 @@ async def test_a_node_whose_disk_was_wiped_does_not_vote_until_it_is_replaced(cl
 
 
 @pytest.mark.parametrize("text", ["wipe-disk n1,n2", "flip-bit n1,n2"])
-async def test_disks_are_not_lost_where_the_others_are_no_quorum(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
+async def test_a_disk_is_not_wiped_if_the_other_nodes_form_no_quorum(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
     """And refusing it costs nobody a disk or a process."""
     before = [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
     with pytest.raises(NotAFault, match="are not a quorum"):
@@ -335,7 +331,7 @@ async def test_disks_are_not_lost_where_the_others_are_no_quorum(cluster: LocalC
     assert before == [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
 
 
-async def test_what_cannot_be_killed_is_not_started_either(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_a_kill_that_names_a_stopped_node_is_refused_and_changes_nothing(cluster: LocalCluster, injector: FaultInjector) -> None:
     await asyncio.to_thread(cluster.kill, "n3")
     with pytest.raises(NotAFault, match="n3 is not running"):
         await injector.begin(parse("kill n1,n3"))
@@ -347,7 +343,9 @@ async def test_what_cannot_be_killed_is_not_started_either(cluster: LocalCluster
 
 
 @pytest.mark.parametrize("text", ["remove one-follower", "remove leader", "learner one-follower"])
-async def test_a_member_leaves_or_only_learns_and_votes_again_at_the_end(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
+async def test_a_removed_or_demoted_member_votes_again_when_the_fault_ends(
+    cluster: LocalCluster, injector: FaultInjector, text: str
+) -> None:
     injection = await injector.begin(parse(text))
     [name] = injection.nodes
     others = ",".join(cluster.client_address(each) for each in cluster.names if each != name)
@@ -362,7 +360,7 @@ async def test_a_member_leaves_or_only_learns_and_votes_again_at_the_end(cluster
     assert dict.fromkeys(cluster.names, True) == after
 
 
-async def test_the_leadership_is_handed_over(cluster: LocalCluster, injector: FaultInjector) -> None:
+async def test_leadership_is_transferred(cluster: LocalCluster, injector: FaultInjector) -> None:
     leader = await asyncio.to_thread(cluster.wait_leader)
     injection = await injector.begin(parse("transfer one-follower"))
 
@@ -384,7 +382,7 @@ async def test_the_leadership_is_handed_over(cluster: LocalCluster, injector: Fa
         ("partition minority / n1,n2,n3", "must not be on both sides"),
     ],
 )
-async def test_a_fault_that_cannot_be_changes_nothing(cluster: LocalCluster, injector: FaultInjector, text: str, complaint: str) -> None:
+async def test_an_impossible_fault_changes_nothing(cluster: LocalCluster, injector: FaultInjector, text: str, complaint: str) -> None:
     if not complaint:
         await injector.begin(parse(text))
         return
@@ -395,7 +393,7 @@ async def test_a_fault_that_cannot_be_changes_nothing(cluster: LocalCluster, inj
     assert all(link.state == "open" for link in (await injector.status()).links.values())
 
 
-async def test_a_cluster_without_proxy_or_switches_says_how_to_begin_with_them(tmp_path: Path) -> None:
+async def test_a_cluster_without_the_proxy_or_fault_injection_explains_how_to_enable_them(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1) as plain:
         async with FaultInjector(plain) as injector:
             with pytest.raises(BadRequest, match="quorate up --proxy"):

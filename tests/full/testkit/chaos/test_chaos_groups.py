@@ -28,7 +28,7 @@ async def voters(cluster: LocalCluster) -> dict[str, frozenset[str]]:
         return {name: frozenset([member.name for member in await client.group(name).members() if member.voter]) for name in GROUPS}
 
 
-async def test_a_member_is_taken_out_of_every_group_and_healing_brings_it_back_into_each(cluster: LocalCluster) -> None:
+async def test_a_member_is_removed_from_every_group_and_healing_adds_it_back_to_each(cluster: LocalCluster) -> None:
     """1: removed as a fault, and ended. 2: missing in one further group alone, which only healing can see."""
     everybody = dict.fromkeys(GROUPS, frozenset({"n1", "n2", "n3"}))
     async with FaultInjector(cluster) as injector:
@@ -52,7 +52,7 @@ def holds_something(cluster: LocalCluster, name: str) -> bool:
 
 
 @pytest.mark.parametrize("cluster", ["logship"], indirect=True)
-async def test_a_primary_is_made_by_hand_in_every_group(cluster: LocalCluster) -> None:
+async def test_a_primary_is_promoted_manually_in_every_group(cluster: LocalCluster) -> None:
     async with connect(cluster.endpoints) as client:
         for name in GROUPS:
             await client.group(name).put("x", "1")

@@ -36,7 +36,7 @@ async def run(
     return await ChaosRun(order, stand or ClusterUnderTest.of(scenario, engine, directory / "cluster"), tell).run()
 
 
-def test_killed_leaders_cost_nothing_that_was_acknowledged(tmp_path: Path) -> None:
+def test_killing_leaders_loses_no_acknowledged_write(tmp_path: Path) -> None:
     """Run by the matrix of scripts/chaos, whose row says the same as the record."""
     words = "--engines", "raft", "--scenarios", "leader-kill-loop", "--duration", f"{CONCLUSIVE_S}s", "--first-seed", "5"
     [row] = json.loads(play("matrix", *words, "--out", str(tmp_path / "matrix"), "--json").stdout)
@@ -59,7 +59,7 @@ CONTROLS = [name for name in scenario_files.names() if scenario_files.named(name
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("control", CONTROLS)
-async def test_what_must_fail_does(tmp_path: Path, control: str) -> None:
+async def test_negative_controls_fail(tmp_path: Path, control: str) -> None:
     """Disks that lie, clients without sessions, log shipping: checkers that pass these are blind.
 
     Whether clients observe the damage of one live run is chance, so the control is repeated until both checkers have found it. Only
@@ -80,7 +80,7 @@ async def test_what_must_fail_does(tmp_path: Path, control: str) -> None:
     assert all(band.touched for band in made.faults)
 
 
-async def test_a_node_that_was_away_for_long_catches_up_by_a_snapshot(tmp_path: Path) -> None:
+async def test_a_node_that_was_down_for_long_catches_up_by_a_snapshot(tmp_path: Path) -> None:
     """The faults last twice as long as in the scenario, so that a slow machine too writes enough for a snapshot during each."""
     scenario = scenario_files.named("snapshot-catch-up")
     steps = tuple(replace(step, for_s=2 * step.for_s) for step in scenario.schedule)

@@ -50,7 +50,7 @@ def test_a_minority_gives_no_answer_and_a_majority_gives_all(running: Path) -> N
     assert re.search(r'a linearizable read on n\d returns "new"\.', done.stdout)
 
 
-def test_gossip_answers_on_both_sides_differs_and_becomes_equal(running: Path) -> None:
+def test_gossip_answers_on_both_sides_of_a_partition_and_then_converges(running: Path) -> None:
     done = play("cap", "--data", str(running))
 
     write, read, after, _ = rows(done.stdout, "GOSSIP")
@@ -68,7 +68,7 @@ def test_gossip_answers_on_both_sides_differs_and_becomes_equal(running: Path) -
         ("soak", ("--minutes", "0.001", "--seed", "2"), "ROUND", 1),
     ],
 )
-def test_what_is_broken_is_counted_and_what_clients_were_told_is_linearizable(
+def test_faults_are_counted_and_the_client_history_is_linearizable(
     name: str, words: tuple[str, ...], heading: str, count: int, running: Path
 ) -> None:
     done = play(name, "--data", str(running), *words)
@@ -78,7 +78,7 @@ def test_what_is_broken_is_counted_and_what_clients_were_told_is_linearizable(
     assert "\nVALID: " in done.stdout
 
 
-def test_a_soak_says_which_node_died_and_calls_no_history_wrong_for_it(running: Path) -> None:
+def test_a_soak_run_names_a_dead_node_without_rejecting_the_history(running: Path) -> None:
     words = [sys.executable, str(FOLDER / "soak.py"), "--data", str(running), "--seed", "2"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as soaking:
         assert soaking.stdout is not None
@@ -116,7 +116,7 @@ def test_the_matrix_runs_what_is_asked_for_and_ends_with_its_verdict(algorithm: 
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_every_program_says_what_it_is_and_is_short(name: str) -> None:
+def test_every_program_has_a_description_and_is_short(name: str) -> None:
     text = (FOLDER / f"{name}.py").read_text("utf-8")
 
     assert "Exit code: " in (ast.get_docstring(ast.parse(text)) or "")
@@ -124,7 +124,7 @@ def test_every_program_says_what_it_is_and_is_short(name: str) -> None:
     assert len(text.splitlines()) < 120
 
 
-def test_help_says_what_a_program_shows_and_takes() -> None:
+def test_help_describes_each_program_and_its_options() -> None:
     done = play("leader_kill", "--help")
 
     assert 0 == done.returncode, done.stderr
@@ -138,7 +138,7 @@ def test_a_directory_without_a_cluster_is_named(tmp_path: Path) -> None:
     assert str(tmp_path) in done.stderr
 
 
-def test_a_cluster_without_a_fault_proxy_is_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_a_cluster_without_a_fault_proxy_is_refused_with_the_remedy(tmp_path: Path) -> None:
     LocalCluster.create(tmp_path / "cluster")
     done = play("jitter", "--data", str(tmp_path / "cluster"))
 

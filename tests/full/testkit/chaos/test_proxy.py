@@ -85,7 +85,7 @@ async def write_without(cluster: LocalCluster, absent: str) -> None:
         assert found is not None and b"19" == found.value
 
 
-async def test_no_peer_connection_goes_around_the_proxy(cluster: LocalCluster) -> None:
+async def test_no_peer_connection_bypasses_the_proxy(cluster: LocalCluster) -> None:
     peers = {int(node.peer.rpartition(":")[2]) for node in cluster.record.nodes.values()}
 
     def dialled() -> dict[str, int]:
@@ -123,7 +123,7 @@ async def test_the_leader_is_isolated_and_healed_and_no_acknowledged_write_is_lo
 
 
 @pytest.mark.failover
-async def test_a_leader_that_is_not_heard_is_followed_by_another(cluster: LocalCluster) -> None:
+async def test_a_leader_that_cannot_send_is_replaced(cluster: LocalCluster) -> None:
     """One way: it hears everybody, nobody hears it."""
     async with Control(cluster) as control, Workload(cluster.endpoints) as load:
         await load.progress(100)
@@ -140,7 +140,7 @@ async def test_a_leader_that_is_not_heard_is_followed_by_another(cluster: LocalC
         assert [] == await load.verify()
 
 
-async def test_a_cluster_lives_with_loss_reordering_doubling_and_damage_on_every_link(cluster: LocalCluster) -> None:
+async def test_a_cluster_tolerates_loss_reordering_duplication_and_corruption_on_every_link(cluster: LocalCluster) -> None:
     async with Control(cluster) as control, Workload(cluster.endpoints) as load:
         bad = {"drop": 0.02, "duplicate": 0.05, "reorder": 0.1, "reorder_ms": 20, "corrupt": 0.005, "delay_ms": 1, "jitter_ms": 3}
         await control.put("bad-weather", {"links": ["*"], **bad})
@@ -159,7 +159,7 @@ async def test_a_cluster_lives_with_loss_reordering_doubling_and_damage_on_every
 
 
 @pytest.mark.failover
-async def test_nodes_go_on_without_the_proxy_with_whom_they_reach_and_find_it_again(cluster: LocalCluster) -> None:
+async def test_nodes_survive_a_proxy_outage_and_reconnect(cluster: LocalCluster) -> None:
     await asyncio.to_thread(cluster.proxy.kill)
     assert all(cluster.is_running(name) for name in cluster.names)
     await until(lambda: cluster.leader() is None, "nobody leads where nobody is reached", blocking=True)
@@ -177,7 +177,7 @@ def test_a_cluster_behind_a_proxy_does_not_grow(tmp_path: Path, engine: str) -> 
         cluster.add_node()
 
 
-async def test_who_waits_for_a_cluster_hears_that_its_proxy_could_not_begin(tmp_path: Path) -> None:
+async def test_waiting_for_a_cluster_reports_that_its_proxy_failed_to_start(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path, proxied=True) as cluster:
         proxy = cluster.record.proxy
         assert proxy is not None

@@ -20,7 +20,7 @@ def quorate(*words: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run([sys.executable, "-m", "quorate.cli.main", *words], capture_output=True, text=True, timeout=120)
 
 
-def test_the_table_of_ports_is_printed_and_a_signal_ends_it_well(tmp_path: Path) -> None:
+def test_the_proxy_prints_its_ports_and_exits_cleanly_on_a_signal(tmp_path: Path) -> None:
     config = tmp_path / "cluster.toml"
     config.write_text(CONFIGURATION)
     with subprocess.Popen([sys.executable, "-m", "quorate.cli.main", "proxy", str(config)], stdout=subprocess.PIPE, text=True) as running:
@@ -35,7 +35,7 @@ def test_the_table_of_ports_is_printed_and_a_signal_ends_it_well(tmp_path: Path)
     assert "Control:" == lines[4][0]
 
 
-def test_a_file_that_is_wrong_is_an_error_that_names_it(tmp_path: Path) -> None:
+def test_an_invalid_file_is_named_in_the_error(tmp_path: Path) -> None:
     config = tmp_path / "cluster.toml"
     config.write_text("[nodes.n1]\npeer = 'nowhere'\n")
     ended = quorate("proxy", str(config))
@@ -44,7 +44,7 @@ def test_a_file_that_is_wrong_is_an_error_that_names_it(tmp_path: Path) -> None:
     assert f"{config}: nodes.n1.peer: an address must be host:port" in ended.stderr
 
 
-def test_up_with_a_proxy_tells_its_address_and_down_leaves_nothing(tmp_path: Path) -> None:
+def test_up_with_a_proxy_prints_its_address_and_down_leaves_nothing(tmp_path: Path) -> None:
     place = str(tmp_path / "cluster")
     up = quorate("up", "--proxy", "--detach", "--json", "--data", place)
     try:

@@ -328,7 +328,7 @@ async def test_redis_rejects_a_message_that_is_too_large(redis: Redis, streams: 
     await publish(streams, "orders")
 
 
-async def test_redis_rejects_a_message_for_a_key_that_is_no_stream(redis: Redis, streams: RedisStreams) -> None:
+async def test_redis_rejects_a_message_for_a_key_that_is_not_a_stream(redis: Redis, streams: RedisStreams) -> None:
     await redis.set("orders", 1)
     with pytest.raises(MessageRejected, match="WRONGTYPE"):
         await publish(streams, "orders")

@@ -118,13 +118,13 @@ async def test_a_message_arrives_as_it_was_sent(broker: str, request: pytest.Fix
 
 
 @pytest.mark.parametrize("kind", [kind for kind, _, _ in BROKERS.values()])
-async def test_a_broker_that_is_away_says_nothing_about_the_message(kind: type[Broker], unused_tcp_port: int) -> None:
+async def test_an_unavailable_broker_does_not_count_as_a_rejection(kind: type[Broker], unused_tcp_port: int) -> None:
     scheme = {Kafka: "plaintext", RabbitMQ: "amqp", JetStream: "nats", RedisStreams: "redis"}[kind]
     with pytest.raises((Unavailable, ConnectionError)):
         await publish(kind(f"{scheme}://127.0.0.1:{unused_tcp_port}"), "orders", OutboxMessage("1", "orders", b"1"))
 
 
-async def test_an_exchange_that_is_missing_says_nothing_about_the_message(rabbitmq_server: Server) -> None:
+async def test_a_missing_exchange_does_not_count_as_a_rejection(rabbitmq_server: Server) -> None:
     with pytest.raises(Unavailable, match="has no exchange 'shop'"):
         await publish(RabbitMQ(address(rabbitmq_server), exchange="shop"), "orders", OutboxMessage("1", "orders", b"1"))
 

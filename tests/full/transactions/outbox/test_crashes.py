@@ -54,7 +54,7 @@ async def until_sold(url: str, shops: list[Process]) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_each_stored_order_is_billed_once_whoever_is_killed(kind: str) -> None:
+async def test_each_stored_order_is_billed_once_whichever_process_is_killed(kind: str) -> None:
     with running(KINDS[kind], token_hex(4)) as server:
         database = await server.new_database()
         url = server.url(database, server.drivers[0])

@@ -34,7 +34,7 @@ async def prepare(endpoints: str) -> None:
         await topics.write(Hold(gid(1), "nobody", "vault", 0, [("parcels", "held", "", packb("held"))]))
 
 
-def test_topics_are_listed_with_who_is_behind_and_what_waits_for_whom(world: World, typed: Command) -> None:
+def test_topics_are_listed_with_their_lagging_groups_and_held_messages(world: World, typed: Command) -> None:
     asyncio.run(prepare(world.cluster.endpoints))
 
     listed = [re.split("  +", line) for line in typed().out.splitlines()]

@@ -16,7 +16,7 @@ from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import PATIENCE_S, until
 
 
-async def test_the_status_is_the_leaders_unless_a_node_is_named(cluster: FakeCluster) -> None:
+async def test_the_status_comes_from_the_leader_unless_a_node_is_named(cluster: FakeCluster) -> None:
     client = await cluster.connected()
 
     status = await client.status()
@@ -27,7 +27,7 @@ async def test_the_status_is_the_leaders_unless_a_node_is_named(cluster: FakeClu
         await client.status("n9")
 
 
-async def test_without_a_leader_any_node_tells_its_status(cluster: FakeCluster) -> None:
+async def test_without_a_leader_any_node_reports_its_status(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     cluster["n1"].crash()
     cluster.lead(None)
@@ -47,7 +47,7 @@ async def test_the_members_are_the_leaders_view(cluster: FakeCluster) -> None:
     assert cluster["n2"].address == members[1].client_address
 
 
-async def test_a_member_is_added_with_the_storage_id_that_it_tells(cluster: FakeCluster) -> None:
+async def test_a_member_is_added_with_the_storage_id_that_it_reports(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with FakeCluster("n4") as other:
         n4 = other["n4"]
@@ -59,7 +59,7 @@ async def test_a_member_is_added_with_the_storage_id_that_it_tells(cluster: Fake
     assert ["add", "n4", 4, "disk-n4", True, "127.0.0.1:9", n4.address] == change
 
 
-async def test_a_member_gets_the_number_that_the_leader_calls_free_and_none_once_all_were_given(cluster: FakeCluster) -> None:
+async def test_a_member_gets_the_leaders_next_free_number_until_the_numbers_run_out(cluster: FakeCluster) -> None:
     """The members show 1 to 3; 4 to 8 were members too."""
     client = await cluster.connected()
     cluster.free_number = 9
@@ -71,7 +71,7 @@ async def test_a_member_gets_the_number_that_the_leader_calls_free_and_none_once
         await cluster.finish(client.add_member("n5", storage="disk", peer_address="a:1", client_address="a:2"))
 
 
-async def test_a_change_that_a_new_leader_cannot_make_yet_is_repeated_until_it_can(cluster: FakeCluster) -> None:
+async def test_a_change_that_a_new_leader_cannot_make_yet_is_retried_until_it_can(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     cluster["n1"].errors += [ChangeRefused("the leader is new", retry_after=0.05) for _ in range(3)]
     await cluster.finish(client.remove_member("n2"))
@@ -79,7 +79,7 @@ async def test_a_change_that_a_new_leader_cannot_make_yet_is_repeated_until_it_c
     assert 4 == len(cluster["n1"].asked("reconfigure"))
 
 
-async def test_a_change_that_waiting_does_not_help_is_refused_at_once(cluster: FakeCluster) -> None:
+async def test_a_permanently_invalid_change_is_refused_at_once(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     cluster["n1"].errors.append(ChangeRefused("n2 has not caught up"))
     with pytest.raises(ChangeRefused):
@@ -88,7 +88,7 @@ async def test_a_change_that_waiting_does_not_help_is_refused_at_once(cluster: F
     assert 1 == len(cluster["n1"].asked("reconfigure"))
 
 
-async def test_a_member_with_another_name_than_said_is_refused(cluster: FakeCluster) -> None:
+async def test_a_member_with_an_unexpected_name_is_refused(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with FakeCluster("n5") as other:
         adding = client.add_member("n4", peer_address="", client_address=other["n5"].address)
@@ -97,7 +97,7 @@ async def test_a_member_with_another_name_than_said_is_refused(cluster: FakeClus
             await cluster.finish(adding)
 
 
-async def test_a_name_that_is_a_member_already_is_refused_with_what_to_do(cluster: FakeCluster) -> None:
+async def test_an_existing_member_name_is_refused_with_the_remedy(cluster: FakeCluster) -> None:
     client = await cluster.connected()
 
     with pytest.raises(ChangeRefused, match="quorate member replace n2"):
@@ -131,7 +131,7 @@ async def test_changes_follow_the_leader_and_are_sent_once(cluster: FakeCluster)
     assert [["promote", "n3"], ["remove", "n3"]] == [row for _, row in cluster["n2"].asked("reconfigure")]
 
 
-async def test_a_promotion_by_hand_is_asked_of_the_node_that_it_names(cluster: FakeCluster) -> None:
+async def test_a_manual_promotion_is_sent_to_its_target(cluster: FakeCluster) -> None:
     """Whoever leads, or nobody."""
     client = await cluster.connected()
     await until(lambda: all(endpoint.name for endpoint in client._network.endpoints))
@@ -146,7 +146,7 @@ async def test_a_promotion_by_hand_is_asked_of_the_node_that_it_names(cluster: F
     assert [] == cluster["n1"].asked("reconfigure")
 
 
-async def test_a_change_without_an_answer_is_uncertain_and_not_repeated(cluster: FakeCluster) -> None:
+async def test_a_change_without_an_answer_is_uncertain_and_not_retried(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     cluster["n1"].holds.add("reconfigure")
     change = asyncio.ensure_future(client.remove_member("n3"))
@@ -159,7 +159,7 @@ async def test_a_change_without_an_answer_is_uncertain_and_not_repeated(cluster:
     assert 0 == len(cluster["n2"].asked("reconfigure"))
 
 
-async def test_leadership_is_handed_over(cluster: FakeCluster) -> None:
+async def test_leadership_is_transferred(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.transfer_leadership(to="n3")
     await cluster.finish(client.put("x", "1"))
@@ -167,7 +167,7 @@ async def test_leadership_is_handed_over(cluster: FakeCluster) -> None:
     assert "n3" == (await client.status()).node
 
 
-async def test_a_snapshot_is_taken_on_the_node_asked(cluster: FakeCluster) -> None:
+async def test_a_snapshot_is_taken_on_the_requested_node(cluster: FakeCluster) -> None:
     client = await cluster.connected()
 
     assert "s-n1" == (await client.snapshot()).id
@@ -209,7 +209,7 @@ async def test_a_node_of_another_cluster_is_not_used(cluster: FakeCluster) -> No
         assert "belongs to cluster c2, not c1" in client._network.describe()
 
 
-async def test_an_old_leader_that_still_believes_in_itself_is_not_followed_back(cluster: FakeCluster) -> None:
+async def test_the_client_does_not_return_to_a_stale_leader(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     cluster.lead("n2")
     await cluster.finish(client.put("x", "1"))
@@ -222,7 +222,7 @@ async def test_an_old_leader_that_still_believes_in_itself_is_not_followed_back(
     assert 1 == len(cluster["n1"].asked("propose")), "only the one before it was known to be old"
 
 
-async def test_a_cluster_that_is_not_there_is_unavailable_and_names_every_endpoint(cluster: FakeCluster) -> None:
+async def test_an_unreachable_cluster_is_unavailable_and_names_every_endpoint(cluster: FakeCluster) -> None:
     for node in cluster.nodes.values():
         node.crash()
     client = cluster.client(timeout=1)
@@ -233,7 +233,7 @@ async def test_a_cluster_that_is_not_there_is_unavailable_and_names_every_endpoi
         assert f"{node.address}: connection refused" in caught.value.message
 
 
-async def test_connecting_to_a_cluster_without_a_leader_waits_and_then_goes_on(cluster: FakeCluster) -> None:
+async def test_connecting_to_a_cluster_without_a_leader_waits_and_then_proceeds(cluster: FakeCluster) -> None:
     cluster.lead(None)
     client = cluster.client(timeout=1)
     await cluster.finish(client.start())
@@ -255,7 +255,7 @@ async def test_connect_can_be_awaited_or_entered(cluster: FakeCluster) -> None:
     assert 0 == len(cluster.machine), "closing ends the session"
 
 
-async def test_a_closed_client_says_so(cluster: FakeCluster) -> None:
+async def test_a_closed_client_raises_an_error(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "1")
     await cluster.finish(client.close())
@@ -287,12 +287,12 @@ async def test_a_closed_client_says_so(cluster: FakeCluster) -> None:
         (",".join(f"h:{port}" for port in range(1, 100)), "at most 64"),
     ],
 )
-def test_a_bad_endpoint_is_refused_with_what_is_wrong(text: str | list[str], complaint: str) -> None:
+def test_an_invalid_endpoint_is_refused_with_the_reason(text: str | list[str], complaint: str) -> None:
     with pytest.raises(BadRequest, match=complaint):
         connect(text)
 
 
-def test_good_endpoints_are_understood_and_counted_once() -> None:
+def test_valid_endpoints_are_parsed_and_deduplicated() -> None:
     assert [("a", 1), ("::1", 2)] == parse(" a:1 , [::1]:2,a:1,")
 
 
@@ -302,7 +302,7 @@ def test_a_status_of_the_wrong_shape_is_a_protocol_error(body: object) -> None:
         decode_status(body)
 
 
-def test_a_status_with_more_or_less_than_we_know_is_read() -> None:
+def test_a_status_with_extra_or_missing_fields_is_parsed() -> None:
     status = decode_status({"node": "n1", "new": 1, "groups": {"g": {"members": [{"name": "n1", "match": None, "active": True}]}}})
 
     assert ("n1", "", None, True) == (

@@ -16,7 +16,7 @@ from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
-async def test_a_silent_leader_is_left_within_a_second_or_so(cluster: FakeCluster) -> None:
+async def test_a_silent_leader_is_abandoned_within_about_a_second(cluster: FakeCluster) -> None:
     """The kernel still accepts and buffers for a stopped process; only a ping tells."""
     client = await cluster.connected()
     await client.put("x", "0")
@@ -30,7 +30,7 @@ async def test_a_silent_leader_is_left_within_a_second_or_so(cluster: FakeCluste
     assert b"1" == await value_of(client, "x")
 
 
-async def test_a_silent_leader_is_left_at_once_when_another_says_that_it_leads(cluster: FakeCluster) -> None:
+async def test_a_silent_leader_is_abandoned_at_once_when_another_node_claims_leadership(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "0")
     await until(lambda: all(endpoint.name for endpoint in client._network.endpoints))
@@ -48,7 +48,7 @@ async def test_a_silent_leader_is_left_at_once_when_another_says_that_it_leads(c
     assert put.done()
 
 
-async def test_a_candidates_term_that_nobody_led_in_does_not_outrank_a_leader(cluster: FakeCluster) -> None:
+async def test_the_term_of_a_failed_candidate_does_not_outrank_a_leader(cluster: FakeCluster) -> None:
     """1. n1 leads in term 1, and is lost. 2. n3, whose disk is broken, asks for votes in term 9 in vain, and tells the client of it.
     3. n3 is gone, and its term with it. 4. n2 leads in term 2. Found by seed 14 of the simulated runtime."""
     client = await cluster.connected()
@@ -73,7 +73,7 @@ async def test_a_candidates_term_that_nobody_led_in_does_not_outrank_a_leader(cl
     assert b"1" == await value_of(client, "x")
 
 
-async def test_a_slow_leader_that_answers_pings_is_not_left(cluster: FakeCluster) -> None:
+async def test_a_slow_leader_that_answers_pings_is_not_abandoned(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "0")
     n1 = cluster["n1"]
@@ -87,7 +87,7 @@ async def test_a_slow_leader_that_answers_pings_is_not_left(cluster: FakeCluster
     assert len(n1.asked("ping")) >= 3
 
 
-async def test_a_process_that_stood_still_reads_before_it_judges(cluster: FakeCluster) -> None:
+async def test_a_resumed_client_reads_pending_replies_before_timing_out(cluster: FakeCluster) -> None:
     """1. A write is under way. 2. This process is stopped for a minute; the reply lies in the socket. 3. It counts."""
     client = await cluster.connected()
     await client.put("x", "0")
@@ -99,7 +99,7 @@ async def test_a_process_that_stood_still_reads_before_it_judges(cluster: FakeCl
     await put
 
 
-async def test_more_requests_than_a_connection_takes_wait_for_their_turn(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_beyond_the_connection_window_are_queued(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.client.connection.IN_FLIGHT_MAX", 10)
     client = await cluster.connected()
     await client.put("x", "0")
@@ -114,7 +114,7 @@ async def test_more_requests_than_a_connection_takes_wait_for_their_turn(cluster
     assert 101 == len(cluster.writes)
 
 
-async def test_nothing_ticks_while_nothing_waits(cluster: FakeCluster) -> None:
+async def test_an_idle_client_runs_no_timer(cluster: FakeCluster) -> None:
     client = await cluster.connected(exactly_once=False)
     await client.put("x", "0")
     await cluster.timing.run_ms(500)
@@ -122,7 +122,7 @@ async def test_nothing_ticks_while_nothing_waits(cluster: FakeCluster) -> None:
     assert 0 == cluster.timing.timer_count
 
 
-async def test_a_garbled_reply_closes_the_connection_and_the_write_goes_on(cluster: FakeCluster) -> None:
+async def test_a_garbled_reply_closes_the_connection_and_the_write_is_retried(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "0")
     n1 = cluster["n1"]
@@ -138,7 +138,7 @@ async def test_a_garbled_reply_closes_the_connection_and_the_write_goes_on(clust
     assert b"1" == await value_of(client, "x")
 
 
-async def test_a_client_of_only_given_nodes_learns_no_others_and_reads_where_it_was_told(cluster: FakeCluster) -> None:
+async def test_a_client_restricted_to_given_nodes_discovers_no_others_and_reads_from_them(cluster: FakeCluster) -> None:
     client = await cluster.connected(endpoints=cluster["n2"].address, only_given=True, spread_reads=True)
     cluster.apply(plain(commands.encode(commands.put(b"x", b"1"))))
     found = await cluster.finish(client.get("x"))
@@ -152,7 +152,7 @@ async def test_a_client_of_only_given_nodes_learns_no_others_and_reads_where_it_
     await client.close()
 
 
-async def test_a_name_that_cannot_be_looked_up_holds_up_no_other_node(cluster: FakeCluster) -> None:
+async def test_an_unresolvable_name_does_not_block_other_nodes(cluster: FakeCluster) -> None:
     """The name server is silent for one name, and knows nothing of another."""
     silent: asyncio.Future[list[Address]] = asyncio.get_running_loop().create_future()
 
@@ -177,7 +177,7 @@ async def test_a_name_that_cannot_be_looked_up_holds_up_no_other_node(cluster: F
     assert "unknown.test:7001: cannot resolve the host name (Name or service not known)" in caught.value.message
 
 
-async def test_an_error_tells_a_process_that_says_nothing_from_a_cluster_without_a_leader(cluster: FakeCluster) -> None:
+async def test_an_error_distinguishes_an_unresponsive_process_from_a_leaderless_cluster(cluster: FakeCluster) -> None:
     cluster["n1"].is_silent = True
     cluster.lead(None)
     silent = cluster.client(endpoints=cluster["n1"].address, only_given=True)
@@ -190,7 +190,7 @@ async def test_an_error_tells_a_process_that_says_nothing_from_a_cluster_without
 
 
 @pytest.mark.parametrize("timeout", [0.1, None], ids=["timed out", "cancelled"])
-async def test_a_silent_leader_is_left_after_one_request_that_gave_up_early(cluster: FakeCluster, timeout: float | None) -> None:
+async def test_a_silent_leader_is_abandoned_after_one_request_that_gave_up_early(cluster: FakeCluster, timeout: float | None) -> None:
     client = await cluster.connected()
     await client.put("x", "0")
     await until(lambda: all(endpoint.name for endpoint in client._network.endpoints))

@@ -51,7 +51,7 @@ async def refusals(client: Client) -> list[str]:
     return [f"{type(answer).__name__}: {answer}" for answer in await asyncio.gather(*asked, return_exceptions=True)]
 
 
-def test_parent_and_child_go_on_with_the_same_loop_and_no_answer_goes_astray(served: FakeCluster, loop: asyncio.AbstractEventLoop) -> None:
+def test_parent_and_child_continue_on_the_same_loop_without_misrouted_replies(served: FakeCluster, loop: asyncio.AbstractEventLoop) -> None:
     client = loop.run_until_complete(Client(served.endpoints).start())
     values = [str(number) for number in range(KEYS)]
     loop.run_until_complete(write_all(client, values))
@@ -67,7 +67,7 @@ def test_parent_and_child_go_on_with_the_same_loop_and_no_answer_goes_astray(ser
     loop.run_until_complete(client.close())
 
 
-async def test_a_child_can_close_its_copy_in_a_loop_of_its_own_and_take_a_new_one(cluster: FakeCluster) -> None:
+async def test_a_child_can_close_its_copy_in_a_loop_of_its_own_and_open_a_new_one(cluster: FakeCluster) -> None:
     client = await cluster.connected()
 
     async def close_and_begin() -> str:
@@ -78,7 +78,7 @@ async def test_a_child_can_close_its_copy_in_a_loop_of_its_own_and_take_a_new_on
     assert "Client" == in_child(lambda: asyncio.run(close_and_begin()))
 
 
-async def test_a_client_that_has_not_begun_before_the_fork_begins_after_it(cluster: FakeCluster) -> None:
+async def test_a_client_not_started_before_the_fork_can_start_after_it(cluster: FakeCluster) -> None:
     client = Client(reserved_address())
 
     for timeout_s in doubling(0.05, "the child's connection is refused"):
@@ -88,7 +88,7 @@ async def test_a_client_that_has_not_begun_before_the_fork_begins_after_it(clust
             break
 
 
-async def test_a_lease_counts_as_lost_in_the_child_alone(cluster: FakeCluster) -> None:
+async def test_a_lease_counts_as_lost_only_in_the_child(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with client.lease(ttl=10) as lease:
         assert True is in_child(lease.lost.is_set)

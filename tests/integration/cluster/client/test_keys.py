@@ -16,7 +16,7 @@ from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
-async def test_what_is_put_is_read(cluster: FakeCluster) -> None:
+async def test_get_returns_the_value_that_was_put(cluster: FakeCluster) -> None:
     client = await cluster.connected()
 
     put = await client.put("x", "1")
@@ -27,7 +27,7 @@ async def test_what_is_put_is_read(cluster: FakeCluster) -> None:
     assert await client.get("y") is None
 
 
-async def test_a_put_tells_what_it_replaced_if_asked(cluster: FakeCluster) -> None:
+async def test_put_returns_the_previous_value_on_request(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "1")
 
@@ -52,7 +52,7 @@ async def test_an_old_revision_can_be_read_until_it_is_compacted(cluster: FakeCl
         await client.get("x", revision=99)
 
 
-async def test_ranges_prefixes_and_their_limits(cluster: FakeCluster) -> None:
+async def test_ranges_and_prefixes_respect_their_limits(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     for key in ("a", "b/1", "b/2", "c"):
         await client.put(key, key)
@@ -80,7 +80,7 @@ async def test_a_scan_goes_through_all_pages_of_one_revision(cluster: FakeCluste
     assert 3 == len(cluster["n1"].asked("query"))
 
 
-async def test_deleting(cluster: FakeCluster) -> None:
+async def test_keys_are_deleted(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     for key in ("a", "b/1", "b/2", "c", "d"):
         await client.put(key, "v")
@@ -92,7 +92,7 @@ async def test_deleting(cluster: FakeCluster) -> None:
     assert [b"d"] == [item.key for item in (await client.range()).items]
 
 
-async def test_compare_and_swap_by_value_by_revision_and_by_absence(cluster: FakeCluster) -> None:
+async def test_compare_and_swap_works_by_value_by_revision_and_by_absence(cluster: FakeCluster) -> None:
     client = await cluster.connected()
 
     made = await client.compare_and_swap("x", expected=None, value="1")
@@ -106,7 +106,7 @@ async def test_compare_and_swap_by_value_by_revision_and_by_absence(cluster: Fak
     assert await client.get("x") is None
 
 
-async def test_a_transaction_built_step_by_step(cluster: FakeCluster) -> None:
+async def test_a_transaction_can_be_built_step_by_step(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "1")
 
@@ -144,7 +144,7 @@ async def test_keys_and_values_of_other_types_are_refused(cluster: FakeCluster, 
 
 
 @pytest.mark.parametrize("timeout", [0, -1, 1e9, float("nan")])
-async def test_a_timeout_that_makes_no_sense_is_refused(cluster: FakeCluster, timeout: float) -> None:
+async def test_an_invalid_timeout_is_refused(cluster: FakeCluster, timeout: float) -> None:
     client = await cluster.connected()
 
     with pytest.raises(BadRequest, match="a number of seconds"):
@@ -177,7 +177,7 @@ async def test_a_leader_read_follows_the_leader(cluster: FakeCluster) -> None:
     assert [1, 0, 1] == [len(node.asked("query")) for node in cluster.nodes.values()]
 
 
-async def test_a_read_moves_on_when_its_node_dies(cluster: FakeCluster) -> None:
+async def test_a_read_fails_over_when_its_node_dies(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "1")
     cluster["n1"].holds.add("query")
@@ -210,7 +210,7 @@ async def test_a_node_that_is_cut_off_is_avoided_for_a_while(cluster: FakeCluste
     assert 9 == len(cluster["n2"].errors)
 
 
-async def test_a_read_that_nobody_answers_is_unavailable(cluster: FakeCluster) -> None:
+async def test_an_unanswered_read_raises_unavailable(cluster: FakeCluster) -> None:
     client = await cluster.connected(timeout=1)
     for node in cluster.nodes.values():
         node.holds.add("query")
@@ -219,7 +219,7 @@ async def test_a_read_that_nobody_answers_is_unavailable(cluster: FakeCluster) -
         await cluster.finish(client.get("x"))
 
 
-async def test_a_hot_spot_of_refusals_is_paced(cluster: FakeCluster) -> None:
+async def test_repeated_refusals_are_retried_with_backoff(cluster: FakeCluster) -> None:
     """A node that claims to lead and refuses is asked with pauses, not as fast as it answers."""
     client = await cluster.connected()
     cluster["n1"].errors.extend(NotLeader() for _ in range(1000))
@@ -240,7 +240,7 @@ async def test_the_client_is_a_replicated_log(cluster: FakeCluster) -> None:
     assert written.revision == read.item.mod_revision
 
 
-async def test_leadership_tells_each_new_term(cluster: FakeCluster) -> None:
+async def test_leadership_reports_each_new_term(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     terms = client.leadership()
     assert 1 == (await anext(terms)).term
@@ -250,7 +250,7 @@ async def test_leadership_tells_each_new_term(cluster: FakeCluster) -> None:
     assert (2, False) == (seen.term, seen.is_leader)
 
 
-async def test_a_write_to_a_key_that_a_transaction_holds_is_repeated_until_it_is_free(cluster: FakeCluster) -> None:
+async def test_a_write_to_a_key_that_a_transaction_holds_is_retried_until_it_is_free(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "old")
     await client.propose(encode(prepare("t1", 1, [], [], [(b"x", b"prepared", 0)])), timeout=1)

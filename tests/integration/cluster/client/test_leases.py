@@ -11,7 +11,7 @@ from tests.support.cluster.client.fake import FakeCluster
 from tests.support.waiting import until
 
 
-async def test_a_lease_ends_with_its_block_and_takes_its_keys_along(cluster: FakeCluster) -> None:
+async def test_a_lease_is_revoked_with_its_keys_when_its_block_ends(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with client.lease(ttl=10) as lease:
         await client.put("k", "v", lease=lease)
@@ -89,7 +89,7 @@ async def test_a_lease_that_the_cluster_has_ended_is_lost_at_once(cluster: FakeC
         await lease.keep_alive()
 
 
-async def test_a_lost_lease_wakes_who_waits_for_it(cluster: FakeCluster) -> None:
+async def test_a_lost_lease_wakes_its_waiters(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     lease = await client.lease(ttl=1)
     waiting = asyncio.ensure_future(lease.lost.wait())
@@ -124,7 +124,7 @@ async def test_a_lease_of_another_process_can_be_renewed_and_revoked_by_its_id(c
         await ours.keep_alive(lease.id)
 
 
-async def test_closing_the_client_stops_keeping_leases(cluster: FakeCluster) -> None:
+async def test_closing_the_client_stops_renewing_leases(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.lease(ttl=9)
     await cluster.finish(client.close())

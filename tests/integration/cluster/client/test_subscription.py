@@ -43,7 +43,7 @@ async def test_notifications_come_in_order_to_the_subscription_that_asked_for_th
         await until(lambda: not cluster["n1"].followers)
 
 
-async def test_it_begins_at_the_leader_and_ends_what_an_earlier_attempt_may_have_begun() -> None:
+async def test_a_subscription_starts_at_the_leader_and_cancels_earlier_attempts() -> None:
     async with FakeCluster("n1", "n2") as cluster:
         client = await cluster.connected()
         cluster["n1"].errors.append(Unavailable())
@@ -56,7 +56,7 @@ async def test_it_begins_at_the_leader_and_ends_what_an_earlier_attempt_may_have
     assert [(number - 1,), (number,)] == cluster["n1"].asked("unfollow")
 
 
-async def test_after_a_lost_connection_what_had_arrived_is_read_and_then_comes_an_error() -> None:
+async def test_a_lost_connection_raises_after_the_received_notifications_are_read() -> None:
     async with FakeCluster("n1") as cluster:
         client = await cluster.connected()
         async with client.subscribe("follow", "news", end="unfollow") as news:
@@ -71,7 +71,7 @@ async def test_after_a_lost_connection_what_had_arrived_is_read_and_then_comes_a
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-async def test_a_quiet_node_that_leads_no_longer_is_an_error_and_one_that_leads_is_not(is_silent: bool) -> None:
+async def test_a_quiet_subscription_fails_only_if_its_node_no_longer_leads(is_silent: bool) -> None:
     async with FakeCluster("n1", "n2") as cluster:
         client = await cluster.connected()
         async with client.subscribe("follow", "news", end="unfollow") as news:
@@ -85,7 +85,7 @@ async def test_a_quiet_node_that_leads_no_longer_is_an_error_and_one_that_leads_
                 await cluster.finish(reading)
 
 
-async def test_a_reader_that_is_too_slow_is_told_so() -> None:
+async def test_a_slow_reader_gets_an_error() -> None:
     async with FakeCluster("n1") as cluster:
         client = await cluster.connected()
         async with client.subscribe("follow", "news", end="unfollow") as news:

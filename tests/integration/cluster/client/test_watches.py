@@ -36,7 +36,7 @@ async def all_known(cluster: FakeCluster, client: Client) -> None:
     await until(lambda: sum(bool(endpoint.name and endpoint.connection) for endpoint in client._network.endpoints) == len(cluster.nodes))
 
 
-async def test_changes_come_in_order_with_what_was_before(cluster: FakeCluster) -> None:
+async def test_changes_arrive_in_order_with_their_previous_values(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with client.watch("x", previous=True) as watch:
         await client.put("x", "1")
@@ -59,7 +59,7 @@ async def test_a_watch_begins_at_the_revision_asked_for(cluster: FakeCluster) ->
     assert [3, 4, 5] == [event.revision for event in events]
 
 
-async def test_a_watch_goes_on_at_another_node_without_loss_or_repetition(cluster: FakeCluster) -> None:
+async def test_a_watch_resumes_on_another_node_without_gaps_or_duplicates(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await all_known(cluster, client)
     seen: list[int] = []
@@ -75,7 +75,7 @@ async def test_a_watch_goes_on_at_another_node_without_loss_or_repetition(cluste
     assert list(range(1, 21)) == seen
 
 
-async def test_a_node_that_lags_repeats_nothing(cluster: FakeCluster) -> None:
+async def test_a_lagging_node_sends_no_duplicates(cluster: FakeCluster) -> None:
     """1. A fast node sends up to 5. 2. It dies. 3. The next node has only delivered up to 2: it sends from 6 on, later."""
     client = await cluster.connected()
     await all_known(cluster, client)
@@ -121,7 +121,7 @@ async def test_a_revision_in_several_batches_is_resumed_in_its_middle(
     assert (30 if is_older else 12) == sum(node.sent_event_count for node in cluster.nodes.values())
 
 
-async def test_random_losses_neither_lose_nor_repeat(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_random_disconnects_cause_no_gaps_or_duplicates(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transactions of random size, batches of four events, connections lost at random."""
     monkeypatch.setattr("quorate.cluster.kv.history_search.WATCH_EVENTS_MAX", 4)
     rng = Random(7)
@@ -166,7 +166,7 @@ async def test_a_compacted_revision_is_an_error_not_a_gap(cluster: FakeCluster) 
     assert caught.value.revision > 2
 
 
-async def test_a_watch_whose_history_went_while_it_was_away_ends_with_compacted(cluster: FakeCluster) -> None:
+async def test_a_watch_whose_history_was_compacted_while_disconnected_raises_compacted(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with client.watch("k") as watch:
         write(cluster, "k", "1")
@@ -213,7 +213,7 @@ async def test_a_watch_leaves_a_node_that_has_lost_the_cluster(cluster: FakeClus
         assert feeding(cluster) is not node
 
 
-async def test_a_crowded_node_is_polled_less_often_and_is_still_left_when_it_is_partitioned(cluster: FakeCluster) -> None:
+async def test_a_busy_node_is_polled_less_often_and_is_still_abandoned_when_partitioned(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await all_known(cluster, client)
     async with client.watch("k") as watch:
@@ -230,7 +230,7 @@ async def test_a_crowded_node_is_polled_less_often_and_is_still_left_when_it_is_
         assert waiting.done()
 
 
-async def test_a_watch_that_ends_tells_the_node(cluster: FakeCluster) -> None:
+async def test_closing_a_watch_notifies_the_node(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     async with client.watch("k"):
         node = feeding(cluster)
@@ -293,7 +293,7 @@ async def test_a_watch_of_a_cluster_that_was_restored_from_an_older_state_ends_w
         await cluster.finish(anext(client.watch("k", from_revision=3)))
 
 
-async def test_closing_ends_the_iteration_for_who_waits(cluster: FakeCluster) -> None:
+async def test_closing_ends_the_iteration_of_a_waiting_reader(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     watch = client.watch("k")
     waiting = asyncio.ensure_future(anext(watch, None))
@@ -315,7 +315,7 @@ async def test_a_cancelled_wait_loses_no_event(cluster: FakeCluster) -> None:
         assert 1 == (await anext(watch)).revision
 
 
-async def test_a_watch_that_can_not_begin_says_so_at_its_timeout(cluster: FakeCluster) -> None:
+async def test_a_watch_that_cannot_start_raises_at_its_timeout(cluster: FakeCluster) -> None:
     client = await cluster.connected(timeout=0.5)
     for node in cluster.nodes.values():
         node.crash()

@@ -34,7 +34,7 @@ async def test_a_write_follows_the_leader_that_a_refusal_names(cluster: FakeClus
     assert b"2" == await value_of(client, "x")
 
 
-async def test_a_leader_is_followed_by_name_where_it_advertises_an_address_that_does_not_work_from_here(cluster: FakeCluster) -> None:
+async def test_a_leader_is_followed_by_name_if_its_advertised_address_is_unreachable(cluster: FakeCluster) -> None:
     for node in cluster.nodes.values():
         node.advertised = f"{node.name}.inside:7000"
     client = await cluster.connected()
@@ -48,7 +48,7 @@ async def test_a_leader_is_followed_by_name_where_it_advertises_an_address_that_
     assert 2 == len(cluster["n2"].asked("propose")), "to open it there, and to write"
 
 
-async def test_two_nodes_that_name_each_other_do_not_keep_a_request_for_ever(cluster: FakeCluster) -> None:
+async def test_a_redirect_loop_does_not_hold_a_request_forever(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await until(lambda: all(node.connections for node in cluster.nodes.values()))
     n1, n2 = cluster["n1"], cluster["n2"]
@@ -64,7 +64,7 @@ async def test_two_nodes_that_name_each_other_do_not_keep_a_request_for_ever(clu
     await cluster.finish(put)
 
 
-async def test_a_write_whose_reply_was_lost_is_repeated_and_applied_once(cluster: FakeCluster) -> None:
+async def test_a_write_whose_reply_was_lost_is_retried_and_applied_once(cluster: FakeCluster) -> None:
     """1. The leader applies the write and crashes before the reply leaves. 2. n2 leads. 3. The repetition finds the result."""
     client = await cluster.connected()
     await client.put("count", "0")
@@ -101,7 +101,7 @@ async def test_a_hundred_writes_in_flight_all_arrive_once_when_the_leader_dies(c
     assert 201 == len(cluster.writes)
 
 
-async def test_the_mark_rises_over_what_is_answered(cluster: FakeCluster) -> None:
+async def test_the_low_water_mark_advances_past_answered_writes(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     for number in range(5):
         await client.put("x", str(number))
@@ -121,7 +121,7 @@ async def test_many_first_writes_wait_for_one_session(cluster: FakeCluster) -> N
     assert 20 == len(cluster.writes)
 
 
-async def test_an_overloaded_node_is_asked_again_after_a_pause(cluster: FakeCluster) -> None:
+async def test_an_overloaded_node_is_retried_with_backoff(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "0")
     cluster["n1"].errors.extend([Overloaded(), Overloaded()])
@@ -177,7 +177,7 @@ async def test_a_write_without_a_reply_is_uncertain_at_its_deadline(cluster: Fak
     assert 0 == client._network.open_connections()[0].in_flight
 
 
-async def test_after_a_write_was_given_up_it_can_not_happen_once_a_later_one_has(cluster: FakeCluster) -> None:
+async def test_an_abandoned_write_cannot_apply_after_a_later_write(cluster: FakeCluster) -> None:
     """1. A write is held on its way and given up. 2. Later writes are applied: their mark is above it. 3. It arrives: stale."""
     client = await cluster.connected()
     await client.put("x", "0")
@@ -205,7 +205,7 @@ async def test_a_definite_refusal_after_an_uncertain_attempt_leaves_the_write_un
 
 
 @pytest.mark.parametrize("error", [TooLarge("2 MiB"), BadRequest("no")])
-async def test_what_no_repetition_cures_is_raised_at_once(cluster: FakeCluster, error: QuorateError) -> None:
+async def test_a_nonretryable_error_is_raised_at_once(cluster: FakeCluster, error: QuorateError) -> None:
     client = await cluster.connected()
     await client.put("x", "0")
     cluster["n1"].errors.append(error)
@@ -225,7 +225,7 @@ async def test_a_superseded_write_is_proposed_again(cluster: FakeCluster) -> Non
     assert b"1" == await value_of(client, "x")
 
 
-async def test_without_exactly_once_an_uncertain_write_is_not_repeated(cluster: FakeCluster) -> None:
+async def test_without_exactly_once_an_uncertain_write_is_not_retried(cluster: FakeCluster) -> None:
     client = await cluster.connected(exactly_once=False)
     await client.put("x", "0")
     n1 = cluster["n1"]
@@ -240,7 +240,7 @@ async def test_without_exactly_once_an_uncertain_write_is_not_repeated(cluster: 
     assert not any(command[0] in (OPEN, IN_SESSION) for command in cluster.applied)
 
 
-async def test_a_session_that_expired_while_idle_is_replaced_without_a_word(cluster: FakeCluster) -> None:
+async def test_a_session_that_expired_while_idle_is_replaced_transparently(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "1")
     [session] = cluster.machine._sessions
@@ -252,7 +252,7 @@ async def test_a_session_that_expired_while_idle_is_replaced_without_a_word(clus
     assert session not in cluster.machine._sessions
 
 
-async def test_a_write_in_doubt_when_its_session_expires_says_so(cluster: FakeCluster) -> None:
+async def test_a_write_in_doubt_when_its_session_expires_is_reported_as_uncertain(cluster: FakeCluster) -> None:
     """1. Applied, reply lost. 2. The session expires. 3. The repetition is refused: whether it was applied, nobody knows."""
     client = await cluster.connected()
     await client.put("x", "0")
@@ -296,7 +296,7 @@ async def test_a_cancelled_write_leaves_nothing_behind(cluster: FakeCluster) -> 
     assert client._sessions.current.sequence - 1 == session.low_water, "the mark has passed the cancelled one"
 
 
-async def test_a_write_cancelled_while_nobody_leads_was_never_sent(cluster: FakeCluster) -> None:
+async def test_a_write_cancelled_without_a_leader_was_never_sent(cluster: FakeCluster) -> None:
     client = await cluster.connected()
     await client.put("x", "0")
     cluster.lead(None)

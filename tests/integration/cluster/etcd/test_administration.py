@@ -60,7 +60,7 @@ async def test_users_and_roles_are_quorates_own_and_concurrent_changes_are_all_k
     assert [pb.Permission(**APP)] == list((await ada("RoleGet", role="a")).perm)
 
 
-async def test_what_cannot_mean_the_same_is_refused_and_changes_nothing(cluster):
+async def test_a_request_without_an_equivalent_is_refused_and_changes_nothing(cluster):
     await cluster.add("root", may("read", "app/"))
     before = await cluster.access.read()
     for reason, method, fields in [
@@ -88,7 +88,7 @@ async def test_an_administrator_who_gives_up_the_role_gets_the_response_and_is_t
     assert status.PERMISSION_DENIED == await cluster.caller(certificate="eve").error("UserList")
 
 
-async def test_observe_mode_neither_reports_success_in_enabling_nor_lets_strangers_administer(tmp_path):
+async def test_observe_mode_neither_reports_success_in_enabling_nor_lets_anonymous_callers_administer(tmp_path):
     async with secured_etcd(tmp_path, "observe") as cluster:
         assert "access.mode" in (await cluster.caller(certificate="ada").error("AuthEnable"))[1]
         for method in ("RoleAdd", "UserGet", "Snapshot"):

@@ -242,7 +242,9 @@ async def test_a_flood_of_useless_frames_closes_the_connection(served: Served, m
     assert ErrorCodes.ENHANCE_YOUR_CALM == await client.closing_code()
 
 
-async def test_pings_late_window_updates_and_resets_of_answered_calls_are_no_flood(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pings_late_window_updates_and_resets_of_answered_calls_are_not_a_flood(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = await served.grpc()
     await served.pass_time(6)
     monkeypatch.setattr(http2, "WASTE_MAX", 10)

@@ -55,7 +55,7 @@ async def test_pipelined_requests_upgrade_offers_and_expect_are_handled(served: 
     assert ECHO == await client.call(PUT, KEY, Connection="Upgrade, HTTP2-Settings", Upgrade="h2c", HTTP2_Settings="")
 
 
-async def test_a_page_is_what_the_api_says(served: Served) -> None:
+async def test_get_and_head_requests_are_served_by_the_api(served: Served) -> None:
     client = await served.http()
     client.start("/version", b"", verb="HEAD")
     assert 200 == await client.status()
@@ -63,7 +63,7 @@ async def test_a_page_is_what_the_api_says(served: Served) -> None:
     assert (200, {"verbose": [""], "exclude": ["a", "b"]}) == found
 
 
-async def test_a_client_that_is_no_browser_can_use_any_host_name(served: Served) -> None:
+async def test_a_client_that_is_not_a_browser_can_use_any_host_name(served: Served) -> None:
     client = await served.http()
     for host in ("etcd:2379", "etcd.example.com", "10.96.0.7"):
         assert ECHO == await client.call(PUT, KEY, Host=host)

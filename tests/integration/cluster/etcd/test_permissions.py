@@ -104,7 +104,7 @@ def test_the_table_has_every_method():
 
 
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.full)])
-async def test_each_method_serves_exactly_those_who_have_its_permissions(tmp_path, count):
+async def test_each_method_serves_exactly_the_users_who_have_its_permissions(tmp_path, count):
     async with secured_etcd(tmp_path, count=count) as cluster:
         node = cluster.follower if count > 1 else cluster.node
         callers = {name: await cluster.etcd_user(name, grants, node) for name, grants in ROLES.items()}

@@ -23,7 +23,7 @@ JSON_KEY = {"key": b64encode(b"app/k").decode()}
 WATCH = pb.WatchRequest(create_request=KEY)
 
 
-async def test_a_password_gives_a_token_that_ends_with_its_time_or_with_the_password(tmp_path):
+async def test_a_password_gives_a_token_that_ends_at_expiry_or_on_a_password_change(tmp_path):
     async with secured_etcd(tmp_path) as cluster:
         await cluster.add("shop", APP)
         await cluster.set_password("shop")

@@ -65,7 +65,7 @@ async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> 
     await server.close()
 
 
-async def test_health_is_a_status_code_and_where_something_is_wrong_a_reason(asked: Asked) -> None:
+async def test_health_returns_a_status_code_and_a_reason_for_failures(asked: Asked) -> None:
     assert (200, '{"alive": true}') == await asked.get("/health")
 
     asked.health = (False, "the log failed")
@@ -122,7 +122,7 @@ async def test_a_histogram_counts_all_values_up_to_each_bound(asked: Asked) -> N
 
 
 @pytest.mark.parametrize(("error", "status"), [(BadRequest("no such order"), 400), (Unavailable("no leader"), 503)])
-async def test_an_error_of_a_further_route_is_told_in_json(asked: Asked, error: QuorateError, status: int) -> None:
+async def test_an_error_in_an_additional_route_is_returned_as_json(asked: Asked, error: QuorateError, status: int) -> None:
     asked.error = error
     told = {"error": {"code": error.code, "message": error.message, "definite": True}}
 

@@ -32,7 +32,7 @@ def test_a_cluster_starts_is_ready_and_knows_its_leader(cluster: LocalCluster) -
     assert 3 == len(cluster.endpoints.split(","))
 
 
-def test_kill_9_and_a_new_start(cluster: LocalCluster) -> None:
+def test_a_node_restarts_after_sigkill(cluster: LocalCluster) -> None:
     cluster.start()
     first = cluster.pid("n2")
 
@@ -45,7 +45,7 @@ def test_kill_9_and_a_new_start(cluster: LocalCluster) -> None:
     assert cluster.pid("n2") not in (0, first)
 
 
-def test_a_graceful_stop_ends_with_0(cluster: LocalCluster) -> None:
+def test_a_graceful_stop_exits_with_0(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
 
@@ -79,7 +79,7 @@ def test_a_paused_node_does_not_answer_and_can_be_resumed_or_stopped(cluster: Lo
     assert 0 == cluster.exit_code("n1")
 
 
-def test_every_node_that_does_not_work_is_brought_back(cluster: LocalCluster) -> None:
+def test_ensure_running_restarts_every_failed_node(cluster: LocalCluster) -> None:
     """n1 is well, n2 was killed, the replica of n3 has stopped although its process lives."""
     cluster.configure("n3", {"script": {"failed": True}})
     cluster.start()
@@ -95,7 +95,7 @@ def test_every_node_that_does_not_work_is_brought_back(cluster: LocalCluster) ->
     assert () == cluster.ensure_running()
 
 
-def test_a_node_that_was_taken_out_starts_only_where_it_is_named(cluster: LocalCluster) -> None:
+def test_a_removed_node_starts_only_if_it_is_named(cluster: LocalCluster) -> None:
     cluster.directory.record_removed("n3", removed=True)
 
     assert ("n1", "n2") == cluster.start()
@@ -107,7 +107,7 @@ def test_a_node_that_was_taken_out_starts_only_where_it_is_named(cluster: LocalC
     assert not cluster.is_running("n3")
 
 
-def test_a_node_that_accepts_connections_and_answers_nothing_is_brought_back(cluster: LocalCluster) -> None:
+def test_a_node_that_accepts_connections_and_answers_nothing_is_restarted(cluster: LocalCluster) -> None:
     cluster.configure("n2", {"script": {"mute": True}})
     cluster.start("n2")
     hanging = cluster.pid("n2")
@@ -122,7 +122,7 @@ def test_a_node_that_accepts_connections_and_answers_nothing_is_brought_back(clu
     assert hanging != cluster.pid("n2")
 
 
-def test_a_paused_node_goes_on_when_it_is_brought_back(cluster: LocalCluster) -> None:
+def test_ensure_running_resumes_a_paused_node(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
     first = cluster.pid("n2")
@@ -133,7 +133,7 @@ def test_a_paused_node_goes_on_when_it_is_brought_back(cluster: LocalCluster) ->
     assert first == cluster.pid("n2")
 
 
-def test_a_node_that_ends_at_once_is_reported_with_the_end_of_its_log(tmp_path: Path) -> None:
+def test_a_node_that_exits_at_once_is_reported_with_the_end_of_its_log(tmp_path: Path) -> None:
     with LocalCluster.create(tmp_path / "c", nodes=1, settings={"script": {"exit": 7}}, command=scripted()) as cluster:
         cluster.start()
         wait_ended(cluster.record.nodes["n1"].pid)
@@ -142,7 +142,7 @@ def test_a_node_that_ends_at_once_is_reported_with_the_end_of_its_log(tmp_path: 
             cluster.wait_ready()
 
 
-def test_a_deadline_that_passes_names_the_node(cluster: LocalCluster) -> None:
+def test_a_timeout_names_the_node(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
     cluster.pause("n2")
@@ -151,7 +151,7 @@ def test_a_deadline_that_passes_names_the_node(cluster: LocalCluster) -> None:
         cluster.wait_ready("n2", timeout_s=0.01)
 
 
-def test_everything_is_found_again_through_the_directory(cluster: LocalCluster) -> None:
+def test_a_cluster_is_reopened_from_its_directory(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
 
@@ -162,7 +162,7 @@ def test_everything_is_found_again_through_the_directory(cluster: LocalCluster) 
     assert not cluster.is_running("n2")
 
 
-def test_a_forked_child_that_leaves_the_block_ends_nothing_of_its_parents(cluster: LocalCluster) -> None:
+def test_a_forked_child_that_leaves_the_block_does_not_stop_the_parents_nodes(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
 
@@ -174,7 +174,7 @@ def test_a_forked_child_that_leaves_the_block_ends_nothing_of_its_parents(cluste
     assert cluster.pid("n1") == in_child(leave)
 
 
-def test_attached_nodes_end_with_their_starter_though_a_forked_child_of_it_lives_on(tmp_path: Path) -> None:
+def test_attached_nodes_exit_with_their_parent_although_its_forked_child_survives(tmp_path: Path) -> None:
     program = f"""
 import os, sys, time
 from pathlib import Path
@@ -199,7 +199,7 @@ os._exit(0)
     starter.wait()
 
 
-def test_a_pid_that_belongs_to_somebody_else_by_now_is_not_taken_for_the_node(cluster: LocalCluster) -> None:
+def test_a_reused_pid_is_not_mistaken_for_the_node(cluster: LocalCluster) -> None:
     mine = identity_of(os.getpid())
     assert mine is not None
     with cluster.directory.changing() as record:
@@ -211,7 +211,7 @@ def test_a_pid_that_belongs_to_somebody_else_by_now_is_not_taken_for_the_node(cl
 
 
 @pytest.mark.skipif(shutil.which("ps") is None, reason="no ps on this machine")
-def test_processes_are_told_apart_without_proc_too() -> None:
+def test_processes_are_identified_without_procfs() -> None:
     mine = _identity_by_ps(os.getpid())
 
     assert mine == _identity_by_ps(os.getpid())
@@ -221,7 +221,7 @@ def test_processes_are_told_apart_without_proc_too() -> None:
     assert _identity_by_ps(child.pid) is None
 
 
-def test_a_zombie_does_not_run() -> None:
+def test_a_zombie_does_not_count_as_running() -> None:
     child = subprocess.Popen([sys.executable, "-c", ""])
     wait_ended(child.pid)
 
@@ -229,7 +229,7 @@ def test_a_zombie_does_not_run() -> None:
     child.wait()
 
 
-def test_attached_nodes_end_with_whoever_started_them_even_by_kill_9(tmp_path: Path) -> None:
+def test_attached_nodes_exit_with_their_parent_even_after_sigkill(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from quorate.cluster.local import LocalCluster\n"
         "from tests.integration.cluster.local.scripted import scripted\n"
@@ -252,7 +252,7 @@ def test_attached_nodes_end_with_whoever_started_them_even_by_kill_9(tmp_path: P
         wait_ended(pid)
 
 
-def test_detached_nodes_live_on(tmp_path: Path) -> None:
+def test_detached_nodes_outlive_their_parent(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from quorate.cluster.local import LocalCluster\n"
         "from tests.integration.cluster.local.scripted import scripted\n"
@@ -265,7 +265,7 @@ def test_detached_nodes_live_on(tmp_path: Path) -> None:
         assert cluster.status("n1", timeout_s=PATIENCE_S).ready
 
 
-def test_a_node_is_known_although_its_starter_was_killed_at_the_next_one(tmp_path: Path) -> None:
+def test_a_node_is_recorded_although_its_parent_was_killed_while_starting_the_next(tmp_path: Path) -> None:
     program = (
         "import os, sys; from pathlib import Path; from quorate.cluster.local import LocalCluster\n"
         "from tests.integration.cluster.local.scripted import scripted\n"
@@ -281,7 +281,7 @@ def test_a_node_is_known_although_its_starter_was_killed_at_the_next_one(tmp_pat
         cluster.wait_ready()
 
 
-def test_a_node_whose_starter_was_killed_before_he_noted_its_pid_is_found_and_ends(cluster: LocalCluster) -> None:
+def test_a_node_whose_parent_died_before_recording_its_pid_is_found_and_stopped(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
     pid = cluster.pid("n1")
@@ -296,7 +296,7 @@ def test_a_node_whose_starter_was_killed_before_he_noted_its_pid_is_found_and_en
     wait_ended(pid)
 
 
-def test_the_configuration_of_a_node_is_one_that_a_node_accepts(cluster: LocalCluster) -> None:
+def test_the_generated_node_configuration_is_valid(cluster: LocalCluster) -> None:
     cluster.configure("n2", {"timing": {"lease_ms": 200}, "faults": {"files": True}})
     cluster.configure_all({"timing": {"lease_ms": 300, "heartbeat_ms": 50}})
     cluster.start()
@@ -308,7 +308,7 @@ def test_the_configuration_of_a_node_is_one_that_a_node_accepts(cluster: LocalCl
     assert 300 == load(cluster.directory.node_path("n1") / "node.toml").timing.lease_ms
 
 
-def test_one_more_node_waits_to_be_added_and_is_no_founder(cluster: LocalCluster) -> None:
+def test_an_additional_node_waits_to_be_added_and_does_not_bootstrap(cluster: LocalCluster) -> None:
     name = cluster.add_node()
     cluster.start(name)
 
@@ -350,7 +350,7 @@ def test_a_wiped_node_has_lost_its_data_and_nothing_else(cluster: LocalCluster) 
     assert cluster.log_path("n2").exists()
 
 
-def test_a_wipe_that_was_killed_leaves_no_half_disk(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_wipe_leaves_no_partial_data_directory(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node refuses one: it was the end of `wipe-disk` for good."""
     data = cluster.data_path("n2")
     data.mkdir(parents=True)
@@ -367,7 +367,7 @@ def test_a_wipe_that_was_killed_leaves_no_half_disk(cluster: LocalCluster, monke
     assert [] == [each.name for each in data.parent.iterdir() if each.name.startswith("data")]
 
 
-def test_destroy_leaves_nothing_but_what_is_not_its_own(cluster: LocalCluster) -> None:
+def test_destroy_removes_only_its_own_files(cluster: LocalCluster) -> None:
     cluster.start()
     (cluster.directory.path / "notes.txt").write_text("mine")
 

@@ -13,7 +13,7 @@ def end_from_outside(cluster: LocalCluster, name: str) -> None:
     wait_ended(pid)
 
 
-def test_what_was_told_to_end_is_no_ending_of_its_own(cluster: LocalCluster) -> None:
+def test_a_requested_stop_is_not_an_unexpected_exit(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
     cluster.kill("n1")
@@ -24,7 +24,7 @@ def test_what_was_told_to_end_is_no_ending_of_its_own(cluster: LocalCluster) -> 
     assert () == cluster.endings.unexpected
 
 
-def test_a_process_that_ended_by_itself_is_found_even_when_another_was_started_in_its_place(cluster: LocalCluster) -> None:
+def test_an_unexpected_exit_is_found_even_after_a_restart(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()
     with cluster.log_path("n2").open("a") as log:
@@ -39,7 +39,7 @@ def test_a_process_that_ended_by_itself_is_found_even_when_another_was_started_i
     assert found.log[-1].endswith("AssertionError: two leaders of one term")
 
 
-def test_a_process_that_ended_by_itself_is_found_even_when_it_is_killed_afterwards(cluster: LocalCluster) -> None:
+def test_an_unexpected_exit_is_found_even_after_a_later_kill(cluster: LocalCluster) -> None:
     cluster.start()
     end_from_outside(cluster, "n3")
     cluster.kill()
@@ -58,7 +58,7 @@ def test_each_process_counts_once_and_one_that_was_never_seen_alive_does_not(clu
     assert (1, 0) == (len(cluster.endings.unexpected), len(later.endings.unexpected))
 
 
-def test_a_replica_that_stopped_counts_unless_its_process_was_told_to_end(cluster: LocalCluster) -> None:
+def test_a_replica_that_stopped_counts_unless_its_process_was_asked_to_stop(cluster: LocalCluster) -> None:
     cluster.start()
     identity = cluster.record.nodes["n1"].identity
     cluster.endings.stopped("n1", identity, "default: stopped: OSError: no space.")

@@ -24,13 +24,13 @@ def owner(folder: Path, name: str) -> Path:
     return made
 
 
-def test_no_port_is_given_to_two(tmp_path: Path) -> None:
+def test_no_port_is_allocated_twice(tmp_path: Path) -> None:
     given = free_ports(2, owner(tmp_path, "one")) + free_ports(2, owner(tmp_path, "other"))
 
     assert list(RANGE) == sorted(given)
 
 
-def test_what_its_owner_gave_up_is_given_again(tmp_path: Path) -> None:
+def test_a_released_port_is_allocated_again(tmp_path: Path) -> None:
     one = owner(tmp_path, "one")
     free_ports(4, one)
     one.unlink()
@@ -38,14 +38,14 @@ def test_what_its_owner_gave_up_is_given_again(tmp_path: Path) -> None:
     assert list(RANGE) == sorted(free_ports(4, owner(tmp_path, "other")))
 
 
-def test_where_all_is_taken_it_says_where_to_look(tmp_path: Path) -> None:
+def test_port_exhaustion_is_reported_with_a_hint(tmp_path: Path) -> None:
     free_ports(3, owner(tmp_path, "one"))
 
     with pytest.raises(NoFreePorts, match=rf"could not find 2 free ports between 21000 and 21003; .*`ls -l {tmp_path}/notes` lists"):
         free_ports(2, owner(tmp_path, "other"))
 
 
-def test_a_port_on_which_somebody_listens_is_not_free(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_port_with_a_listener_is_not_free(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.undo()
     with socket.create_server(("127.0.0.1", 0)) as listening:
         assert not ports._is_free(listening.getsockname()[1])

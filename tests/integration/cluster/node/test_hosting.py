@@ -13,7 +13,7 @@ from tests.support.cluster.node.single_node import alone, running
 from tests.support.ports import reserved_address
 
 
-async def test_a_message_that_no_sound_node_sends_closes_its_connection_and_nothing_else(tmp_path: Path) -> None:
+async def test_an_invalid_peer_message_closes_only_its_connection(tmp_path: Path) -> None:
     config = alone(tmp_path)
     async with running(config) as n1:
         replica = n1.node.replica("default")

@@ -50,7 +50,7 @@ def test_the_page_lists_every_metric() -> None:
     )
 
 
-def test_everything_that_the_log_counts_is_exported_as_what_it_is() -> None:
+def test_every_log_statistic_is_exported_with_the_correct_metric_type() -> None:
     """What can fall is a gauge: a counter that falls is a restart to Prometheus, and its rates are nonsense."""
     counters = Counters(sync_ns_last=5, sync_ns_sum=7, queued_bytes=10, taken_bytes=4)
     values = {name.removeprefix(f"{PREFIX}log_"): (kind, value) for name, kind, _, _, value in samples(log_readings(counters))}
@@ -60,7 +60,7 @@ def test_everything_that_the_log_counts_is_exported_as_what_it_is() -> None:
     assert [("gauge", 5), ("counter", 7), ("gauge", 6)] == [values[name] for name in ("sync_ns_last", "sync_ns_sum", "queue_bytes")]
 
 
-async def test_every_sample_has_a_text_and_one_kind_and_one_set_of_labels_for_each_name(tmp_path: Path) -> None:
+async def test_every_metric_has_help_text_one_type_and_one_label_set(tmp_path: Path) -> None:
     world = await World(tmp_path).begin()
     world.core.progress = {"n1": Progress(3, "replicate"), "n2": Progress(2, "probe")}
     seen: dict[str, tuple[str, tuple[str, ...]]] = {}
@@ -70,7 +70,7 @@ async def test_every_sample_has_a_text_and_one_kind_and_one_set_of_labels_for_ea
         assert seen.setdefault(name, (kind, tuple(labels))) == (kind, tuple(labels)), name
 
 
-async def test_a_node_gives_them_all_in_base_units(tmp_path: Path) -> None:
+async def test_a_node_exports_all_metrics_in_base_units(tmp_path: Path) -> None:
     async with running(alone(tmp_path)) as n1, connect(n1.node.config.client_address) as client:
         await client.put("x", "1")
         await client.lease(ttl=30)

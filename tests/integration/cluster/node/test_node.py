@@ -50,7 +50,7 @@ async def test_a_group_that_stopped_alone_is_named_and_makes_the_node_unready_bu
     assert (503, {"ready": False, "detail": "orders: stopped: ValueError: broken machine"}) == ready
 
 
-async def test_work_that_a_service_starts_ends_with_the_node_and_an_error_in_it_does_not_end_the_node(tmp_path: Path) -> None:
+async def test_service_tasks_stop_with_the_node_and_their_errors_do_not_stop_it(tmp_path: Path) -> None:
     async def fail() -> None:
         raise ValueError("a mistake")
 
@@ -102,7 +102,7 @@ sys.exit(run(alone(Path(sys.argv[1])), Environment(files=files), stop_within_s=0
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_node_whose_disk_has_stalled_ends_upon_a_signal(tmp_path: Path, number: signal.Signals) -> None:
+def test_a_node_whose_disk_has_stalled_exits_on_a_signal(tmp_path: Path, number: signal.Signals) -> None:
     """The start waits for its first sync in the event loop's thread, so the loop cannot take the signal."""
     command = [sys.executable, "-c", STALLED, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as node:
@@ -173,7 +173,7 @@ async def test_a_group_that_writes_little_does_not_keep_the_log_of_a_busy_one(tm
         assert n1.node.replica("slow").snapshots.index
 
 
-async def test_more_connections_than_open_files_are_refused_and_the_log_goes_on(tmp_path: Path) -> None:
+async def test_connections_beyond_the_file_limit_are_refused_and_the_log_keeps_working(tmp_path: Path) -> None:
     # A quarter of the limit is reserved. The rest has room for the node above any file that earlier tests have left open.
     limit = (max(map(int, os.listdir("/proc/self/fd"))) + 120) * 4 // 3
     small = {"log": {"segment_mib": 1, "snapshot_mib": 1}}

@@ -79,7 +79,7 @@ def test_replaying_the_log_gives_the_same_state(tmp_path: Path, fixture: str, la
 
 
 @pytest.mark.parametrize(("fixture", "format_before"), [("released", 2), ("format2", 2), ("format3", 3), ("format4", 4)])
-async def test_a_node_goes_on_with_it_and_raises_its_format_when_the_upgrade_is_finished(
+async def test_a_node_opens_released_data_and_raises_its_format_when_the_upgrade_is_finished(
     tmp_path: Path, fixture: str, format_before: int
 ) -> None:
     shutil.copytree(FIXTURES / fixture / "data", tmp_path / "data")

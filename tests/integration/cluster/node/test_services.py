@@ -121,7 +121,9 @@ def test_a_group_gets_the_machine_of_the_service_that_it_names(install_tally: In
         ("count", "tally:TallyService", "has the name 'tally', which differs from the name of its entry point"),
     ],
 )
-def test_an_entry_point_that_names_no_service_is_told_with_the_cure(install_tally: Install, name: str, value: str, complaint: str) -> None:
+def test_an_entry_point_that_names_no_service_is_reported_with_the_remedy(
+    install_tally: Install, name: str, value: str, complaint: str
+) -> None:
     install_tally({"quorate.services": {name: value}})
 
     with pytest.raises(BadRequest, match=complaint):
@@ -187,14 +189,14 @@ def test_a_group_of_a_service_has_a_name_that_no_configuration_can_give(install_
         groups_of_services()
 
 
-async def test_an_engine_that_loses_writes_does_not_host_them(install_tally: Install, tmp_path: Path) -> None:
+async def test_an_engine_that_loses_writes_does_not_host_service_groups(install_tally: Install, tmp_path: Path) -> None:
     install_tally({"quorate.services": {"tally": "tally:Grouped"}})
     async with running(alone(tmp_path, engine="logship")) as n1:
         with pytest.raises(BadRequest, match="service group '_tally' requires another engine: logship is log shipping"):
             n1.node.replica("_tally")
 
 
-def test_a_service_brings_workloads_for_chaos_runs(install_tally: Install) -> None:
+def test_a_service_provides_workloads_for_chaos_runs(install_tally: Install) -> None:
     install_tally({"quorate.services": {"tally": "tally:Busy"}})
 
     assert (KeysWorkload, "Busy") == (named("keys"), named("busy").__name__)

@@ -65,7 +65,7 @@ async def test_fresh_members_that_all_answer_form_one_cluster_from_the_same_answ
     assert ["disk-n1", "disk-n2", "disk-n3"] == [member.storage for member in found[0].members]
 
 
-async def test_nobody_forms_a_cluster_while_a_member_that_might_know_one_is_silent() -> None:
+async def test_no_cluster_forms_while_a_member_that_might_know_one_is_silent() -> None:
     async with members("n1", "n2", "n3") as made:
         await made["n3"].network.close()
         one = forming("n1", made)
@@ -75,7 +75,7 @@ async def test_nobody_forms_a_cluster_while_a_member_that_might_know_one_is_sile
     assert [f"n3 ({made['n3'].address})"] == missing
 
 
-async def test_a_member_that_is_late_begins_as_the_others_did() -> None:
+async def test_a_late_member_starts_with_the_same_initial_configuration() -> None:
     async with members("n1", "n2", "n3") as made:
         initial = config("n1", made).configuration({name: f"disk-{name}" for name in made})
         made["n1"].knows(initial)
@@ -95,7 +95,7 @@ async def test_a_wiped_member_does_not_form_a_second_cluster_with_another_fresh_
     assert "quorate member replace n2" in one.detail
 
 
-async def test_a_peer_that_hangs_up_is_asked_again() -> None:
+async def test_a_peer_that_disconnects_is_retried() -> None:
     async with members("n1", "n2") as made:
         address = made["n2"].address
         await made["n2"].network.close()
@@ -108,7 +108,7 @@ async def test_a_peer_that_hangs_up_is_asked_again() -> None:
     assert ("n1", "n2") == found.names
 
 
-async def test_the_answer_of_a_member_that_came_later_does_not_hide_how_the_cluster_began() -> None:
+async def test_the_reply_of_a_later_member_does_not_hide_the_initial_configuration() -> None:
     """n1 took the place of an initial member: it knows the cluster, but not its beginning. n2 knows both."""
     async with members("n1", "n2", "n3") as made:
         initial = config("n2", made).configuration({name: f"disk-{name}" for name in made})
@@ -120,7 +120,7 @@ async def test_the_answer_of_a_member_that_came_later_does_not_hide_how_the_clus
     assert initial == found
 
 
-async def test_where_nobody_knows_the_beginning_a_fresh_disk_waits_to_be_added() -> None:
+async def test_a_fresh_node_waits_to_be_added_if_no_peer_knows_the_initial_configuration() -> None:
     async with members("n1", "n2") as made:
         made["n1"].knows(Configuration())
         made["n1"].identity.bootstrap = b""
@@ -141,7 +141,7 @@ async def test_a_member_of_another_cluster_is_waited_for_and_named() -> None:
     assert "'another'" in missing[0] and "'demo'" in missing[0], missing
 
 
-async def test_a_member_whose_name_server_is_silent_does_not_keep_one_that_is_late_from_beginning() -> None:
+async def test_an_unresolvable_member_does_not_block_a_late_member_from_starting() -> None:
     async def look_up(host: str, port: int) -> Sequence[Address]:
         return await (asyncio.get_running_loop().create_future() if host == "silent.test" else resolve(host, port))
 

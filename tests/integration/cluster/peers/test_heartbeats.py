@@ -50,7 +50,7 @@ async def pair() -> AsyncIterator[tuple[Listener, Listener]]:
         await node.network.close()
 
 
-async def test_heartbeats_of_one_turn_are_one_frame_and_each_comes_to_its_own_group(pair: tuple[Listener, Listener]) -> None:
+async def test_heartbeats_of_one_turn_share_a_frame_and_each_reaches_its_group(pair: tuple[Listener, Listener]) -> None:
     here, there = pair
     said: list[tuple[str, Message]] = [(group, Heartbeat(term, 10 * term, 100 * term)) for term, group in enumerate(GROUPS, 1)]
     for group, message in said:
@@ -61,7 +61,7 @@ async def test_heartbeats_of_one_turn_are_one_frame_and_each_comes_to_its_own_gr
     assert (3, 1) == (here.network.sent_count, here.network.frame_count)
 
 
-async def test_answers_are_a_frame_of_their_own_and_appends_never_wait_for_company(pair: tuple[Listener, Listener]) -> None:
+async def test_replies_use_their_own_frame_and_appends_are_never_delayed_for_batching(pair: tuple[Listener, Listener]) -> None:
     here, there = pair
     append = Append(1, 0, 0, 0, 1, b"")
     for group in GROUPS:
@@ -76,7 +76,7 @@ async def test_answers_are_a_frame_of_their_own_and_appends_never_wait_for_compa
     assert {(group, HeartbeatReply(1, 3, 9)) for group in GROUPS} < set(there.heard[3:])
 
 
-async def test_a_lone_heartbeat_travels_as_any_other_message() -> None:
+async def test_a_single_heartbeat_is_sent_as_an_ordinary_message() -> None:
     frames: list[bytes] = []
     batch = HeartbeatBatch(Outbox(), frames.append)
     batch.add("orders", Heartbeat(1, 2, 3))
@@ -95,7 +95,7 @@ async def test_more_groups_than_fit_a_frame_take_several(pair: tuple[Listener, L
     assert [(f"g{number}", Heartbeat(1, 0, number)) for number in range(2 * ROWS_MAX + 1)] == there.heard
 
 
-async def test_of_a_frame_only_the_rows_of_groups_that_know_the_disk_are_heard(pair: tuple[Listener, Listener]) -> None:
+async def test_only_heartbeats_for_groups_that_know_the_disk_are_accepted(pair: tuple[Listener, Listener]) -> None:
     here, there = pair
     there.network.group_changed("users", Configuration((Member("n1", 1, "a lost disk"),), index=3))
     for group in GROUPS:
@@ -124,7 +124,7 @@ def rows(*rows: object) -> bytes:
         (Heartbeat.tag, rows(("orders", 1, True, 3)), "Heartbeat.commit"),
     ],
 )
-def test_rows_that_are_none_are_refused_with_what_was_expected(tag: int, payload: bytes, words: str) -> None:
+def test_malformed_rows_are_refused_with_the_expected_format(tag: int, payload: bytes, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         list(unpack_heartbeats(tag, payload))
 
@@ -246,7 +246,7 @@ def answer(wire: Wire, term: dict[str, int] | None = None) -> None:
             wire.groups[group].driver.receive("n2", HeartbeatReply((term or {}).get(group, message.term), message.round, 1))
 
 
-async def test_groups_that_were_won_at_different_ticks_send_heartbeats_at_the_same_one() -> None:
+async def test_groups_elected_at_different_ticks_send_heartbeats_at_the_same_tick() -> None:
     wire = Wire(20)
     await led(wire)
     won = {group.core.state.role.heartbeat_at % 10 for group in wire.groups.values()}  # type: ignore[union-attr]
@@ -260,7 +260,7 @@ async def test_groups_that_were_won_at_different_ticks_send_heartbeats_at_the_sa
     assert [20] * 10 == sizes, "one frame in ten ticks, with all groups in it"
 
 
-async def test_an_answer_counts_in_its_own_group_alone() -> None:
+async def test_a_reply_counts_only_in_its_own_group() -> None:
     """What would break a lease or a read: an answer credited to another group, or one of a former term."""
     wire = Wire(3)
     await led(wire)
@@ -278,7 +278,7 @@ async def test_an_answer_counts_in_its_own_group_alone() -> None:
     assert {"g0": False, "g1": True, "g2": False} == confirmed
 
 
-async def test_an_answer_of_a_later_term_ends_the_leadership_of_its_group_alone() -> None:
+async def test_a_reply_with_a_later_term_deposes_only_the_leader_of_its_group() -> None:
     wire = Wire(3)
     await led(wire)
     await until_heartbeats(wire)

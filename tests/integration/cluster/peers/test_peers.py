@@ -107,7 +107,7 @@ async def test_a_message_with_a_wrong_checksum_closes_its_connection_and_is_coun
         None,
     ],
 )
-async def test_who_does_not_say_hello_first_is_not_heard(nodes: dict[NodeId, Node], frame: object) -> None:
+async def test_a_peer_that_does_not_start_with_hello_is_ignored(nodes: dict[NodeId, Node], frame: object) -> None:
     node = nodes["n1"]
     reader, _ = await dialled(node, frame)
     await reader.read()
@@ -116,7 +116,7 @@ async def test_who_does_not_say_hello_first_is_not_heard(nodes: dict[NodeId, Nod
     assert [] == node.got
 
 
-async def test_a_peer_of_another_version_is_told_both_whatever_else_its_hello_says(nodes: dict[NodeId, Node]) -> None:
+async def test_a_peer_of_another_version_gets_both_versions_regardless_of_the_rest_of_its_hello(nodes: dict[NodeId, Node]) -> None:
     node = nodes["n1"]
     reader, _ = await dialled(node, [0, 0, "hello", [99, "and", {"more": "fields"}]])
     answer = str(msgpack.unpackb(await reader.read()))
@@ -124,7 +124,7 @@ async def test_a_peer_of_another_version_is_told_both_whatever_else_its_hello_sa
     assert "protocol 99" in answer and f"speaks 6 to {PROTOCOL_VERSION}" in answer, answer
 
 
-async def test_who_connects_and_says_nothing_is_sent_away(nodes: dict[NodeId, Node]) -> None:
+async def test_a_connection_that_sends_nothing_is_closed(nodes: dict[NodeId, Node]) -> None:
     """Else a few thousand of them would use up the node's file descriptors."""
     node = nodes["n1"]
     reader, _ = await dialled(node)
@@ -155,7 +155,7 @@ async def test_a_peer_that_listens_only_later_is_reached_and_one_that_restarts_t
     assert [] == third.lost
 
 
-async def test_the_loss_of_a_peer_is_told_again_after_its_last_words(nodes: dict[NodeId, Node]) -> None:
+async def test_the_loss_of_a_peer_is_reported_again_after_its_last_messages(nodes: dict[NodeId, Node]) -> None:
     """They make a dead leader sound alive: without another word of its loss, its successor would wait a whole election timeout."""
     one = nodes["n1"]
     one.network.connect({"n2": nodes["n2"].address})
@@ -174,7 +174,7 @@ async def test_the_loss_of_a_peer_is_told_again_after_its_last_words(nodes: dict
     assert ["n2", "n2"] == one.lost
 
 
-async def test_an_address_that_nobody_can_resolve_ends_no_link(nodes: dict[NodeId, Node]) -> None:
+async def test_an_unresolvable_address_does_not_terminate_the_link(nodes: dict[NodeId, Node]) -> None:
     """Such a member may be in the log already; once it has a better address, or is removed, all must go on."""
     one = nodes["n1"]
     one.network.connect({"n2": "nowhere", "n3": f"{'x' * 80}.example:1"})
@@ -205,7 +205,7 @@ async def test_a_connection_that_ends_before_the_welcome_leaves_nothing_for_the_
     assert [] == left
 
 
-async def test_a_guest_is_answered_while_any_connection_of_it_stays(nodes: dict[NodeId, Node]) -> None:
+async def test_an_unknown_peer_is_answered_while_any_of_its_connections_is_open(nodes: dict[NodeId, Node]) -> None:
     """
     1. A leader that we do not know dials us: we dial it back, to answer its appends.
     2. A cut that nobody tells us of; the leader dials again, and only then the old connection ends.
@@ -228,7 +228,7 @@ async def test_a_guest_is_answered_while_any_connection_of_it_stays(nodes: dict[
     assert "n2" not in one.network.links
 
 
-async def test_a_replaced_disk_is_cut_off_once_the_configuration_says_so_and_let_in_with_the_new_one(nodes: dict[NodeId, Node]) -> None:
+async def test_a_replaced_disk_is_disconnected_by_the_new_configuration_and_the_new_disk_is_accepted(nodes: dict[NodeId, Node]) -> None:
     one, two = nodes["n1"], nodes["n2"]
     one.configuration = two.configuration = Configuration((Member("n1", 1, "disk-n1"), Member("n2", 2, "disk-n2")), 1)
     one.network.connect({"n2": two.address})
@@ -258,7 +258,7 @@ async def test_nodes_that_began_with_different_members_do_not_become_one_cluster
     assert not one.is_up("n2")
 
 
-def test_a_node_that_joined_later_has_no_beginning_to_compare() -> None:
+def test_a_node_that_joined_later_has_no_initial_configuration_to_compare() -> None:
     identity = PeerIdentity("demo", "n1", "disk-1", 1, "h:1", Configuration, engine="raft")
     identity.check_bootstrap("n2", Configuration((Member("n2", 2),)).encode())
     identity.bootstrap = Configuration((Member("n1", 1),)).encode()
@@ -271,7 +271,7 @@ def test_a_node_that_joined_later_has_no_beginning_to_compare() -> None:
 @pytest.mark.parametrize(
     "payload", [b"", b"\xc1", b"\x91\xcd\xff\xfe", b"\x91\x0c", b"\x92\x0c\xa1x", b"\x93\x0c\x01\x01", b"\x80", b"\x92\x0c\xff\xff"]
 )
-async def test_a_message_that_is_none_closes_its_connection_and_reaches_no_core(nodes: dict[NodeId, Node], payload: bytes) -> None:
+async def test_a_malformed_message_closes_its_connection_and_reaches_no_core(nodes: dict[NodeId, Node], payload: bytes) -> None:
     """Its checksum is right: whoever sent it speaks another language."""
     node = nodes["n1"]
     reader, _ = await dialled(node, hello("n9", node), [2, "m", [GROUP, zlib.crc32(payload), payload]], carried(TimeoutNow(3)))
@@ -280,7 +280,7 @@ async def test_a_message_that_is_none_closes_its_connection_and_reaches_no_core(
     assert TimeoutNow(3) not in node.got
 
 
-async def test_a_strange_disk_is_not_heard_in_its_group_until_the_group_knows_it(nodes: dict[NodeId, Node]) -> None:
+async def test_an_unknown_disk_is_ignored_until_its_group_knows_it(nodes: dict[NodeId, Node]) -> None:
     node = nodes["n1"]
     known = Configuration((Member("n2", 2, "a lost disk"),), index=5)
     node.identity._groups = lambda: {"orders": known}

@@ -19,7 +19,7 @@ from tests.support.waiting import PATIENCE_S, until
 SECRET = "logins/SECRET"
 
 
-async def test_a_refusal_about_a_lease_names_its_keys_in_the_audit_log_alone(tmp_path, capsys):
+async def test_a_refusal_about_a_lease_names_its_keys_only_in_the_audit_log(tmp_path, capsys):
     async with secured(tmp_path) as n1:
         shop, lease = await n1.user("shop", may("read,write", "app/")), await n1.admin.lease(ttl=60)
         await n1.admin.put(SECRET, "x", lease=lease)
@@ -31,7 +31,7 @@ async def test_a_refusal_about_a_lease_names_its_keys_in_the_audit_log_alone(tmp
     assert f"user shop is not allowed to read '{SECRET}'" in capsys.readouterr().err
 
 
-async def test_the_owner_of_a_lease_is_told_only_of_the_keys_on_it_that_it_may_read(tmp_path):
+async def test_the_owner_of_a_lease_sees_only_the_attached_keys_that_it_may_read(tmp_path):
     async with secured(tmp_path) as n1:
         credentials = await n1.add("shop", may("read,write", "app/"))
         shop = await n1.client(credentials)

@@ -144,7 +144,7 @@ async def is_let_in(call, request):
     return True
 
 
-async def test_each_method_lets_in_those_who_have_its_rights_and_nobody_else(tmp_path, monkeypatch):
+async def test_each_method_admits_only_users_with_its_permissions(tmp_path, monkeypatch):
     monkeypatch.setattr("quorate.cluster.security.access.control.LOGIN_S_MAX", 3_600)  # Connections without a user stay open.
     async with secured(tmp_path, faults={"admin": True}, groups=["orders"]) as n1:
         callers = {name: await n1.add(name, grants) for name, grants in ROLES.items()}
@@ -167,7 +167,7 @@ def changed(value, rng):
     return rng.choice([*alike, *alike, "secret", None, [], {}, rng.randrange(22), c.get("secret"), c.put("secret", "x")])
 
 
-async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_rights(tmp_path):
+async def test_no_unusual_encoding_of_an_operation_bypasses_key_permissions(tmp_path):
     rng, served_count = Random(1), 0
     seeds = [
         (request[0], decode(request[-1].removeprefix(b"\0")))
@@ -189,7 +189,7 @@ async def test_no_odd_form_of_an_operation_reads_or_writes_a_key_beyond_the_righ
         assert [(b"secret", 1)] == [(item.key, item.version) async for item in n1.admin.scan() if not item.key.startswith(b"app/")]
 
 
-async def test_each_route_lets_in_those_who_have_its_rights_and_nobody_else(tmp_path):
+async def test_each_route_admits_only_users_with_its_permissions(tmp_path):
     one = "/transactions/" + "x" * 32
     routes = [("GET", "/", "operator"), ("GET", "/transactions", "operator"), ("GET", one, "participant")]
     routes += [("GET", "/dashboard/groups", "operator")]
@@ -203,7 +203,7 @@ async def test_each_route_lets_in_those_who_have_its_rights_and_nobody_else(tmp_
             assert [401, 401, 403, 403, served, served] == [(await n1.http(who, path, method, json={}))[0] for who in callers], path
 
 
-async def test_the_http_port_tells_strangers_no_more_than_probes_need_and_takes_a_password(tmp_path):
+async def test_the_http_port_shows_anonymous_callers_only_probe_data_and_accepts_a_password(tmp_path):
     async with secured(tmp_path, http={"hosts": ["Balancer.example"]}) as n1:
         await n1.add("on-call", ROLES["operator"])
         await n1.change(Change.SET_PASSWORD, "on-call", password_digest("a long: passw\u00f6rd"))

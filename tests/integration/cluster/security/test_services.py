@@ -21,7 +21,7 @@ from tests.support.waiting import PATIENCE_S
 TAKES_PART = may("read,write", group="_transactions")
 
 
-async def test_two_users_share_a_lock_and_a_forbidden_one_fails_alone(tmp_path):
+async def test_two_users_share_a_lock_and_only_a_forbidden_lock_fails(tmp_path):
     async def hold(client, name):
         async with Lock(name, on=client) as grant:
             await client.identity("n1")
@@ -36,7 +36,7 @@ async def test_two_users_share_a_lock_and_a_forbidden_one_fails_alone(tmp_path):
             await Election("scheduler", on=one).campaign()
 
 
-async def test_an_instance_registers_under_its_own_name_alone_and_dns_finds_it(tmp_path):
+async def test_an_instance_registers_only_under_its_own_name_and_dns_finds_it(tmp_path):
     async with secured(tmp_path) as n1:
         billing = await n1.user("billing", may("read,write", "_quorate/service/billing"))
         names = await n1.user("dns", may("read", "_quorate/service/"))
@@ -52,7 +52,7 @@ async def test_an_instance_registers_under_its_own_name_alone_and_dns_finds_it(t
             await Registration("pay", address="127.0.0.7:1", on=billing).__aenter__()
 
 
-async def test_a_transaction_with_a_forbidden_key_or_topic_is_rolled_back_whole_and_alone(tmp_path):
+async def test_a_transaction_with_a_forbidden_key_or_topic_is_rolled_back_without_affecting_others(tmp_path):
     async def order(key, topic):
         async with tx.begin(timeout=PATIENCE_S) as deal:
             await keys.put(key, "")
@@ -74,7 +74,7 @@ async def test_a_transaction_with_a_forbidden_key_or_topic_is_rolled_back_whole_
                 await anext(tx.messages("pay", group="billing"))
 
 
-async def test_a_request_that_was_under_way_when_its_user_was_removed_is_uncertain(tmp_path):
+async def test_a_request_that_was_in_flight_when_its_user_was_removed_is_uncertain(tmp_path):
     async with secured(tmp_path) as n1:
         shop = (await n1.user("shop", TAKES_PART)).group("_transactions")
         gid = json.loads((await n1.http(n1.credentials("ada"), "/transactions", "POST", json={}))[1])["gid"]
@@ -86,7 +86,7 @@ async def test_a_request_that_was_under_way_when_its_user_was_removed_is_uncerta
             await waiting
 
 
-async def test_a_participant_over_https_knows_the_node_by_its_certificate(tmp_path):
+async def test_a_participant_over_https_identifies_the_node_by_its_certificate(tmp_path):
     async def reserve(request):
         callers.add(certificate_of(request.transport).nodes)
         return web.Response()

@@ -97,7 +97,7 @@ async def server(tmp_path):
         (["n1"], ["ada"], ["one"], False),
     ],
 )
-def test_a_certificate_is_a_nodes_by_its_uri_or_without_any_by_its_host(nodes, users, hosts, expected):
+def test_a_node_certificate_is_identified_by_its_uri_or_else_by_its_host(nodes, users, hosts, expected):
     assert expected == Certificate(nodes, users, hosts, "", "", 0).names_node("n1", ["One."])
 
 
@@ -112,7 +112,7 @@ def test_certificates_are_added_to_a_directory_and_none_is_overwritten(tmp_path)
     assert {0o600} == {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.key")}
 
 
-async def test_new_files_serve_the_next_connection_once_they_fit_together(server, tmp_path):
+async def test_new_certificate_files_are_used_for_new_connections_once_they_match(server, tmp_path):
     authority.create(tmp_path, nodes={"n1": ["new.example"]}, signed_by=server.path)
     server.install(tmp_path, "n1.pem")
     between, problem = await server.connect(), server.tls.problem
@@ -124,7 +124,7 @@ async def test_new_files_serve_the_next_connection_once_they_fit_together(server
     assert await works(between)
 
 
-async def test_an_authority_is_exchanged_in_three_steps_and_its_connections_end_with_it(server, tmp_path):
+async def test_a_ca_is_rotated_in_three_steps_and_connections_of_the_old_ca_are_closed(server, tmp_path):
     authority.create(tmp_path, nodes={"n1": []}, users=["ada"])
     assert not await works(await server.connect(directory=tmp_path))
     both = server.path / "authority.pem"
@@ -137,7 +137,7 @@ async def test_an_authority_is_exchanged_in_three_steps_and_its_connections_end_
     assert [False, True, False] == [await works(line) for line in (old, new, await server.connect())]
 
 
-async def test_a_connection_ends_with_its_certificate(server):
+async def test_a_connection_closes_when_its_certificate_expires(server):
     authority.create(server.path, nodes={}, users=["brief"], life=DAY)
     lines = await server.connect("brief"), await server.connect()
     assert [True, True] == [await works(line) for line in lines]
@@ -242,7 +242,7 @@ async def test_silent_callers_are_closed_and_count_as_failed(server, monkeypatch
     assert not any([await works(line) for line in silent])
 
 
-def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_ends_or_is_slow(tmp_path):
+def test_concurrent_handshakes_are_limited_and_the_next_starts_when_one_ends_or_is_slow(tmp_path):
     authority.create(tmp_path, nodes={"n1": ["127.0.0.1"]})
     context, begun = TlsFiles.in_directory(tmp_path, "n1").context(is_server=True), []
     listening = socket.create_server(("127.0.0.1", 0))
@@ -277,7 +277,7 @@ def test_of_a_crowd_only_a_few_shake_hands_at_once_and_the_next_begins_when_one_
 
 
 @pytest.mark.parametrize("make_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
-def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_then_served(tmp_path, monkeypatch, make_loop):
+def test_slow_callers_that_all_answer_at_once_are_admitted_a_few_at_a_time_and_then_served(tmp_path, monkeypatch, make_loop):
     monkeypatch.setattr("quorate.cluster.security.tls.listening.HANDSHAKE_TIMEOUT_S", PATIENCE_S)
     authority.create(tmp_path, nodes={"n1": ["127.0.0.1"]})
     accepting, dialling = (TlsFiles.in_directory(tmp_path, "n1").context(is_server=is_server) for is_server in (True, False))
@@ -315,7 +315,7 @@ def test_slow_callers_that_all_answer_at_once_are_let_in_a_few_at_a_time_and_the
         runner.run(let_a_crowd_in())
 
 
-async def test_nothing_is_sent_to_another_node_than_the_one_that_is_looked_for(server):
+async def test_nothing_is_sent_to_a_node_other_than_the_expected_one(server):
     n2 = NodeTls("n2", TlsFiles.in_directory(server.path, "n2"), is_required=False, hosts_of=lambda node: ["127.0.0.1"])
 
     with pytest.raises(BadRequest, match="presented a certificate for node n1, but the client expected a certificate for n3"):
@@ -332,7 +332,7 @@ class Showing:
         return self._connector.connect(*rest)
 
 
-async def test_only_the_certificate_of_a_node_says_hello_as_that_node(tmp_path):
+async def test_a_hello_requires_the_certificate_of_that_node(tmp_path):
     async with secured(tmp_path) as n1:
         authority.create(n1.directory, nodes={"n2": [], "n3": ["127.0.0.1"]})
 
@@ -351,7 +351,7 @@ async def test_only_the_certificate_of_a_node_says_hello_as_that_node(tmp_path):
                 await hello_as_n2(name)
 
 
-async def test_a_client_with_tls_at_a_node_without_is_told_the_cause_and_counted(tmp_path):
+async def test_a_tls_client_at_a_plaintext_node_gets_the_cause_and_is_counted(tmp_path):
     credentials = Credentials(authority=secure_settings(tmp_path / "certificates")["tls"]["authority"])
     async with running(config := alone(tmp_path)) as n1:
         with pytest.raises(Unavailable, match=r'may have tls\.mode = "off"'):
@@ -372,7 +372,7 @@ async def test_a_client_with_tls_at_a_node_without_is_told_the_cause_and_counted
         ({"certificate": "ended.pem", "key": "ended.key"}, "has expired"),
     ],
 )
-def test_files_that_cannot_serve_stop_the_start(tmp_path, files, why):
+def test_unusable_tls_files_prevent_startup(tmp_path, files, why):
     settings = secure_settings(directory := tmp_path / "certificates")
     authority.create(directory, nodes={"n2": ["127.0.0.1"]})
     authority.create(directory, nodes={"ended": []}, life=-timedelta(minutes=1))
@@ -424,7 +424,7 @@ def test_a_handshake_that_is_cancelled_at_any_moment_leaves_no_traceback(tmp_pat
     assert [] == logged
 
 
-async def test_a_client_that_is_closed_does_not_wait_for_a_node_that_stands_still(tmp_path):
+async def test_a_client_that_is_closed_does_not_wait_for_a_paused_node(tmp_path):
     async with secured(tmp_path) as n1:
         others = set(n1.node.ports.connections)
         client = await n1.client(n1.credentials("ada"))

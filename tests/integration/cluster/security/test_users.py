@@ -24,7 +24,7 @@ def audit_lines(capsys):
     return [json.loads(line) for line in capsys.readouterr().err.splitlines() if '"audit"' in line]
 
 
-async def test_who_cannot_log_in_is_told_why(tmp_path):
+async def test_a_failed_login_reports_the_reason(tmp_path):
     async with secured(tmp_path) as n1:
         shop = await n1.add("shop", APP)
         for credentials, why in [
@@ -39,7 +39,7 @@ async def test_who_cannot_log_in_is_told_why(tmp_path):
                 await n1.client(credentials)
 
 
-async def test_a_password_comes_from_a_file_as_editors_save_it_and_a_new_one_ends_its_connections(tmp_path):
+async def test_a_password_is_read_from_an_edited_file_and_changing_it_closes_its_connections(tmp_path):
     (file := tmp_path / "password").write_bytes(b"\xef\xbb\xbf the first password\r\n")
     async with secured(tmp_path) as n1:
         await n1.add("shop", APP)
@@ -53,7 +53,7 @@ async def test_a_password_comes_from_a_file_as_editors_save_it_and_a_new_one_end
             await shop.get("app/x")
 
 
-async def test_files_serve_every_connection_from_a_pipe_and_after_a_change_of_directory(tmp_path, monkeypatch):
+async def test_credential_files_keep_working_from_a_pipe_and_after_a_change_of_directory(tmp_path, monkeypatch):
     async with secured(tmp_path) as n1:
         reading, writing = os.pipe()
         os.write(writing, (await n1.add("shop", APP)).token.encode())
@@ -66,14 +66,14 @@ async def test_files_serve_every_connection_from_a_pipe_and_after_a_change_of_di
         os.close(reading)
 
 
-def test_a_token_that_is_given_in_place_of_its_file_is_not_repeated():
+def test_a_token_that_is_given_in_place_of_its_file_is_not_echoed():
     with pytest.raises(BadRequest) as refusal:
         Credentials(authority="authority.pem", token_file=(token := new_token())).login()
 
     assert token not in str(refusal.value)
 
 
-async def test_an_administrator_of_the_configuration_is_told_how_to_get_a_secret(tmp_path):
+async def test_a_configured_administrator_gets_instructions_for_obtaining_a_secret(tmp_path):
     async with secured(tmp_path) as n1:
         with pytest.raises(BadRequest, match="quorate user add ada"):
             await n1.token("ada")
@@ -82,7 +82,7 @@ async def test_an_administrator_of_the_configuration_is_told_how_to_get_a_secret
         assert None is await (await n1.client(n1.credentials(token=await n1.token("ada")))).get("x")
 
 
-async def test_a_token_is_exchanged_under_a_watch_and_a_lease_and_nothing_is_lost(tmp_path):
+async def test_a_token_is_rotated_during_a_watch_and_a_lease_and_nothing_is_lost(tmp_path):
     async with secured(tmp_path) as n1:
         old = await n1.add("shop", APP)
         (file := tmp_path / "token").write_text(old.token + "\n")
@@ -102,7 +102,7 @@ async def test_a_token_is_exchanged_under_a_watch_and_a_lease_and_nothing_is_los
             await n1.line(old)
 
 
-async def test_a_watch_ends_with_the_right_to_it_and_the_others_go_on_until_the_user_is_removed(tmp_path):
+async def test_a_watch_ends_when_its_permission_is_revoked_and_others_last_until_the_user_is_removed(tmp_path):
     async with secured(tmp_path) as n1:
         shop = await n1.user("shop", APP + may("read", "prices/"))
         async with shop.watch(prefix="app/") as kept, shop.watch(prefix="prices/") as lost:
@@ -121,7 +121,7 @@ async def test_a_watch_ends_with_the_right_to_it_and_the_others_go_on_until_the_
             await n1.change(Change.REMOVE_USER, "ada")
 
 
-async def test_a_lease_is_its_users_also_after_a_snapshot_and_a_restart(tmp_path):
+async def test_a_lease_keeps_its_owner_after_a_snapshot_and_a_restart(tmp_path):
     async with secured(tmp_path) as n1:
         users = [await n1.add("shop", APP), await n1.add("other", may("read,write", "app/a"))]
         shop = await n1.client(users[0])
@@ -176,7 +176,7 @@ async def test_a_session_gives_its_results_to_no_other_user(tmp_path):
                 await shop("propose", "default", envelope)
 
 
-async def test_a_session_or_lease_that_is_being_made_is_not_reached_by_guessing_its_id(tmp_path):
+async def test_a_session_or_lease_that_is_being_created_cannot_be_accessed_by_guessing_its_id(tmp_path):
     async with secured(tmp_path) as n1:
         call, replica = await n1.line(await n1.add("shop", APP)), n1.node.replica("default")
 
@@ -223,7 +223,7 @@ async def test_requests_under_an_unknown_host_or_from_another_site_are_audited(t
         assert ["refused"] * 2 == [line["outcome"] for line in audit_lines(capsys) if "other.example" in line["what"]]
 
 
-async def test_a_user_at_its_limits_is_told_so_and_others_are_served(tmp_path):
+async def test_a_user_at_its_limits_gets_an_error_and_others_are_served(tmp_path):
     async with secured(tmp_path) as n1:
         shop, other = await n1.add("shop", APP), await n1.user("other", APP)
         await n1.change(Change.LIMIT, "shop", 1, 2)
@@ -255,7 +255,7 @@ async def test_a_user_at_its_rate_still_renews_its_leases_up_to_the_same_rate(tm
         assert None is await call("locks_announce", "default", b"app/x")
 
 
-async def test_observing_refuses_only_changes_of_users_and_lists_the_rest(tmp_path):
+async def test_observe_mode_refuses_only_user_changes_and_logs_the_rest(tmp_path):
     async with secured(tmp_path, "observe") as n1:
         plain, wrong, shop = await n1.client(Credentials()), await n1.client(n1.credentials(token="wrong")), await n1.user("shop", APP)
         for client in (plain, wrong, shop):

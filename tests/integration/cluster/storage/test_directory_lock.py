@@ -16,7 +16,7 @@ def opened(path: Path, files: Files | None = None, *, cluster: str = "test", nod
     return DataDirectory.open(path, cluster=cluster, node=node, engine=engine, files=files or FaultyFiles(RealFiles(), sync_below=False))
 
 
-def test_a_second_process_is_told_who_has_the_directory(tmp_path: Path) -> None:
+def test_a_second_process_gets_an_error_that_names_the_directorys_owner(tmp_path: Path) -> None:
     program = f"""
 from quorate.cluster.storage.directory import DataDirectory
 from quorate.cluster.storage.errors import DirectoryInUse

@@ -74,7 +74,7 @@ async def test_an_error_carries_code_message_and_details(server: Server) -> None
         ((0, 1, "echo", [{"a": 1}]), "echo expects parameters of types (bytes), got (dict)"),
     ],
 )
-async def test_a_request_that_makes_no_sense_is_refused_and_the_connection_goes_on(
+async def test_an_invalid_request_is_refused_and_the_connection_stays_open(
     server: Server, frame: tuple[object, ...], complaint: str
 ) -> None:
     peer = await connected(server)
@@ -115,7 +115,7 @@ async def test_a_request_that_makes_no_sense_is_refused_and_the_connection_goes_
         b"\xc7\x05\x7fhello",
     ],
 )
-async def test_what_is_not_msgpack_rpc_closes_the_connection_with_a_reason(server: Server, data: bytes) -> None:
+async def test_data_that_is_not_msgpack_rpc_closes_the_connection_with_a_reason(server: Server, data: bytes) -> None:
     peer = await connected(server)
     peer.writer.write(data)
     peer.writer.write_eof()
@@ -126,7 +126,7 @@ async def test_what_is_not_msgpack_rpc_closes_the_connection_with_a_reason(serve
     await assert_serves(server)
 
 
-async def test_a_half_frame_waits_and_is_dropped_with_its_connection(server: Server) -> None:
+async def test_a_partial_frame_waits_and_is_dropped_with_its_connection(server: Server) -> None:
     peer = await connected(server)
     peer.writer.write(msgpack.packb((0, 1, "echo", [b"x" * 100]))[:50])
     await until(lambda: server.connections)
@@ -160,7 +160,7 @@ async def test_a_request_over_the_limit_gets_a_definite_error(server: Server, pa
     await peer.ended()
 
 
-async def test_a_frame_just_below_the_limit_is_taken(server: Server) -> None:
+async def test_a_frame_just_below_the_limit_is_accepted(server: Server) -> None:
     peer = await connected(server)
     data = bytes(CLIENT_FRAME_MAX - 100)
     peer.writer.write(msgpack.packb((0, 1, "echo", [data])))
@@ -169,7 +169,7 @@ async def test_a_frame_just_below_the_limit_is_taken(server: Server) -> None:
 
 
 @pytest.mark.parametrize("header", [b"\xdd\xff\xff\xff\xff", b"\xdd\x00\x3f\xff\xff", b"\xdf\x00\x3f\xff\xff", b"\xc6\x00\x3f\xff\xff"])
-async def test_a_few_bytes_that_announce_a_lot_reserve_little(server: Server, header: bytes) -> None:
+async def test_a_huge_declared_length_allocates_little_memory(server: Server, header: bytes) -> None:
     """Arrays of millions of elements inside one another, of which none ever comes."""
     peer = await connected(server)
     await until(lambda: server.connections)
@@ -186,7 +186,7 @@ async def test_a_few_bytes_that_announce_a_lot_reserve_little(server: Server, he
     await assert_serves(server)
 
 
-async def test_more_requests_than_may_wait_are_refused_as_overload(server: Server) -> None:
+async def test_requests_beyond_the_pending_limit_are_refused_as_overload(server: Server) -> None:
     peer = await connected(server)
     peer.writer.write(b"".join(msgpack.packb((0, id, "hold", [])) for id in range(IN_FLIGHT_MAX + 1)))
 
@@ -200,7 +200,7 @@ async def test_more_requests_than_may_wait_are_refused_as_overload(server: Serve
     assert 0 == server.connections[0].in_flight
 
 
-async def test_a_request_without_an_id_is_not_taken(server: Server) -> None:
+async def test_a_request_without_an_id_is_not_accepted(server: Server) -> None:
     """A reply to it would free a place among those that wait which it never took, and so undo the bound."""
     peer = await connected(server)
     peer.writer.write(msgpack.packb((0, 1, "hold", [])) + msgpack.packb((2, "echo", [b"x"])) * 3)
@@ -214,7 +214,7 @@ async def test_a_request_without_an_id_is_not_taken(server: Server) -> None:
     await assert_serves(server)
 
 
-async def test_who_takes_no_replies_may_ask_no_more(server: Server) -> None:
+async def test_the_server_stops_reading_from_a_client_that_reads_no_replies(server: Server) -> None:
     """A client that floods and does not read: the server stops reading it, and holds a bounded amount."""
     peer = await connected(server)
     peer.writer.transport.pause_reading()  # type: ignore[attr-defined]
@@ -229,7 +229,7 @@ async def test_who_takes_no_replies_may_ask_no_more(server: Server) -> None:
     await assert_serves(server)
 
 
-async def test_hundreds_of_idle_connections_hinder_nobody(server: Server) -> None:
+async def test_hundreds_of_idle_connections_do_not_block_other_clients(server: Server) -> None:
     """Both ends are in this process, so the usual limit of 1,024 file descriptors allows no more."""
     idle = [await connected(server) for _ in range(300)]
     await assert_serves(server)

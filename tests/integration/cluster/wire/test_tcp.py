@@ -86,7 +86,7 @@ def address(port: int) -> Address:
     return cast(Address, socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)[0])
 
 
-async def test_a_silent_name_holds_up_no_other(names: NameServer) -> None:
+async def test_a_hanging_lookup_does_not_block_others(names: NameServer) -> None:
     """More of them than asyncio has threads for all look-ups."""
     waiting = [asyncio.ensure_future(resolve(SILENT, port)) for port in range(1, 100)]
     await asyncio.sleep(0)
@@ -101,7 +101,7 @@ async def test_a_silent_name_holds_up_no_other(names: NameServer) -> None:
     assert [("127.0.0.1", port) for port in range(1, 100)] == [(await one)[0][4] for one in waiting]
 
 
-async def test_a_lookup_that_takes_too_long_has_failed_and_the_next_begins_anew(names: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_lookup_times_out_and_the_next_one_starts_afresh(names: NameServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tcp, "LOOKUP_S_MAX", 0.001)
     for _ in range(3):
         with pytest.raises(NotResolved, match="the DNS server is not responding"):
@@ -121,7 +121,7 @@ async def test_lookups_that_hang_are_bounded(names: NameServer, monkeypatch: pyt
     assert 3 == len(look_ups())
 
 
-async def test_a_name_that_does_not_exist_says_so_and_an_impossible_one_is_a_value_error() -> None:
+async def test_an_unknown_name_is_reported_and_an_invalid_name_is_a_value_error() -> None:
     with pytest.raises(NotResolved):
         await resolve("no-such-host.invalid", 1)
     with pytest.raises(ValueError):
@@ -188,6 +188,6 @@ async def test_a_link_local_address_keeps_its_interface() -> None:
     assert ["fe80::1%1"] == await hosts_to_listen_on("fe80::1%lo")
 
 
-def test_an_address_is_joined_as_it_is_split() -> None:
+def test_splitting_and_joining_an_address_round_trips() -> None:
     for text in ("127.0.0.1:7001", "[::1]:7001", "n1.test:7001"):
         assert text == join_address(*split_address(text))

@@ -62,7 +62,7 @@ class TestScaling(ScalingContract):
 
 
 @pytest.mark.usefixtures("never_idle")
-async def test_a_crowd_takes_its_turns_in_order_over_two_connections(world: RedisWorld, name: str) -> None:
+async def test_many_waiters_acquire_in_order_over_two_connections(world: RedisWorld, name: str) -> None:
     place = await world.place()
 
     assert list(range(1, 301)) == await take_turns(place, name, 300)
@@ -197,7 +197,7 @@ async def test_the_first_waiter_notices_a_dead_holder_with_a_shorter_ttl(world: 
 
 
 @pytest.mark.parametrize("rules", ["~quorate:* +@all", "~quorate:* +@all -blpop", "~quorate:* &* +@all -@pubsub"])
-async def test_a_user_without_channels_gets_its_turns_and_one_warning(world: RedisWorld, name: str, rules: str, caplog) -> None:
+async def test_a_user_without_channels_acquires_locks_and_gets_one_warning(world: RedisWorld, name: str, rules: str, caplog) -> None:
     place = await place_of_user(world, name, rules)
     with caplog.at_level(logging.WARNING, "quorate"):
         await take_turns(place, name, 5)
@@ -211,7 +211,7 @@ async def test_a_user_without_channels_does_not_have_to_poll(world: RedisWorld, 
     await take_turns(await place_of_user(world, name, "~quorate:* +@all"), name, 50)
 
 
-async def test_the_documented_rights_are_enough(world: RedisWorld, name: str, caplog) -> None:
+async def test_the_documented_permissions_are_enough(world: RedisWorld, name: str, caplog) -> None:
     place = await place_of_user(world, name, DOCUMENTED_RULES)
     await take_turns(place, name, 3)
 
@@ -222,7 +222,7 @@ async def test_the_documented_rights_are_enough(world: RedisWorld, name: str, ca
     ("rules", "missing"),
     [("~* +@all -@scripting", "evalsha"), ("~other:* +@all", "keys"), ("~* +@all -hset", "can't run this command|hset")],
 )
-async def test_a_missing_right_is_reported(world: RedisWorld, name: str, rules: str, missing: str) -> None:
+async def test_a_missing_permission_is_reported(world: RedisWorld, name: str, rules: str, missing: str) -> None:
     place = await place_of_user(world, name, rules)
     with pytest.raises(Forbidden, match=f"denied a permission.*({missing})"):
         await place.acquire(lock(name))

@@ -26,7 +26,7 @@ def world(entered: AsyncExitStack, redis_server: Server) -> RedisWorld:
 
 
 @pytest.mark.parametrize("lost", Lost)
-async def test_an_entry_that_has_to_be_asked_for_twice_is_one(world: RedisWorld, name: str, lost: Lost) -> None:
+async def test_a_retried_join_creates_only_one_entry(world: RedisWorld, name: str, lost: Lost) -> None:
     place = await world.place()
     await (await place.acquire(lock(name))).release()
     [through] = world.relays[place]
@@ -62,7 +62,9 @@ async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(
     assert [] == list(await place.contenders("lock", name))
 
 
-async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_program_that_gives_up_and_exits_does_not_block_others(
+    world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("quorate.primitives.backends.redis.backend.LEAVE_S", PATIENCE_S)
 
     async def give_up() -> None:
@@ -77,7 +79,7 @@ async def test_a_program_that_gives_up_and_ends_is_in_nobody_s_way(world: RedisW
     assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
 
 
-async def test_a_lost_publication_is_made_up_for(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
+async def test_a_waiter_recovers_from_a_lost_notification(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
     world = RedisWorld(entered, own_redis)  # all its subscribers are cut off
     place, other = await world.place(), await world.place()
     hold = await place.acquire(lock(name, ttl=1000))
@@ -92,7 +94,7 @@ async def test_a_lost_publication_is_made_up_for(own_redis: Server, entered: Asy
     await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
 
 
-async def test_after_a_sleep_of_the_machine_a_holder_is_not_certain_though_no_timer_has_run(world: RedisWorld, name: str) -> None:
+async def test_a_lock_is_invalid_after_a_system_suspend_before_any_timer_runs(world: RedisWorld, name: str) -> None:
     place = await world.place()
     hold = await place.acquire(lock(name))
     awake_ms = place.timing.now_ms
@@ -141,7 +143,7 @@ async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: s
     assert all(0 < left_ms <= LONG_S * 1000 + 1 for left_ms in times.values()), times
 
 
-async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name: str) -> None:
+async def test_a_client_with_decode_responses_works(redis_server: Server, name: str) -> None:
     async with Redis(port=redis_server.port, decode_responses=True) as redis:
         place = RedisBackend(redis)
         hold = await place.acquire(lock(name))
@@ -150,11 +152,11 @@ async def test_a_client_that_decodes_answers_will_do(redis_server: Server, name:
         await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
 
 
-async def test_a_lock_says_what_redis_does_not_promise(world: RedisWorld, name: str) -> None:
+async def test_a_lock_states_the_caveat_of_redis(world: RedisWorld, name: str) -> None:
     assert "a failover can admit two holders" in repr(Lock(name, on=await world.place()))
 
 
-async def test_what_redis_cannot_do_is_refused_with_a_reason(world: RedisWorld, name: str) -> None:
+async def test_unsupported_requests_are_refused_with_a_reason(world: RedisWorld, name: str) -> None:
     place = await world.place()
     with pytest.raises(BadRequest, match="Quorate cluster"):
         await ReadWriteLock(name, on=place).read().acquire()

@@ -90,7 +90,7 @@ async def test_each_kind_of_name_has_its_records(here: InMemoryBackend) -> None:
     assert ["10.0.0.7", "10.0.0.8", "fd00::9"] == sorted(str(record) for each in located.additional for record in each)
 
 
-async def test_only_unknown_names_do_not_exist(here: InMemoryBackend) -> None:
+async def test_only_unknown_names_get_nxdomain(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         empty = [await ask(server, name) for name in ("mail.internal", "v3.billing.internal", "node.internal", "_mail._tcp.internal")]
         unknown = [await ask(server, name) for name in ("nobody.internal", "v4.billing.internal", "10-0-0-66.node.internal")]
@@ -102,14 +102,14 @@ async def test_only_unknown_names_do_not_exist(here: InMemoryBackend) -> None:
     assert dns.rcode.REFUSED == elsewhere.rcode()
 
 
-async def test_the_letters_of_a_name_come_back_as_they_were_sent(here: InMemoryBackend) -> None:
+async def test_the_case_of_a_queried_name_is_preserved(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         answer = await ask(server, "bIlLiNg.InTeRnAl")
 
     assert ["bIlLiNg.InTeRnAl."] * 2 == [str(answer.question[0].name), str(answer.answer[0].name)]
 
 
-async def test_what_is_too_large_is_cut_and_says_so(here: InMemoryBackend) -> None:
+async def test_an_oversized_response_is_truncated_and_flagged(here: InMemoryBackend) -> None:
     records = [Record("large", Instance(f"10.1.{number >> 8}.{number & 255}:80")) for number in range(6_000)]
     puts = [put(SERVICES + b"large\0%d" % number, record.encode()) for number, record in enumerate(records)]
     for begin in range(0, len(puts), 500):
@@ -131,7 +131,7 @@ async def test_what_is_too_large_is_cut_and_says_so(here: InMemoryBackend) -> No
         assert NXDOMAIN == addresses.rcode()
 
 
-async def test_what_the_cluster_has_not_confirmed_for_long_says_so_and_then_is_no_answer(here: InMemoryBackend) -> None:
+async def test_unconfirmed_records_are_marked_stale_and_later_not_served(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here, stale_max=30) as server:
 
         async def away() -> None:
@@ -151,7 +151,7 @@ async def test_what_the_cluster_has_not_confirmed_for_long_says_so_and_then_is_n
     assert (dns.rcode.SERVFAIL, []) == (over.rcode(), answers(over))
 
 
-async def test_what_is_no_question_gets_an_error_or_nothing(here: InMemoryBackend) -> None:
+async def test_an_invalid_query_gets_an_error_or_no_response(here: InMemoryBackend) -> None:
     async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
         question = dns.message.make_query("billing.internal", "A").to_wire()
         answer = server.answer(question, is_datagram=True)
@@ -180,7 +180,7 @@ async def test_dig_finds_the_instances(here: InMemoryBackend, how: str) -> None:
     assert by_library == sorted(said.decode().splitlines())
 
 
-async def test_members_of_a_gossip_are_found_by_their_tags_without_a_cluster() -> None:
+async def test_gossip_members_are_found_by_their_tags_without_a_cluster() -> None:
     tags = {"billing": "10.0.0.7:8080", "zone": "a", "version": "2"}
     async with Gossip("Web-1.eu", listen="127.0.0.1:0", tags=tags) as gossip:
         async with DnsServer("internal", listen="127.0.0.1:0", on=gossip) as server:

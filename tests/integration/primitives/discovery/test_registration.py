@@ -14,7 +14,7 @@ async def addresses(service: ServiceClient) -> list[str]:
     return [instance.address for instance in await service.instances()]
 
 
-async def test_a_registration_whose_lease_was_lost_is_made_again() -> None:
+async def test_a_registration_whose_lease_was_lost_is_recreated() -> None:
     here = InMemoryBackend()
     billing = ServiceClient("billing", on=here)
     async with Registration("billing", address="10.0.0.1:80", on=here):
@@ -54,13 +54,13 @@ async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
     assert [[], there, there, [], there] == found
 
 
-async def test_a_plain_function_is_a_check_too() -> None:
+async def test_a_plain_function_can_be_a_health_check() -> None:
     here = InMemoryBackend()
     async with Registration("billing", address="10.0.0.1:80", check=lambda: True, on=here):
         assert ["10.0.0.1:80"] == await addresses(ServiceClient("billing", on=here))
 
 
-async def test_a_url_is_asked_whether_the_instance_works() -> None:
+async def test_a_url_can_be_a_health_check() -> None:
     here = InMemoryBackend()
     billing = ServiceClient("billing", on=here)
 
@@ -79,7 +79,7 @@ async def test_a_url_is_asked_whether_the_instance_works() -> None:
     assert [address] == [instance.address for instance in found]
 
 
-async def test_a_process_that_begins_anew_at_the_same_address_is_one_instance() -> None:
+async def test_a_process_that_restarts_at_the_same_address_is_one_instance() -> None:
     here = InMemoryBackend()
     billing = ServiceClient("billing", on=here)
     before = Registration("billing", address="10.0.0.1:80", on=here)
@@ -95,12 +95,12 @@ async def test_a_process_that_begins_anew_at_the_same_address_is_one_instance() 
 @pytest.mark.parametrize(
     "name, address", [("Billing", "a:1"), ("node", "a:1"), ("a.b", "a:1"), ("billing", "a"), ("billing", "0.0.0.0:80")]
 )
-def test_what_nobody_could_find_or_reach_is_refused(name: str, address: str) -> None:
+def test_an_invalid_name_or_an_unreachable_address_is_refused(name: str, address: str) -> None:
     with pytest.raises(BadRequest):
         Registration(name, address=address, on=InMemoryBackend())
 
 
-async def test_instances_stay_known_while_the_cluster_is_away_and_new_ones_are_found_after_it() -> None:
+async def test_instances_stay_cached_during_a_cluster_outage_and_new_ones_are_found_afterwards() -> None:
     async with FakeCluster("n1", "n2", "n3") as cluster:
         client = await cluster.client().start()
         billing = ServiceClient("billing", on=client)

@@ -49,7 +49,7 @@ async def register(entered: AsyncExitStack, here: InMemoryBackend, addresses: li
         await entered.enter_async_context(Registration("billing", address=address, on=here))
 
 
-async def test_callers_see_nothing_of_an_instance_that_is_killed_and_one_that_is_slow(servers: dict[str, Process]) -> None:
+async def test_a_killed_instance_and_a_slow_instance_do_not_affect_callers(servers: dict[str, Process]) -> None:
     here = InMemoryBackend()
     dead, slow, fast = servers
     billing = ServiceClient("billing", on=here, rng=Random(1))
@@ -91,7 +91,7 @@ async def test_callers_see_nothing_of_an_instance_that_is_killed_and_one_that_is
     assert "0 calls in flight" in repr(billing)
 
 
-async def test_aiohttp_reaches_the_living_instances_with_a_connection_for_each(servers: dict[str, Process]) -> None:
+async def test_aiohttp_reaches_the_live_instances_with_a_connection_for_each(servers: dict[str, Process]) -> None:
     here = InMemoryBackend()
     dead, *others = servers
     billing = ServiceClient("billing", on=here, rng=Random(1))
@@ -106,7 +106,7 @@ async def test_aiohttp_reaches_the_living_instances_with_a_connection_for_each(s
     assert "0 calls in flight" in repr(billing)
 
 
-async def test_instances_get_calls_as_soon_as_they_are_registered_and_none_after_that() -> None:
+async def test_instances_receive_calls_only_while_they_are_registered() -> None:
     here = InMemoryBackend()
     billing, canary = ServiceClient("billing", on=here), ServiceClient("billing", on=here, tag="v2")
     second = Instance("10.0.0.2:80", weight=2, zone="a", tags=("v2",))
@@ -129,7 +129,7 @@ async def fetch(instance: Instance) -> str:
     return instance.address
 
 
-async def test_a_call_that_may_have_happened_is_repeated_only_if_it_is_idempotent() -> None:
+async def test_a_call_that_may_have_happened_is_retried_only_if_it_is_idempotent() -> None:
     billing = ServiceClient("billing", on=["a:1", "b:1", "c:1"], clock=ManualClock(), rng=Random(1))
     asked: list[str] = []
 
@@ -162,7 +162,7 @@ async def patiently(billing: ServiceClient, call: Coroutine[object, object, obje
         calling.result()
 
 
-async def test_instances_behind_an_open_breaker_are_passed_over_and_say_so_if_there_is_no_other() -> None:
+async def test_instances_with_an_open_circuit_are_skipped_and_the_call_fails_if_none_remains() -> None:
     billing = ServiceClient(
         "billing",
         on=["a:1", "b:1"],
@@ -190,7 +190,7 @@ async def test_instances_behind_an_open_breaker_are_passed_over_and_say_so_if_th
         await billing.call(fetch)
 
 
-async def test_an_answer_that_says_that_the_instance_is_unable_is_replaced_by_a_better_one() -> None:
+async def test_an_unavailable_response_is_retried_on_another_instance() -> None:
     async def answer(request: httpx.Request) -> httpx.Response:
         return httpx.Response(503 if request.url.host == "a" else 200, text=request.headers["Host"])
 
@@ -206,7 +206,7 @@ async def test_an_answer_that_says_that_the_instance_is_unable_is_replaced_by_a_
     assert "0 calls in flight" in repr(billing)
 
 
-async def test_an_answer_that_nobody_gets_gives_its_connection_back() -> None:
+async def test_a_discarded_response_releases_its_connection() -> None:
     closed: list[str] = []
 
     class Content(httpx.AsyncByteStream):
@@ -224,7 +224,7 @@ async def test_an_answer_that_nobody_gets_gives_its_connection_back() -> None:
     assert ["closed"] == closed
 
 
-async def test_a_limit_is_that_of_all_instances_together() -> None:
+async def test_a_rate_limit_covers_all_instances_together() -> None:
     billing = ServiceClient("billing", on=["a:1", "b:1"], rate="2/s", timeout=0.001, attempts=1, clock=ManualClock())
 
     assert {"a:1", "b:1"} >= {await billing.call(fetch), await billing.call(fetch)}

@@ -19,7 +19,7 @@ async def start(*words: str) -> Process:
     return await asyncio.create_subprocess_exec(sys.executable, "-m", "quorate.cli.main", "gossip", *words, stdout=PIPE, stderr=DEVNULL)
 
 
-async def test_in_a_pipe_it_prints_the_members_once() -> None:
+async def test_the_command_prints_the_members_once_when_piped() -> None:
     async with gossip("web-1", tags={"zone": "a"}) as one, gossip("web-2", one):
         await until(lambda: len(one.members) == 2)
         said, _ = await (await start("--join", reserved_address(), "--join", one.address)).communicate()
@@ -29,7 +29,7 @@ async def test_in_a_pipe_it_prints_the_members_once() -> None:
     assert [["web-1", one.address, "alive", "zone=a"], ["web-2", "alive"]] == [rows[1], [rows[2][0], rows[2][2]]]
 
 
-async def test_as_json_it_prints_a_line_for_each_event() -> None:
+async def test_json_output_has_one_line_per_event() -> None:
     async with gossip("web-1") as one:
         async with gossip("web-2", one, tags={"zone": "b"}) as two:
             await until(lambda: len(one.members) == 2)
@@ -46,7 +46,7 @@ async def test_as_json_it_prints_a_line_for_each_event() -> None:
     assert {"event": "left", "name": "web-2", "address": two.address, "tags": {"zone": "b"}} == last
 
 
-async def test_an_observer_goes_on_with_another_member_and_is_none_itself() -> None:
+async def test_an_observer_fails_over_to_another_member_and_does_not_join() -> None:
     async with gossip("web-1") as one:
         async with gossip("web-2", one) as two:
             await until(lambda: len(two.members) == 2)

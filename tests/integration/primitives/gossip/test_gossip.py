@@ -56,7 +56,7 @@ async def test_members_learn_of_each_other_and_share_what_they_write() -> None:
         assert (one.address, {"zone": "a"}) == (three.members["web-1"].address, three.members["web-1"].tags)
 
 
-async def test_programs_are_told_who_comes_changes_and_leaves() -> None:
+async def test_applications_are_notified_when_members_join_change_and_leave() -> None:
     async with gossip("watcher") as watcher:
         events = watcher.events()
         async with gossip("short", watcher) as short:
@@ -67,7 +67,7 @@ async def test_programs_are_told_who_comes_changes_and_leaves() -> None:
         assert "short" == await until_told(events, PeerLeft)
 
 
-async def test_programs_are_told_who_dies_and_comes_back() -> None:
+async def test_applications_are_notified_when_members_die_and_return() -> None:
     cable = Cable()
     async with gossip("watcher", options=FAST) as watcher, gossip("cut", watcher, options=FAST, network=cable):
         events = watcher.events()
@@ -78,14 +78,14 @@ async def test_programs_are_told_who_dies_and_comes_back() -> None:
         assert "cut" == await until_told(events, PeerJoined)
 
 
-async def test_who_begins_to_read_late_is_told_first_who_is_there() -> None:
+async def test_a_late_event_reader_first_receives_the_current_members() -> None:
     async with gossip("one") as one, gossip("two", one):
         await until(lambda: len(one.members) == 2)
 
         assert "two" == await until_told(one.events(), PeerJoined)
 
 
-async def test_a_value_that_fits_no_datagram_arrives_too() -> None:
+async def test_a_value_larger_than_a_datagram_is_delivered() -> None:
     async with gossip("one") as one, gossip("two", one) as two:
         await until(lambda: len(one.members) == 2)
         one.map("files")["large"] = bytes(60_000)
@@ -94,7 +94,7 @@ async def test_a_value_that_fits_no_datagram_arrives_too() -> None:
         assert bytes(60_000) == two.map("files")["large"]
 
 
-async def test_what_a_node_writes_before_it_leaves_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_of_a_node_survive_its_departure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.gossip.gossip.LEAVE_S_MAX", PATIENCE_S)
     async with gossip("one") as one:
         async with gossip("two", one) as two:
@@ -120,7 +120,7 @@ async def test_malformed_packets_are_counted_and_dropped() -> None:
             await until(lambda: len(one.members) == 2)
 
 
-async def test_a_process_that_is_started_again_takes_its_name_over(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_restarted_process_reclaims_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.gossip.gossip.LEAVE_S_MAX", 0.01)  # Nobody answers the former process.
     cable = Cable()
     async with gossip("one") as one, AsyncExitStack() as crashed:
@@ -131,7 +131,7 @@ async def test_a_process_that_is_started_again_takes_its_name_over(monkeypatch: 
             await until(lambda: one.members["two"].address == again.address != former.address)
 
 
-async def test_two_that_run_under_one_name_are_both_told() -> None:
+async def test_two_nodes_with_one_name_are_both_notified() -> None:
     async with gossip("one") as one, gossip("two", one) as two:
         events = two.events()
         await until(lambda: "two" in one.members)
@@ -141,7 +141,7 @@ async def test_two_that_run_under_one_name_are_both_told() -> None:
     assert ["two", "two"] == told
 
 
-async def test_a_test_can_let_time_pass_at_once() -> None:
+async def test_gossip_runs_on_a_virtual_clock() -> None:
     clock, cable = ManualClock(), Cable()
     async with Gossip("one", listen="127.0.0.1:0", clock=clock) as one, AsyncExitStack() as others:
 
@@ -156,7 +156,7 @@ async def test_a_test_can_let_time_pass_at_once() -> None:
         cable.is_out = False  # Otherwise it waits for an answer when it leaves.
 
 
-def test_it_runs_on_another_event_loop() -> None:
+def test_gossip_runs_on_another_event_loop() -> None:
     async def work() -> int:
         async with gossip("one") as one, gossip("two", one) as two:
             two.counter("signups").add(2)
@@ -170,7 +170,7 @@ def test_it_runs_on_another_event_loop() -> None:
     assert 2 == run(work())
 
 
-async def test_maps_sets_and_counters_behave_as_pythons() -> None:
+async def test_maps_sets_and_counters_behave_like_the_python_types() -> None:
     async with gossip("one") as one:
         flags, online, signups = one.map("flags"), one.set("online"), one.counter("signups")
         flags.update(dark="on", limit=7, ratio=0.5, raw=b"\0", ready=True)
@@ -191,7 +191,7 @@ async def test_maps_sets_and_counters_behave_as_pythons() -> None:
             del flags["raw"]
 
 
-async def test_what_cannot_be_sent_is_refused_with_the_reason() -> None:
+async def test_data_that_cannot_be_sent_is_refused_with_the_reason() -> None:
     async with gossip("one") as one:
         with pytest.raises(BadRequest, match="got list"):
             one.map("flags")["dark"] = ["on"]  # type: ignore[assignment]
@@ -211,7 +211,7 @@ async def test_what_cannot_be_sent_is_refused_with_the_reason() -> None:
             one.retag({"what": "x" * 600})
 
 
-async def test_mistakes_at_the_start_are_explained() -> None:
+async def test_startup_errors_are_explained() -> None:
     with pytest.raises(BadRequest, match="128 bytes"):
         Gossip("", listen="127.0.0.1:0")
     with pytest.raises(BadRequest, match="host:port"):
@@ -233,14 +233,14 @@ async def test_mistakes_at_the_start_are_explained() -> None:
                 pass
 
 
-def test_it_imports_no_client() -> None:
+def test_gossip_does_not_import_the_client() -> None:
     code = "import sys; from quorate import Gossip; print(*[name for name in ('aiohttp', 'quorate.cluster.client') if name in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
 
     assert "" == done.stdout.strip()
 
 
-async def test_an_application_can_export_it_to_prometheus() -> None:
+async def test_an_application_can_export_gossip_metrics_to_prometheus() -> None:
     registry = CollectorRegistry()
     async with gossip("one") as one, gossip("two", one):
         export(one, registry)

@@ -20,7 +20,7 @@ RETRYING = replace(FAST, suspicion_ms_min=3_600_000)
 """A member that is alone tries to join again at each probe interval."""
 
 
-def test_a_packet_that_is_cut_or_changed_anywhere_is_refused(tmp_path: Path) -> None:
+def test_a_packet_that_is_truncated_or_changed_anywhere_is_refused(tmp_path: Path) -> None:
     keyring = Keyring(key_file(tmp_path / "keys", "# since May", OLD))
     packet = keyring.encrypt(b"news")
     for at in range(len(packet)):
@@ -32,7 +32,7 @@ def test_a_packet_that_is_cut_or_changed_anywhere_is_refused(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("ahead_ms", [-AGE_MS_MAX, 0, AGE_MS_MAX])
-def test_a_packet_is_never_taken_twice(tmp_path: Path, ahead_ms: int) -> None:
+def test_a_replayed_packet_is_refused(tmp_path: Path, ahead_ms: int) -> None:
     file, now_ms = key_file(tmp_path / "keys", OLD), 10 * AGE_MS_MAX - 1
     packet = Keyring(file, unix_ms=lambda: now_ms + ahead_ms).encrypt(b"news")
     receiver = Keyring(file, unix_ms=lambda: now_ms)
@@ -45,7 +45,7 @@ def test_a_packet_is_never_taken_twice(tmp_path: Path, ahead_ms: int) -> None:
 
 
 @pytest.mark.parametrize("old", [OLD, "plain"], ids=["another key", "turning on"])
-def test_members_one_step_apart_understand_each_other(tmp_path: Path, old: str) -> None:
+def test_members_one_key_rotation_step_apart_can_communicate(tmp_path: Path, old: str) -> None:
     steps = [Keyring(key_file(tmp_path / "keys", *lines)) for lines in ([old], [old, NEW], [NEW, old], [NEW])]
 
     for neighbours in pairwise(steps):
@@ -58,7 +58,7 @@ def test_members_one_step_apart_understand_each_other(tmp_path: Path, old: str) 
 @pytest.mark.parametrize(
     ("text", "mode", "why"), [("", 0o600, "no key"), (NEW[4:], 0o600, "line 1"), (NEW, 0o644, "chmod")], ids=["empty", "short", "open"]
 )
-def test_an_unusable_file_stops_the_start_and_later_changes_nothing(tmp_path: Path, text: str, mode: int, why: str) -> None:
+def test_an_unusable_key_file_prevents_startup_and_is_ignored_on_reload(tmp_path: Path, text: str, mode: int, why: str) -> None:
     keyring = Keyring(file := key_file(tmp_path / "keys", OLD))
     packet = keyring.encrypt(b"news")
     key_file(file, text).chmod(mode)
@@ -70,7 +70,7 @@ def test_an_unusable_file_stops_the_start_and_later_changes_nothing(tmp_path: Pa
     assert NEW[4:] not in str(refused.value)
 
 
-async def test_only_those_with_the_key_become_members_and_nothing_is_sent_readable(tmp_path: Path) -> None:
+async def test_only_nodes_with_the_key_can_join_and_nothing_is_sent_in_plaintext(tmp_path: Path) -> None:
     sent: list[bytes] = []
 
     class Recording(Sockets):

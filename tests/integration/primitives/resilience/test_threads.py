@@ -63,7 +63,7 @@ def interleavings(make, operation, *, event="opcode"):
             yield subject, results
 
 
-def test_two_threads_never_both_get_the_only_trial_of_a_breaker():
+def test_two_threads_never_both_get_the_only_trial_of_a_circuit_breaker():
     def due_for_a_trial():
         breaker = CircuitBreaker("x", open_for=1, clock=(clock := ManualClock()))
         breaker.switch("open")
@@ -78,7 +78,7 @@ def test_two_threads_never_both_get_the_only_trial_of_a_breaker():
         assert 1 == calls.count(None)
 
 
-def test_two_threads_that_fail_together_open_a_breaker_once():
+def test_two_threads_that_fail_together_open_a_circuit_breaker_once():
     def fail(breaker):
         with suppress(ValueError, BreakerOpen), breaker:
             raise ValueError
@@ -135,7 +135,7 @@ def test_event_loops_and_plain_threads_share_a_bulkhead():
 
 
 @pytest.mark.parametrize("window", [{"window": 9_999}, {"period": 9_999}])
-def test_a_breaker_counts_every_call(window):
+def test_a_circuit_breaker_counts_every_call(window):
     breaker = CircuitBreaker("x", failure_rate=1, minimum=9_999, **window)
 
     def work(_):
@@ -149,7 +149,7 @@ def test_a_breaker_counts_every_call(window):
     assert "1000 of 2000 calls failed" in repr(breaker)
 
 
-async def test_the_changes_of_a_breaker_arrive_in_order_whichever_thread_makes_them():
+async def test_the_changes_of_a_circuit_breaker_arrive_in_order_whichever_thread_makes_them():
     breaker = CircuitBreaker("x")
     events = breaker.events()
     first = asyncio.ensure_future(anext(events))

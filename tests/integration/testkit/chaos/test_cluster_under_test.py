@@ -33,7 +33,7 @@ def test_clients_go_through_the_proxy_if_their_links_are_to_fail(tmp_path: Path,
     assert (proxied if is_proxied else direct) == stand.addresses
 
 
-async def test_a_cluster_that_lives_on_keeps_no_frames_after_the_run_and_its_own_ends(tmp_path: Path) -> None:
+async def test_after_a_run_an_existing_cluster_stops_capturing_frames_and_a_temporary_one_stops(tmp_path: Path) -> None:
     asked: list[tuple[str, str, object]] = []
 
     async def answer(request: web.Request) -> web.Response:
@@ -84,7 +84,7 @@ class Sick(LocalCluster):
         ([], 0, {"clock_drift_ppm": -200}, "the clock of n2 (+0 ms, -200 ppm)"),
     ],
 )
-async def test_a_cluster_with_a_living_fault_is_refused_and_the_fault_lives_on(
+async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_active(
     tmp_path: Path, transactions: list[object], toxics: int, said: Mapping[str, object], complaint: str
 ) -> None:
     """Only the proxy's transactions were looked at: bad disks, clocks and toxics were ended by the run without a word."""
@@ -120,7 +120,7 @@ def test_the_command_that_repeats_a_run_names_the_cluster_that_it_was_on() -> No
     assert command("one-way", "zab", 7, 20, Path("/my data")).endswith("--duration 20s --data '/my data'")
 
 
-def test_a_running_cluster_needs_the_settings_that_the_scenario_is_about(tmp_path: Path) -> None:
+def test_a_running_cluster_needs_the_settings_that_the_scenario_requires(tmp_path: Path) -> None:
     """snapshot-catch-up on a cluster that keeps its whole log passes without any snapshot."""
     scenario = scenario_files.named("snapshot-catch-up")
     LocalCluster.create(tmp_path / "usual", settings=FAULTS_ON, proxied=True)

@@ -61,7 +61,7 @@ async def test_the_history_is_compacted_up_to_one_round_ago_and_no_further(clust
     assert {"acknowledged": 3} == bench.compactor.verdict.facts
 
 
-async def test_before_anything_was_compacted_nothing_is_said(cluster: FakeCluster) -> None:
+async def test_nothing_is_reported_before_the_first_compaction(cluster: FakeCluster) -> None:
     bench = await Bench.of(cluster)
     await bench.rounds("a")
 
@@ -107,7 +107,7 @@ async def test_a_read_below_an_acknowledged_compaction_must_be_an_error(cluster:
     assert ["read below a compaction"] == bench.found
 
 
-async def test_a_past_that_has_changed_is_found(cluster: FakeCluster) -> None:
+async def test_a_changed_past_revision_is_detected(cluster: FakeCluster) -> None:
     bench = await Bench.of(cluster)
     await bench.rounds("a", "b")
     bench.forget_everything()

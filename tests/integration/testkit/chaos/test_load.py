@@ -32,7 +32,7 @@ class Watch:
         return self._boot.now_ns() - self._began_ns + self.ahead_s * 1_000_000_000
 
 
-async def test_clients_ask_and_are_recorded_and_their_history_holds() -> None:
+async def test_client_operations_are_recorded_and_the_history_is_valid() -> None:
     watch = Watch()
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
     async with FakeCluster("n1", "n2", "n3") as cluster:
@@ -122,7 +122,7 @@ async def test_the_clients_wait_longer_for_their_first_connection_than_for_any_o
         await workers.__aexit__()
 
 
-async def test_a_worker_that_breaks_ends_the_run() -> None:
+async def test_a_worker_that_fails_ends_the_run() -> None:
     watch = Watch()
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
 

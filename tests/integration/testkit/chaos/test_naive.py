@@ -23,7 +23,7 @@ async def test_a_put_whose_answer_is_late_takes_effect_more_than_once() -> None:
         assert found is not None and found.version >= 2
 
 
-async def test_what_was_uncertain_once_stays_so() -> None:
+async def test_an_operation_stays_uncertain_after_an_uncertain_attempt() -> None:
     async with FakeCluster("n1") as cluster, NaiveClient(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.start()
         # The first attempt gets no answer, and the later ones find no leader, which alone would be a definite failure.

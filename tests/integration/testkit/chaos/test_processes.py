@@ -64,7 +64,7 @@ async def cut_power(directory: Path, silent: str = "") -> tuple[Injection, Watch
     return injection, switches
 
 
-async def test_all_disks_stand_still_before_anybody_dies_and_all_die_at_once(tmp_path: Path) -> None:
+async def test_all_disks_are_frozen_before_all_nodes_are_killed_together(tmp_path: Path) -> None:
     """One after the other they died a quarter of a second apart, and the last had synced what the first ones lost."""
     injection, switches = await cut_power(tmp_path)
 

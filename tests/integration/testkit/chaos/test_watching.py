@@ -29,7 +29,7 @@ def group(role: str = "follower", *, leader: str = "n1", applied: int = 7, commi
 WHOLE = {"n1": group("leader"), "n2": group(), "n3": group()}
 
 
-def test_a_whole_cluster_has_converged() -> None:
+def test_a_healthy_cluster_has_converged() -> None:
     assert "" == unconverged(WHOLE)
 
 
@@ -45,7 +45,7 @@ def test_a_whole_cluster_has_converged() -> None:
         ({"n4": group()}, "n4 could not vote"),
     ],
 )
-def test_what_is_missing_is_said(change: dict[str, GroupStatus | None], why: str) -> None:
+def test_the_reason_for_missing_convergence_is_reported(change: dict[str, GroupStatus | None], why: str) -> None:
     assert why == unconverged({**WHOLE, **change})
 
 
@@ -59,7 +59,7 @@ class Told(ClusterMonitor):
         return NodeStatus(ready=True, groups={"default": group(applied=index, commit=index)})
 
 
-async def test_a_node_is_ready_when_it_has_what_the_others_had_and_not_when_it_has_all_that_it_knows(tmp_path: Path) -> None:
+async def test_a_node_is_ready_only_when_it_has_caught_up_with_the_others(tmp_path: Path) -> None:
     """Found by a run in which a follower lost its disk while a leader still sent it the snapshot that it lacked since the fault before."""
     observer = Told(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
     await observer.wait_ready("n2", 30.0)
@@ -84,7 +84,7 @@ async def test_a_node_does_not_wait_for_what_only_a_replaced_primary_has(tmp_pat
     assert [8] == observer.applied
 
 
-def test_a_ribbon_joins_what_does_not_change_and_keeps_the_term_of_who_is_gone() -> None:
+def test_a_timeline_merges_equal_states_and_keeps_the_term_of_a_dead_node() -> None:
     timeline = NodeTimeline()
     for at, state, term in ((0, "follower", 3), (100, "follower", 3), (200, "leader", 4), (300, "down", 0), (400, "down", 0)):
         timeline.see(at, state, term)  # type: ignore[arg-type]
@@ -107,14 +107,14 @@ def test_a_ribbon_joins_what_does_not_change_and_keeps_the_term_of_who_is_gone()
         ({"reset_after_ms": 0}, "lossy"),
     ],
 )
-def test_a_link_is_what_the_proxy_says_of_its_fault(fault: dict[str, object], state: LinkState) -> None:
+def test_the_link_state_comes_from_the_proxys_fault(fault: dict[str, object], state: LinkState) -> None:
     made = FaultPayload.model_validate({"links": ["n1>n2"], **fault}).fault(Mode.MESSAGE)
 
     assert state == link_state({"state": "faulty", "fault": fault_view(made)})
     assert "open" == link_state({"state": "open", "fault": fault_view(Fault())})
 
 
-def test_a_long_curve_is_thinned_and_says_so() -> None:
+def test_a_long_curve_is_downsampled_with_a_note() -> None:
     class Seen:  # as an Observer
         timelines = {"n1": NodeTimeline(progress=[Progress(at, at, at) for at in range(3 * PROGRESS_MAX)])}
 
@@ -128,7 +128,7 @@ def operation(called_ns: int, returned_ns: int | None) -> Operation:
     return Operation(0, "get", "k", None, None, Outcome.OK, called_ns, returned_ns, called_ns, returned_ns)
 
 
-def test_a_violation_shows_with_the_answer_that_no_order_has_room_for() -> None:
+def test_a_violation_is_located_at_the_reply_that_no_order_explains() -> None:
     operations = (operation(1_000_000, 2_000_000), operation(3_000_000, 9_000_000), operation(4_000_000, None))
     stuck = Verdict("kv", Validity.INVALID, "", (Finding("x", "y", operations=operations, stuck=(1,)),))
     listed = Verdict("session", Validity.INVALID, "", (Finding("x", "y", operations=operations),))
@@ -145,7 +145,7 @@ async def test_a_checker_without_a_verdict_is_unknown_with_the_reason(tmp_path: 
     assert "unrecognized format" in verdicts[0].reason
 
 
-def test_a_fault_from_which_the_healing_brought_the_service_back_tells_no_time() -> None:
+def test_a_fault_that_lasted_until_healing_has_no_recovery_time() -> None:
     costs = [
         FaultImpact("1", None, 20.0, None, 300.0),
         FaultImpact("2", None, None, None, 100.0),

@@ -54,12 +54,12 @@ def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
 
 
 @pytest.mark.parametrize("leak", [OVER_A_SET, *(pytest.param(leak, marks=pytest.mark.full) for leak in (BY_THE_WALL_CLOCK, BY_ADDRESS))])
-def test_the_hash_shows_what_the_seed_does_not_decide(leak: str) -> None:
+def test_the_trace_hash_reveals_nondeterminism(leak: str) -> None:
     """The control: someone goes through a set, reads the clock, or uses an address."""
     assert 1 < len(told(LEAKS.format(leak=leak)))
 
 
-def test_tracing_changes_nothing_and_tells_something() -> None:
+def test_tracing_produces_output_without_changing_the_run() -> None:
     settings = RunSettings(faults_ns=2 * SECOND, fault_ns=200 * MILLISECOND, weights={"kill": 1, "partition": 1})
     silent, loud = run(2, settings), run(2, settings, trace=True)
 
@@ -69,5 +69,5 @@ def test_tracing_changes_nothing_and_tells_something() -> None:
 
 
 @pytest.mark.full
-def test_seeds_differ() -> None:
+def test_different_seeds_give_different_runs() -> None:
     assert 3 == len({run(seed, RunSettings(faults_ns=SECOND)).trace_hash for seed in range(3)})

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 
-def test_closing_leaves_no_complaint_behind() -> None:
+def test_closing_the_loop_prints_no_warnings() -> None:
     """Tasks that were under way are destroyed pending: in a process of its own, whose standard error can be looked at."""
     program = """
 import asyncio

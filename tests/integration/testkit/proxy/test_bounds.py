@@ -29,7 +29,7 @@ async def world() -> AsyncIterator[World]:
     await made.end()
 
 
-async def test_a_reader_that_stands_still_stops_the_writer_and_gets_everything_later() -> None:
+async def test_a_stalled_reader_blocks_the_writer_and_later_receives_everything() -> None:
     """
     1. Nobody reads behind the proxy: it stops reading, long before it holds what it may hold for delays.
     2. The writer is stopped by its own full socket.
@@ -76,7 +76,7 @@ async def test_connections_that_a_cut_leaves_behind_are_bounded(world: World, mo
     assert port.accepted > 20
 
 
-async def test_a_destination_that_cannot_be_reached_is_no_reset_of_a_fault(world: World) -> None:
+async def test_an_unreachable_destination_is_not_counted_as_an_injected_reset(world: World) -> None:
     await world.nodes["n3"].network.close()
     await until(lambda: world.proxy.ports["n1", "n3"].failed_dials)
 

@@ -55,7 +55,7 @@ async def test_a_probe_of_a_link_that_is_not_open_fails(api: Api) -> None:
     assert ["n1>n2"] == [each["link"] for each in healed["probes"] if not each["open"]]
 
 
-async def test_a_fault_ends_by_itself_also_a_refusal(api: Api, timing: VirtualClock) -> None:
+async def test_faults_expire_including_connection_refusals(api: Api, timing: VirtualClock) -> None:
     port = api.world.proxy.ports["n1", "n2"]
     await api.put("refuse", {"links": ["n1>n2"], "refuse": True}, ttl_s=30)
     timing.pass_ms(29_999)
@@ -77,14 +77,14 @@ async def test_a_fault_ends_by_itself_also_a_refusal(api: Api, timing: VirtualCl
         ([], "Input should be an object"),
     ],
 )
-async def test_a_wrong_request_is_answered_with_what_is_wrong(api: Api, body: object, message: str) -> None:
+async def test_an_invalid_request_is_refused_with_the_reason(api: Api, body: object, message: str) -> None:
     status, answer = await api.ask("PUT", "/faults", body)
 
     assert 400 == status
     assert message in answer["error"]["message"]
 
 
-async def test_events_tell_every_decision_with_its_type(api: Api) -> None:
+async def test_events_report_every_decision_with_its_type(api: Api) -> None:
     async with api.session.get("/events?since=0") as events:
         await api.put("drop", {"links": ["n1>n2"], "drop": 1})
         api.world.send("n1", "n2", Heartbeat(7, 0, 1))
@@ -138,7 +138,7 @@ async def test_a_calibration_measures_both_paths(monkeypatch: pytest.MonkeyPatch
         ("=", "not valid TOML"),
     ],
 )
-def test_a_wrong_configuration_names_file_and_field(tmp_path, text: str, message: str) -> None:  # type: ignore[no-untyped-def]
+def test_an_invalid_configuration_names_file_and_field(tmp_path, text: str, message: str) -> None:  # type: ignore[no-untyped-def]
     path = tmp_path / "proxy.toml"
     path.write_text(text)
     with pytest.raises(ConfigError) as raised:

@@ -36,7 +36,7 @@ async def test_nodes_reach_one_another_through_their_own_ports(world: World) -> 
     assert 6 == len({port.address for pair, port in world.proxy.ports.items() if CLIENT not in pair})
 
 
-async def test_a_cut_one_way_leaves_the_other_way_open_whoever_dialled(world: World) -> None:
+async def test_a_one_way_cut_leaves_the_other_direction_open_whichever_side_connected(world: World) -> None:
     await world.set("n1", "n2", Fault(Rule(cut=True)))
     world.send("n1", "n2", Heartbeat(3, 0, 1))
     world.send("n2", "n1", Heartbeat(3, 0, 2))
@@ -50,7 +50,7 @@ async def test_a_cut_one_way_leaves_the_other_way_open_whoever_dialled(world: Wo
     assert [("n1", Heartbeat(3, 0, 3))] == world.got("n2")
 
 
-async def test_who_speaks_on_the_port_of_others_is_refused_and_told_why(world: World) -> None:
+async def test_a_node_on_another_links_port_is_refused_with_the_reason(world: World) -> None:
     reader, _ = await dial(world.proxy.ports["n1", "n2"].address, hello("n3", "n2"))
     [_, request_id, error, _] = msgpack.unpackb(await reader.read())
 
@@ -61,7 +61,7 @@ async def test_who_speaks_on_the_port_of_others_is_refused_and_told_why(world: W
 
 
 @pytest.mark.parametrize("first", [(2, "m", ("default", 1, b"")), (0, 1, "hello", ()), 5])
-async def test_a_connection_that_does_not_begin_with_hello_goes_nowhere(world: World, first: object) -> None:
+async def test_a_connection_that_does_not_begin_with_hello_is_not_forwarded(world: World, first: object) -> None:
     reader, _ = await dial(world.proxy.ports["n1", "n2"].address, first)
     answer = await reader.read()
 
@@ -78,7 +78,7 @@ async def test_garbage_ends_its_connection_and_nothing_else(world: World) -> Non
     assert world.all_up()
 
 
-async def test_a_refused_link_is_refused_by_the_kernel_and_its_port_stays_ours(world: World) -> None:
+async def test_a_refused_link_is_refused_by_the_kernel_and_its_port_stays_reserved(world: World) -> None:
     port = world.proxy.ports["n1", "n2"]
     await world.set("n1", "n2", Fault(refuse=True))
     host, number = port.address.split(":")
@@ -93,7 +93,7 @@ async def test_a_refused_link_is_refused_by_the_kernel_and_its_port_stays_ours(w
     writer.close()
 
 
-async def test_reset_connections_are_seen_lost_and_dialled_anew(world: World) -> None:
+async def test_reset_connections_are_detected_and_reestablished(world: World) -> None:
     await world.set("n1", "n2", Fault(reset_after_ns=0))
     await until(lambda: "n2" in world.nodes["n1"].lost)
     await world.open("n1", "n2")
@@ -142,6 +142,6 @@ async def test_a_port_that_another_proxy_has_is_an_error_that_names_it(world: Wo
     await other.stop()
 
 
-async def test_a_link_that_does_not_exist_is_an_error_that_names_those_that_do(world: World) -> None:
+async def test_an_unknown_link_is_reported_with_the_known_links(world: World) -> None:
     with pytest.raises(BadRequest, match="unknown link n1>n9; the links are n1>n2"):
         world.proxy.link(("n1", "n9"))

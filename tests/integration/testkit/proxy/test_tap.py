@@ -34,7 +34,7 @@ def told(line: Line) -> list[tuple[int, str, float, float | None]]:
     return [(each.number, each.fate, ms(each.sent_ns), None if each.arrived_ns is None else ms(each.arrived_ns)) for each in records]
 
 
-def test_a_frame_of_an_open_link_is_told_with_its_type_and_term() -> None:
+def test_a_frame_of_an_open_link_is_recorded_with_its_type_and_term() -> None:
     line = tapped()
     line.send(Heartbeat(7, 0, 1), Append(8, 1, 1, 1, 1, []))
 
@@ -46,7 +46,7 @@ def test_a_frame_of_an_open_link_is_told_with_its_type_and_term() -> None:
     ] == line.link.tap.records(0, END_NS)
 
 
-def test_nothing_is_seen_where_nobody_asks() -> None:
+def test_nothing_is_recorded_without_a_tap() -> None:
     line = Line()
     frames = []
     put = line.pipe.put
@@ -57,7 +57,7 @@ def test_nothing_is_seen_where_nobody_asks() -> None:
     assert list(range(3)) == line.rounds()
 
 
-def test_delays_and_losses_are_told() -> None:
+def test_delays_and_losses_are_recorded() -> None:
     slow, lossy = tapped(Fault(Rule(delay_ns=20 * MS))), tapped(Fault(Rule(drop_ppm=PPM)))
     for line in (slow, lossy):
         line.beats(1)
@@ -70,7 +70,7 @@ def test_delays_and_losses_are_told() -> None:
     assert [(1, "dropped", 0.0, None), (2, "dropped", 5.0, None)] == told(lossy)
 
 
-def test_a_second_copy_is_told_as_one_of_the_same_number() -> None:
+def test_a_duplicate_is_recorded_under_the_same_number() -> None:
     line = tapped(Fault(Rule(duplicate_ppm=PPM, delay_ns=10 * MS)))
     line.beats(1)
     line.timing.pass_ms(100)
@@ -79,14 +79,14 @@ def test_a_second_copy_is_told_as_one_of_the_same_number() -> None:
     assert all(arrived is not None for _, _, _, arrived in told(line))
 
 
-def test_damage_is_told() -> None:
+def test_corruption_is_recorded() -> None:
     line = tapped(Fault(Rule(corrupt_ppm=PPM)))
     line.beats(1)
 
     assert [(1, "corrupted", 0.0, 0.0)] == told(line)
 
 
-def test_what_waited_behind_a_cut_is_held_and_arrives_later() -> None:
+def test_a_frame_behind_a_cut_is_held_and_arrives_later() -> None:
     line = tapped(Fault(Rule(cut=True, stream=True)), mode=Mode.STREAM)
     line.beats(2)
     assert [(1, "held", 0.0, None), (2, "held", 0.0, None)] == told(line)
@@ -104,7 +104,7 @@ def test_a_frame_that_is_torn_never_arrives() -> None:
     assert [(1, "dropped", 0.0, None)] == told(line)
 
 
-def test_what_is_under_way_when_its_connection_ends_arrives_on_the_next_one_or_not_at_all() -> None:
+def test_a_message_in_flight_at_a_disconnect_arrives_on_the_next_connection_or_never() -> None:
     carried, strange = tapped(Fault(Rule(delay_ns=20 * MS))), tapped(Fault(Rule(delay_ns=20 * MS)))
     for line, identity in ((carried, "the same two"), (strange, "others")):
         line.beats(1)
@@ -117,7 +117,7 @@ def test_what_is_under_way_when_its_connection_ends_arrives_on_the_next_one_or_n
     assert [(1, "dropped", 0.0, None)] == told(strange)
 
 
-def test_what_a_stream_has_under_way_when_it_ends_is_lost() -> None:
+def test_stream_frames_in_flight_at_a_disconnect_are_lost() -> None:
     line = tapped(Fault(Rule(delay_ns=20 * MS, stream=True)), mode=Mode.STREAM)
     line.beats(1)
     line.sink.end = "closed"
@@ -126,7 +126,7 @@ def test_what_a_stream_has_under_way_when_it_ends_is_lost() -> None:
     assert [(1, "dropped", 0.0, None)] == told(line)
 
 
-def test_the_ring_keeps_the_newest_and_says_how_many_it_does_not() -> None:
+def test_the_ring_buffer_keeps_the_newest_frames_and_counts_the_dropped_ones() -> None:
     line = tapped(keep=10)
     for _ in range(25):
         line.beats(1)
@@ -139,7 +139,7 @@ def test_the_ring_keeps_the_newest_and_says_how_many_it_does_not() -> None:
     assert [21, 22, 23] == [record.number for record in between]
 
 
-def test_a_second_copy_that_the_ring_has_passed_is_nobody_elses() -> None:
+def test_a_duplicate_of_an_evicted_frame_is_not_attributed_to_another_frame() -> None:
     """1: a frame is doubled, and waits. 2: the ring goes once around. 3: both copies arrive, and the frame in that place hears nothing."""
     line = tapped(Fault(Rule(duplicate_ppm=PPM, delay_ns=10 * MS)), keep=2)
     line.beats(1)
@@ -150,7 +150,7 @@ def test_a_second_copy_that_the_ring_has_passed_is_nobody_elses() -> None:
     assert [(2, "delivered", 0.0, 0.0), (3, "delivered", 0.0, 0.0)] == told(line)
 
 
-def test_a_ring_does_not_grow_while_it_fills() -> None:
+def test_a_ring_buffer_does_not_grow_while_it_fills() -> None:
     """Nor does what it keeps of a frame outlive the frame: 10,000 of them would be two megabytes."""
     tap, frame = Tap(VirtualClock(1_000), 10_000), frame_of(Heartbeat(7, 0, 1))
     tap.see("n1>n2", frame.kind, frame.term)
@@ -166,7 +166,7 @@ def test_a_ring_does_not_grow_while_it_fills() -> None:
     assert grown < 10_000
 
 
-async def test_the_frames_between_nodes_are_kept_from_the_request_on_until_they_are_not(api: Api) -> None:  # noqa: F811
+async def test_peer_frames_are_captured_from_the_start_request_until_the_stop_request(api: Api) -> None:  # noqa: F811
     status, refused = await api.ask("GET", "/frames")
     assert (400, "frames are not being recorded; start recording with PUT /frames") == (status, refused["error"]["message"])
     status, begun = await api.ask("PUT", "/frames", {"keep": 50, "links": ["n1>*"]})
@@ -199,7 +199,7 @@ async def test_the_frames_between_nodes_are_kept_from_the_request_on_until_they_
         ("GET", "/frames?from_ns=soon", None, '"from_ns" and "until_ns" must be non-negative integers'),
     ],
 )
-async def test_a_wrong_request_for_frames_is_answered_with_what_is_wrong(
+async def test_an_invalid_capture_request_is_refused_with_the_reason(
     api: Api,  # noqa: F811
     method: str,
     path: str,

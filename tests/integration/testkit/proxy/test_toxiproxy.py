@@ -93,7 +93,7 @@ async def test_the_python_client_creates_proxies_of_its_own(api: Api, timing: Vi
     assert await aside(lambda: server.get_proxy("echo")) is None
 
 
-async def test_the_documented_calls_by_plain_http(api: Api) -> None:
+async def test_the_documented_calls_work_over_plain_http(api: Api) -> None:
     upstream = api.world.proxy.nodes["n1"].client
     status, body = await api.ask("POST", "/populate", [{"name": "a", "listen": "127.0.0.1:0", "upstream": upstream}])
     assert 201 == status and ["a"] == [proxy["name"] for proxy in body["proxies"]]
@@ -117,7 +117,7 @@ async def test_the_documented_calls_by_plain_http(api: Api) -> None:
     assert 400 == (await api.ask("DELETE", "/proxies/n1_to_n2"))[0]
 
 
-async def test_a_proxy_that_moves_keeps_its_toxics_and_one_that_cannot_stays_as_it_was(api: Api) -> None:
+async def test_a_proxy_that_moves_keeps_its_toxics_and_one_that_cannot_move_is_unchanged(api: Api) -> None:
     there = api.world.proxy.nodes["n1"].client
     elsewhere = there.replace("127.0.0.1", "localhost")
     await api.ask("POST", "/proxies", {"name": "a", "listen": reserved_address(), "upstream": there})
@@ -141,7 +141,7 @@ async def test_a_proxy_that_moves_keeps_its_toxics_and_one_that_cannot_stays_as_
         await echo_of(before["listen"], b"x")
 
 
-async def test_populating_leaves_what_matches_untouched_and_replaces_the_rest(api: Api) -> None:
+async def test_populate_keeps_matching_proxies_and_replaces_the_rest(api: Api) -> None:
     there = api.world.proxy.nodes["n1"].client
     elsewhere = there.replace("127.0.0.1", "localhost")
     await api.ask("POST", "/proxies", {"name": "a", "listen": reserved_address(), "upstream": there})
@@ -179,7 +179,7 @@ async def test_each_toxic_does_what_its_documentation_says(
     assert expected == answer
 
 
-async def test_reset_peer_resets(api: Api) -> None:
+async def test_the_reset_peer_toxic_resets_the_connection(api: Api) -> None:
     await api.ask("POST", "/proxies", {"name": "a", "upstream": api.world.proxy.nodes["n1"].client})
     listen = (await api.ask("GET", "/proxies/a"))[1]["listen"]
     await api.ask("POST", "/proxies/a/toxics", {"type": "reset_peer", "attributes": {"timeout": 0}})
@@ -196,7 +196,7 @@ async def test_toxicity_chooses_among_connections(api: Api) -> None:
     assert {b"", b"x"} == set(answers)
 
 
-async def test_a_transaction_on_a_link_stands_above_its_toxics(api: Api) -> None:
+async def test_a_transaction_on_a_link_overrides_its_toxics(api: Api) -> None:
     await api.ask("POST", "/proxies/n1_to_n2/toxics", {"type": "latency", "stream": "upstream", "attributes": {"latency": 5}})
     await api.put("cut", {"links": ["n1>n2"], "cut": True})
     assert "faulty" == (await api.link("n1>n2"))["state"]

@@ -24,7 +24,7 @@ def declared(tx: Coordinator, book: Callable[..., object], give_back: Callable[.
 
 
 @pytest.mark.parametrize("seats", [{12: "A", None: [1.5, b"x"]}, {(1, 2): 2**70, UUID(int=7): Decimal("9.90")}], ids=["plain", "typed"])
-async def test_arguments_come_back_as_they_were(tmp_path: Path, seats: dict[object, object]) -> None:
+async def test_arguments_round_trip_through_the_log(tmp_path: Path, seats: dict[object, object]) -> None:
     given_back: list[object] = []
     tx = Coordinator(data=tmp_path)
 
@@ -45,7 +45,7 @@ async def test_arguments_come_back_as_they_were(tmp_path: Path, seats: dict[obje
 
 
 @pytest.mark.parametrize("argument", [object(), {(1, 2): object()}, "\ud800"], ids=["object", "nested object", "surrogate"])
-async def test_arguments_that_the_log_cannot_give_back_are_refused_before_anything_is_done(tmp_path: Path, argument: object) -> None:
+async def test_arguments_that_cannot_round_trip_are_refused_before_any_action_runs(tmp_path: Path, argument: object) -> None:
     calls: list[object] = []
     tx = Coordinator(data=tmp_path)
 
@@ -61,7 +61,7 @@ async def test_arguments_that_the_log_cannot_give_back_are_refused_before_anythi
     assert [] == calls
 
 
-async def test_a_no_after_an_unknown_answer_is_taken_back(tmp_path: Path) -> None:
+async def test_a_refusal_after_an_uncertain_attempt_is_compensated(tmp_path: Path) -> None:
     """The first attempt may have taken the seat that the second one finds taken."""
     answers = [ConnectionError("the answer was lost"), Refused("that seat is taken")]
     given_back: list[str] = []
@@ -115,7 +115,7 @@ def test_a_confirm_or_cancel_that_hangs_is_interrupted_and_called_again(commit: 
     assert ["called", "the caller goes on", "called"] == events
 
 
-async def test_with_three_phases_a_step_that_cannot_be_taken_back_is_refused_before_it_is_done(tmp_path: Path) -> None:
+async def test_three_phase_commit_refuses_a_step_without_compensation_before_it_runs(tmp_path: Path) -> None:
     """The databases' actions run after it, and may fail."""
     calls: list[str] = []
     tx = Coordinator(data=tmp_path / "log")
@@ -143,7 +143,7 @@ async def test_an_action_of_a_database_is_declared_before_the_coordinator_runs(t
             shop.action(reserve)
 
 
-async def test_the_outcome_of_what_is_no_transaction_is_not_told(tmp_path: Path) -> None:
+async def test_an_outcome_query_with_an_invalid_id_is_refused(tmp_path: Path) -> None:
     async with Coordinator(data=tmp_path) as tx:
         with pytest.raises(BadRequest, match="32 hexadecimal digits"):
             await tx.outcome("typo")

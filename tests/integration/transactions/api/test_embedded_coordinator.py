@@ -12,7 +12,7 @@ from quorate.transactions import Coordinator
 from quorate.transactions.errors import RolledBack
 
 
-async def test_half_an_id_is_not_taken_for_a_transaction_that_was_rolled_back(tmp_path: Path) -> None:
+async def test_a_truncated_id_is_not_reported_as_rolled_back(tmp_path: Path) -> None:
     async with Coordinator(data=tmp_path) as tx:
         async with tx.begin() as deal:
             pass
@@ -20,7 +20,7 @@ async def test_half_an_id_is_not_taken_for_a_transaction_that_was_rolled_back(tm
             await tx.outcome(deal.gid[:20])
 
 
-async def test_a_call_that_cannot_be_logged_rolls_back_the_whole_also_if_its_error_is_caught(tmp_path: Path) -> None:
+async def test_a_call_that_cannot_be_logged_rolls_back_the_transaction_even_if_its_error_is_caught(tmp_path: Path) -> None:
     tx = Coordinator(data=tmp_path)
     done = []
 

@@ -15,7 +15,7 @@ from tests.support.waiting import PATIENCE_S, until
 ROWS, TELLERS, MOVES = 6, 8, 12
 
 
-async def test_nothing_is_lost_and_nothing_is_left(shop: Shop) -> None:
+async def test_concurrent_failing_transactions_lose_no_data_and_leave_no_records(shop: Shop) -> None:
     await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY, n INT CHECK (n >= 0))")
     await shop.execute(f"INSERT INTO item VALUES {', '.join(f'({number}, 100)' for number in range(ROWS))}")
     outcomes: list[str] = []

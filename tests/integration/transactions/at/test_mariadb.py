@@ -48,7 +48,7 @@ async def shop(server: Server, driver: str, tmp_path: Path) -> AsyncIterator[Sho
     await shop.close()
 
 
-async def test_every_type_comes_back_as_it_was(shop: Shop) -> None:
+async def test_undo_restores_every_column_type(shop: Shop) -> None:
     names = ", ".join(column.split()[0] for column in TYPES)
     await shop.execute(
         f"CREATE TABLE item (id INT AUTO_INCREMENT PRIMARY KEY, {', '.join(TYPES)}, twice INT AS (p * 2))",
@@ -83,7 +83,7 @@ async def test_every_type_comes_back_as_it_was(shop: Shop) -> None:
         ("UPDATE old SET n = 1", "MyISAM"),
     ],
 )
-async def test_what_would_write_unseen_is_refused(shop: Shop, statement: str, why: str) -> None:
+async def test_statements_with_hidden_writes_are_refused(shop: Shop, statement: str, why: str) -> None:
     await shop.execute(
         "CREATE TABLE item (id INT PRIMARY KEY, n INT)",
         "INSERT INTO item VALUES (1, 10)",

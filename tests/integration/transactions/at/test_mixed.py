@@ -15,7 +15,7 @@ async def has_rows(shop: Shop, select: str, rows: list[tuple[object, ...]]) -> b
     return rows == await shop.rows(select)
 
 
-async def test_messages_are_visible_only_if_the_rows_stay(shop: Shop) -> None:
+async def test_messages_are_visible_only_if_the_rows_are_committed(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
         for number in 1, 2:
@@ -36,7 +36,7 @@ async def test_messages_are_visible_only_if_the_rows_stay(shop: Shop) -> None:
     assert (Outcome.COMMITTED, [(2,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))
 
 
-async def test_steps_and_rows_are_taken_back_together(shop: Shop) -> None:
+async def test_saga_steps_and_rows_are_rolled_back_together(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     done = []
 
@@ -59,7 +59,7 @@ async def test_steps_and_rows_are_taken_back_together(shop: Shop) -> None:
     assert ([("booked", "12A"), ("gave back", "12A")], START) == (done, await shop.rows(ALL))
 
 
-async def test_rows_that_a_called_service_has_left_as_its_caller_found_them_stay_so(shop: Shop) -> None:
+async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_change(shop: Shop) -> None:
     """They look as if the caller had nothing to undo, until the service's change is undone."""
     await shop.execute(ITEM, ITEMS)
 
@@ -81,7 +81,7 @@ async def test_rows_that_a_called_service_has_left_as_its_caller_found_them_stay
 
 
 @pytest.mark.parametrize("commit", [True, False])
-async def test_rows_that_a_called_service_has_changed_after_its_caller_are_undone_before(shop: Shop, commit: bool) -> None:
+async def test_changes_of_a_called_service_are_undone_before_the_callers(shop: Shop, commit: bool) -> None:
     await shop.execute(ITEM, ITEMS)
 
     async def serve(header: str) -> str:

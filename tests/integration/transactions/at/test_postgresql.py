@@ -53,7 +53,7 @@ async def shop(request: pytest.FixtureRequest, postgresql: Server, tmp_path: Pat
     ],
     ids=["function", "function after an update", "trigger", "deferred trigger"],
 )
-async def test_what_no_statement_shows_is_noticed_before_the_commit(shop: Shop, definition: str, statements: list[str]) -> None:
+async def test_hidden_writes_are_detected_before_the_commit(shop: Shop, definition: str, statements: list[str]) -> None:
     await shop.execute(*TABLES, *filter(str.strip, definition.replace("$$;", "$$\n;;").replace("SELECT 1';", "SELECT 1'\n;;").split(";;")))
     async with shop.tx:
         with pytest.raises(BadRequest, match="which AT mode did not record"):
@@ -63,7 +63,7 @@ async def test_what_no_statement_shows_is_noticed_before_the_commit(shop: Shop, 
     assert [(10, 10, 1)] == await shop.rows("SELECT item.n, hidden.n, part.id FROM item, hidden, part")
 
 
-async def test_a_function_that_writes_nothing_and_a_trigger_that_changes_its_own_row_are_fine(shop: Shop) -> None:
+async def test_a_function_that_writes_nothing_and_a_trigger_that_changes_its_own_row_are_allowed(shop: Shop) -> None:
     await shop.execute(
         *TABLES, *FUNCTION.strip().replace("SELECT 1';", "SELECT 1'\n;;").split(";;"), *STAMP.replace("$$;", "$$\n;;").split(";;")
     )
@@ -101,7 +101,7 @@ TYPES = {
 }
 
 
-async def test_every_type_comes_back_as_it_was(shop: Shop) -> None:
+async def test_undo_restores_every_column_type(shop: Shop) -> None:
     columns = ", ".join(TYPES)
     await shop.execute(
         f"CREATE TABLE item (one int, two text, {columns}, computed int GENERATED ALWAYS AS (one * 2) STORED, "
@@ -138,7 +138,7 @@ async def test_a_row_is_read_for_update_only_once_it_is_committed(shop: Shop) ->
         await reading
 
 
-async def test_rows_that_others_add_between_are_neither_changed_nor_missed(shop: Shop) -> None:
+async def test_concurrently_inserted_rows_are_neither_changed_nor_missed(shop: Shop) -> None:
     """Many at once, each of which adds to what it finds."""
     await shop.execute(*TABLES[:2])
 
@@ -281,7 +281,7 @@ async def test_a_setting_with_a_computed_name_is_restored_and_a_revoked_role_is_
     assert (Outcome.ROLLED_BACK, Outcome.MIXED) == (restored.outcome, revoked.outcome)
 
 
-async def test_what_the_server_would_round_repeat_or_reject_is_handled(shop: Shop) -> None:
+async def test_writes_that_the_server_would_round_repeat_or_reject_are_handled(shop: Shop) -> None:
     await shop.execute(
         "CREATE TABLE job (id int PRIMARY KEY, weight float8, worker int)",
         "INSERT INTO job SELECT n, 0.1::float8 + 0.2::float8 FROM generate_series(1, 1000) AS n",
@@ -312,7 +312,7 @@ async def test_a_write_on_the_drivers_own_connection_is_refused(shop: Shop) -> N
     assert [(10,)] == await shop.rows("SELECT n FROM hidden")
 
 
-async def test_an_upsert_that_loses_a_race_is_not_taken_for_a_hidden_write(shop: Shop) -> None:
+async def test_an_upsert_that_loses_a_race_is_not_mistaken_for_a_hidden_write(shop: Shop) -> None:
     """The older index pauses the upsert after its check for conflicts and before it reaches the primary key."""
     await shop.execute(
         "CREATE FUNCTION pause(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql "

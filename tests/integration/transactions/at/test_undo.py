@@ -35,7 +35,7 @@ SESSIONS = [
 ]
 
 
-async def test_what_was_changed_is_undone(shop: Shop) -> None:
+async def test_a_rollback_undoes_the_changes(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
         for statements in SESSIONS:
@@ -49,7 +49,7 @@ async def test_what_was_changed_is_undone(shop: Shop) -> None:
             assert (START, 0) == (await shop.rows(ALL), await shop.records()), statements
 
 
-async def test_what_was_changed_stays_if_all_commits_and_no_record_is_left(shop: Shop) -> None:
+async def test_a_commit_keeps_the_changes_and_removes_the_undo_records(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx, shop.tx.begin() as deal:
         for _ in range(2):
@@ -87,7 +87,7 @@ async def test_a_session_that_fails_leaves_nothing_and_rolls_back_the_others(sho
     assert START == await shop.rows(ALL)
 
 
-async def test_what_a_savepoint_took_back_is_not_undone_again(shop: Shop) -> None:
+async def test_changes_rolled_back_to_a_savepoint_are_not_undone_again(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
         with pytest.raises(Stop):
@@ -117,7 +117,7 @@ async def undo_after_others(shop: Shop) -> tuple[str, list[str]]:
     return deal.gid, stopped.value.__notes__
 
 
-async def test_a_row_that_others_have_changed_is_kept_and_parked_until_somebody_resolves_it(shop: Shop) -> None:
+async def test_a_row_that_others_have_changed_is_kept_and_parked_until_it_is_resolved(shop: Shop) -> None:
     async with shop.tx:
         gid, notes = await undo_after_others(shop)
         note = await parked(shop, gid)
@@ -134,7 +134,7 @@ async def test_a_row_that_others_have_changed_is_kept_and_parked_until_somebody_
     assert [(6,)] == await shop.rows("SELECT n FROM item WHERE id = 2")
 
 
-async def test_without_comparing_other_peoples_changes_are_lost(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_the_image_comparison_concurrent_changes_are_lost(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.transactions.at.restoring.undo._changed_columns", lambda written, now: [])
     async with shop.tx:
         await undo_after_others(shop)
@@ -196,13 +196,13 @@ async def late(shop: Shop) -> object:
     return await shop.rows(ALL)
 
 
-async def test_without_tombstones_it_would_stay(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_tombstones_a_late_commit_survives_the_rollback(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(UndoTable, "insert_tombstone", AsyncMock(return_value=True))
 
     assert START != await late(shop)
 
 
-async def test_what_could_not_be_undone_is_refused_before_it_runs(shop: Shop) -> None:
+async def test_a_statement_that_cannot_be_undone_is_refused_before_it_runs(shop: Shop) -> None:
     await shop.execute(
         ITEM, ITEMS, "CREATE TABLE keyless (n INT)", "INSERT INTO keyless VALUES (0)", "CREATE VIEW items AS SELECT * FROM item"
     )
@@ -237,7 +237,7 @@ async def test_dates_and_decimals_may_be_keys(shop: Shop) -> None:
     assert [(1,)] == await shop.rows("SELECT n FROM rate")
 
 
-async def test_a_session_that_cannot_be_undone_does_not_keep_earlier_ones(shop: Shop) -> None:
+async def test_a_session_that_cannot_be_undone_does_not_block_the_undo_of_earlier_sessions(shop: Shop) -> None:
     await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY, n INT, name VARCHAR(20) UNIQUE)", ITEMS)
     async with shop.tx:
         with pytest.raises(Stop):
@@ -252,7 +252,7 @@ async def test_a_session_that_cannot_be_undone_does_not_keep_earlier_ones(shop: 
 
 
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)  # the others have no such tables
-async def test_a_table_that_replaces_rows_unseen_is_refused(shop: Shop) -> None:
+async def test_a_table_that_replaces_rows_implicitly_is_refused(shop: Shop) -> None:
     await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY ON CONFLICT REPLACE, n INT, name VARCHAR(20))", ITEMS)
     async with shop.tx:
         with pytest.raises(BadRequest, match="ON CONFLICT REPLACE"):
@@ -289,7 +289,7 @@ async def test_a_session_that_waits_for_its_database_until_the_block_has_ended_i
 
 
 @pytest.mark.parametrize("shop", ["sqlite"], indirect=True)  # the others have other names for it
-async def test_rows_that_are_found_by_chance_are_those_that_are_undone(shop: Shop) -> None:
+async def test_randomly_selected_rows_are_undone_correctly(shop: Shop) -> None:
     await shop.execute(ITEM, f"INSERT INTO item VALUES {', '.join(f'({id}, 1, NULL)' for id in range(1000))}")
     async with shop.tx:
         with pytest.raises(Stop):
@@ -301,7 +301,7 @@ async def test_rows_that_are_found_by_chance_are_those_that_are_undone(shop: Sho
     assert [(1000,)] == await shop.rows("SELECT sum(n) FROM item")
 
 
-async def test_an_outbox_is_refused_for_it_would_publish_before_the_decision(shop: Shop) -> None:
+async def test_an_outbox_is_refused_because_it_would_publish_before_the_decision(shop: Shop) -> None:
     outbox = shop.database.outbox()
     async with shop.tx:
         with pytest.raises(BadRequest, match="before the transaction is decided"):
@@ -309,7 +309,7 @@ async def test_an_outbox_is_refused_for_it_would_publish_before_the_decision(sho
                 await outbox.send(session, "orders", {"order": 7})
 
 
-async def test_a_local_database_decides_by_itself_so_nothing_can_follow_it(shop: Shop, tmp_path: Path) -> None:
+async def test_a_local_database_cannot_be_combined_with_an_at_session(shop: Shop, tmp_path: Path) -> None:
     await shop.execute(ITEM, ITEMS)
     local = shop.tx.database("local", f"sqlite+aiosqlite:///{tmp_path}/local.db", mode="local")
     async with shop.tx:

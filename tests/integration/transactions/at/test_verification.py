@@ -58,7 +58,7 @@ async def test_a_row_that_only_looks_restored_is_a_difference(shop: Shop) -> Non
     assert "item 1: n is 10, but this transaction wrote 5 over 10" in str(deposited.differences)
 
 
-async def test_a_column_that_a_trigger_maintains_is_not_taken_for_another_writers_change(shop: Shop) -> None:
+async def test_a_column_that_a_trigger_maintains_is_not_mistaken_for_another_writers_change(shop: Shop) -> None:
     await shop.execute(
         "CREATE TABLE item (id INT PRIMARY KEY, n INT, revision INT DEFAULT 0)",
         "INSERT INTO item (id, n) VALUES (1, 100)",

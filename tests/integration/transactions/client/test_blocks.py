@@ -63,7 +63,7 @@ async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
 # Cancelled
 
 
-async def test_an_action_that_was_interrupted_is_taken_back_though_the_program_goes_on(shop: Shop) -> None:
+async def test_an_interrupted_action_is_compensated_although_the_program_continues(shop: Shop) -> None:
     with pytest.raises(RolledBack, match="one of its operations failed"):
         async with shop.tx.begin():
             booking = asyncio.create_task(shop.book("slow"))
@@ -132,7 +132,7 @@ async def test_a_session_that_opens_while_the_block_ends_leaves_nothing_open(sho
     assert 10 == shop.server.values["a"]
 
 
-async def test_a_step_still_at_work_in_another_task_ends_before_it_is_taken_back(shop: Shop) -> None:
+async def test_a_step_running_in_another_task_finishes_before_it_is_compensated(shop: Shop) -> None:
     async def fail() -> None:
         await shop.interruptible.wait()
         raise LookupError
@@ -173,7 +173,7 @@ async def test_a_generator_left_early_inside_its_session_fails_nothing(shop: Sho
     assert Outcome.COMMITTED == deal.outcome
 
 
-async def test_a_generator_that_still_has_the_session_does_not_hold_up_the_end(shop: Shop) -> None:
+async def test_a_generator_that_still_has_the_session_does_not_block_the_exit(shop: Shop) -> None:
     async def rows() -> AsyncIterator[int]:
         async with shop.session() as work:
             yield await work.read("a")
@@ -218,7 +218,7 @@ async def test_a_block_inside_another_joins_its_transaction(shop: Shop) -> None:
     assert (outer.gid, Outcome.COMMITTED, 12) == (inner.gid, inner.outcome, shop.server.values["a"])
 
 
-async def test_an_inner_block_that_fails_rolls_back_the_whole_though_its_exception_is_caught(shop: Shop) -> None:
+async def test_an_inner_block_that_fails_rolls_back_the_transaction_though_its_exception_is_caught(shop: Shop) -> None:
     with pytest.raises(RolledBack, match="no such customer"):
         async with shop.tx.begin():
             await shop.add("a", 1)
@@ -246,7 +246,7 @@ async def test_a_transaction_is_entered_once(shop: Shop) -> None:
     assert 11 == shop.server.values["a"]
 
 
-async def test_what_three_phases_run_at_the_end_belongs_to_the_transaction(shop: Shop) -> None:
+async def test_actions_deferred_by_three_phase_commit_run_inside_the_transaction(shop: Shop) -> None:
     async with shop.tx.begin(phases=3) as deal:
         deal.defer(lambda: asyncio.sleep(0), lambda: shop.add("a", 1))
 
@@ -256,7 +256,7 @@ async def test_what_three_phases_run_at_the_end_belongs_to_the_transaction(shop:
 # What is told
 
 
-async def test_what_cannot_be_taken_back_is_never_told_as_rolled_back(shop: Shop) -> None:
+async def test_an_irreversible_step_is_never_reported_as_rolled_back(shop: Shop) -> None:
     with pytest.raises(Mixed):
         async with shop.tx.begin():
             await shop.charge(5)

@@ -47,7 +47,7 @@ async def shop(postgresql: Server, tmp_path: Path, mode: str) -> AsyncIterator[W
         pytest.param("at", "none", True, marks=pytest.mark.full),
     ],
 )
-async def test_the_caller_is_told_of_success_exactly_if_the_work_is_committed(shop: WebShop, middleware: str, joins: bool) -> None:
+async def test_the_caller_sees_success_exactly_if_the_work_is_committed(shop: WebShop, middleware: str, joins: bool) -> None:
     shop.joins = joins
     async with shop.in_process(shop.application(middleware=middleware)):
         await check_scenarios(shop)

@@ -85,7 +85,7 @@ async def caller(world: World) -> AsyncIterator[Callable[[str], Awaitable[httpx.
         yield client.post
 
 
-async def test_what_a_called_service_did_commits_with_the_caller(world: World) -> None:
+async def test_the_work_of_a_called_service_commits_with_the_caller(world: World) -> None:
     async with caller(world) as post:
         async with world.shop_tx.begin() as deal:
             await world.add(world.shop_tx, world.shop, 3)
@@ -97,7 +97,7 @@ async def test_what_a_called_service_did_commits_with_the_caller(world: World) -
     assert [13, 7] == world.values()
 
 
-async def test_it_is_rolled_back_if_the_caller_fails_later(world: World) -> None:
+async def test_the_work_of_a_called_service_is_rolled_back_if_the_caller_fails_later(world: World) -> None:
     async with caller(world) as post:
         with pytest.raises(LookupError):
             async with world.shop_tx.begin():
@@ -108,7 +108,7 @@ async def test_it_is_rolled_back_if_the_caller_fails_later(world: World) -> None
     assert [10, 10] == world.values()
 
 
-async def test_a_failure_that_the_service_turned_into_a_good_answer_rolls_back_the_whole(world: World) -> None:
+async def test_a_failure_that_the_service_reports_as_success_rolls_back_the_transaction(world: World) -> None:
     async with caller(world) as post:
         with pytest.raises(RolledBack, match="stock"):
             async with world.shop_tx.begin():
@@ -118,7 +118,7 @@ async def test_a_failure_that_the_service_turned_into_a_good_answer_rolls_back_t
     assert [10, 10] == world.values()
 
 
-async def test_a_service_without_the_middleware_is_found_out(world: World) -> None:
+async def test_a_service_without_the_middleware_is_detected(world: World) -> None:
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=dict(world.shop_tx.httpx)) as client:
         with pytest.raises(NotJoined, match="http://echo responded with status 200 and did not join"):
             async with world.shop_tx.begin():
@@ -128,7 +128,7 @@ async def test_a_service_without_the_middleware_is_found_out(world: World) -> No
     assert [10, 10] == world.values()
 
 
-async def test_a_service_that_fails_before_it_answers_is_told_apart(world: World) -> None:
+async def test_a_service_that_fails_before_it_answers_is_reported_distinctly(world: World) -> None:
     async def fail(request: Request) -> PlainTextResponse:
         raise LookupError
 
@@ -142,7 +142,7 @@ async def test_a_service_that_fails_before_it_answers_is_told_apart(world: World
                 await client.get("http://stock/")
 
 
-async def test_a_header_that_nobody_can_read_is_the_answer_of_a_service_that_did_not_take_part(world: World) -> None:
+async def test_a_malformed_response_header_means_that_the_service_did_not_join(world: World) -> None:
     with pytest.raises(RolledBack, match="did not join"):
         async with world.shop_tx.begin() as deal:
             await world.add(world.shop_tx, world.shop, 3)
@@ -169,7 +169,7 @@ async def test_a_request_that_is_left_by_closing_its_generator_leaves_nothing_op
     assert [13, 10] == world.values()
 
 
-async def test_outside_of_a_transaction_requests_are_left_alone(world: World) -> None:
+async def test_outside_of_a_transaction_requests_are_unchanged(world: World) -> None:
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=_echo), event_hooks=dict(world.shop_tx.httpx)) as client:
         assert "no header" == (await client.get("http://echo/")).text
 
@@ -222,7 +222,7 @@ async def _echo(scope: dict[str, object], receive: object, send: Callable[[dict[
     await send({"type": "http.response.body", "body": found[0] if found else b"no header"})
 
 
-async def test_a_header_of_no_transaction_is_refused_in_a_sentence(world: World) -> None:
+async def test_an_invalid_transaction_header_is_refused_with_a_message(world: World) -> None:
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app=world.starlette()), base_url="http://stock") as client:
         answer = await client.post("/take/1", headers={HEADER: "x'; DROP TABLE"})
 
@@ -242,7 +242,7 @@ async def served(app: web.Application) -> AsyncIterator[str]:
         await runner.cleanup()
 
 
-async def test_aiohttp_takes_part_on_both_sides(world: World) -> None:
+async def test_aiohttp_works_as_client_and_server(world: World) -> None:
     async def take(request: web.Request) -> web.Response:
         await world.take(int(request.match_info["amount"]))
         return web.Response(text="taken")
@@ -260,7 +260,7 @@ async def test_aiohttp_takes_part_on_both_sides(world: World) -> None:
     assert [11, 9] == world.values()
 
 
-async def test_the_connection_to_a_service_that_did_not_take_part_is_free_again(world: World) -> None:
+async def test_the_connection_to_a_service_that_did_not_join_is_released(world: World) -> None:
     async def tell_much(request: web.Request) -> web.Response:
         return web.Response(body=bytes(10_000_000))
 

@@ -219,7 +219,7 @@ async def test_named_services_have_keys_of_their_own(cluster: Client) -> None:
 
 
 @pytest.mark.full
-async def test_an_unnamed_service_is_not_told_that_its_request_has_committed_when_another_has_the_key(cluster: Client, tmp_path) -> None:
+async def test_an_unnamed_service_does_not_see_a_commit_when_another_service_has_its_key(cluster: Client, tmp_path) -> None:
     async def order(database: str) -> None:
         coordinator = Coordinator(cluster)
         coordinator.database("main", f"sqlite+aiosqlite:///{tmp_path}/{database}.db", mode="local")

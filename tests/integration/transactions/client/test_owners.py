@@ -272,7 +272,7 @@ async def test_another_service_leaves_a_step_alone_and_a_retired_one_is_still_co
         pytest.param("", "billing", marks=pytest.mark.full),
     ],
 )
-async def test_the_steps_of_unnamed_services_are_told_apart_by_their_databases(cluster: Client, tmp_path: Path, own, others) -> None:
+async def test_the_steps_of_unnamed_services_are_distinguished_by_their_databases(cluster: Client, tmp_path: Path, own, others) -> None:
     calls: list[str] = []
 
     def with_databases(names: list[str], *, fails: bool = False):

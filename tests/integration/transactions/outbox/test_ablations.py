@@ -38,7 +38,7 @@ async def test_without_the_lock_two_relays_claim_a_message(server_shop: Connecti
 
 
 @on_sqlite
-async def test_without_the_token_a_late_mark_ends_somebody_elses_lease(shop: Connections) -> None:
+async def test_without_the_token_a_late_mark_ends_another_relays_lease(shop: Connections) -> None:
     assert [[2], []] == await scenarios.claims_after_late_marks(shop, WithoutToken)
 
 

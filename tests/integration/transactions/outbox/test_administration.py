@@ -24,7 +24,7 @@ async def new_backlog(shop: Connections) -> None:
     await store.settle([], [ReturnedMessage(each, "ValueError: no such customer", is_dead=True) for each in claimed[:2]])
 
 
-async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Connections) -> None:
+async def test_an_operator_sees_the_backlog_and_retries_dead_letters(shop: Connections) -> None:
     await new_backlog(shop)
     administration = OutboxAdministration(shop)
     before = await administration.status()
@@ -40,7 +40,7 @@ async def test_an_operator_sees_what_waits_and_sends_dead_letters_again(shop: Co
     assert [3, 0] == bodies(await (await new_store(shop)).claim(10, LONG_S))
 
 
-async def test_a_database_without_the_table_says_so(shop: Connections) -> None:
+async def test_a_missing_outbox_table_is_reported(shop: Connections) -> None:
     with pytest.raises(Refused, match="no outbox table"):
         await OutboxAdministration(shop).status()
 

@@ -11,7 +11,7 @@ from quorate.transactions.sql.connections import Connections
 from tests.support.waiting import until
 
 
-async def test_what_waits_is_exported_for_each_database(tmp_path: Path) -> None:
+async def test_the_backlog_is_exported_for_each_database(tmp_path: Path) -> None:
     registry = CollectorRegistry()
     for name, count in ("shop", 2), ("bank", 0):
         connections = Connections(name, f"sqlite+aiosqlite:///{tmp_path}/{name}.db")

@@ -37,7 +37,7 @@ async def leave_prepared(shop: Connections, store: OutboxStore, closing: AsyncEx
 
 
 @pytest.mark.parametrize("count", [30, pytest.param(10 * IN_FLIGHT_MAX, marks=pytest.mark.full)])
-async def test_the_backlog_is_worked_off_between_open_senders(server_shop: Connections, closing: AsyncExitStack, count: int) -> None:
+async def test_the_backlog_is_processed_between_open_senders(server_shop: Connections, closing: AsyncExitStack, count: int) -> None:
     store, administration = await new_store(server_shop), OutboxAdministration(server_shop)
     for leave in leave_open, leave_prepared:
         await leave(server_shop, store, closing)

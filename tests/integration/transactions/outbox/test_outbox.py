@@ -32,7 +32,7 @@ async def sender(shop: Connections, closing: AsyncExitStack) -> Outbox:
 
 
 @pytest.mark.parametrize("commit", [True, False])
-async def test_a_message_goes_with_the_decision_about_a_prepared_branch(
+async def test_a_message_follows_the_decision_about_a_prepared_branch(
     server_shop: Connections, closing: AsyncExitStack, commit: bool
 ) -> None:
     database, branch = SqlDatabase("shop", server_shop.engine), new_branch()
@@ -65,7 +65,7 @@ async def test_a_commit_wakes_the_relays_of_other_processes(server_shop: Connect
 
 
 @pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
-async def test_what_cannot_be_sent_is_refused_with_the_reason(shop: Connections, closing: AsyncExitStack) -> None:
+async def test_data_that_cannot_be_sent_is_refused_with_the_reason(shop: Connections, closing: AsyncExitStack) -> None:
     outbox, other = await sender(shop, closing), Connections("other", shop.engine.url)
     closing.push_async_callback(other.close)
     async with AsyncSession(shop.engine) as session, AsyncSession(other.engine) as elsewhere:

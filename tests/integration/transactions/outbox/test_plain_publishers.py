@@ -89,6 +89,6 @@ async def test_a_call_that_outlasts_its_attempt_is_awaited_and_not_repeated(shop
     assert [1] == calls
 
 
-async def test_what_cannot_publish_is_refused_when_it_is_declared(shop: Connections) -> None:
+async def test_an_invalid_publisher_is_refused_when_it_is_declared(shop: Connections) -> None:
     with pytest.raises(BadRequest, match="the publisher of an outbox must be a function, got 'amqp://"):
         Outbox(shop, "amqp://broker/", FAST)

@@ -29,7 +29,7 @@ async def test_a_message_is_published_and_leaves_the_table(shop: Connections) ->
     assert 0 == await backlog(shop)
 
 
-async def test_what_was_committed_before_a_crash_is_published_by_the_next_relay(shop: Connections) -> None:
+async def test_a_message_committed_before_a_crash_is_published_by_the_next_relay(shop: Connections) -> None:
     async with relaying(shop, None) as outbox:
         await send(outbox, shop, 1)
     receiver = Receiver()
@@ -58,11 +58,11 @@ async def test_a_message_that_is_published_twice_takes_effect_once(shop: Connect
     assert 0 == await backlog(shop)
 
 
-async def test_an_effect_that_is_rolled_back_leaves_the_message_new(shop: Connections) -> None:
+async def test_an_effect_that_is_rolled_back_leaves_the_message_unprocessed(shop: Connections) -> None:
     assert [True, True, False] == await scenarios.deliveries_after_a_rollback(shop, Inbox)
 
 
-async def test_a_refused_message_holds_back_its_key_until_it_is_given_up(shop: Connections) -> None:
+async def test_a_refused_message_blocks_its_key_until_it_is_a_dead_letter(shop: Connections) -> None:
     async def refuse_the_poison(body: object) -> None:
         if body == "poison":
             raise ValueError("no such customer")
@@ -98,7 +98,7 @@ async def test_messages_of_one_key_are_published_in_order_whatever_fails(shop: C
     assert list(range(30)) == receiver.received
 
 
-async def test_while_nobody_answers_few_messages_are_tried_and_none_is_given_up(shop: Connections) -> None:
+async def test_during_a_broker_outage_few_messages_are_tried_and_none_becomes_a_dead_letter(shop: Connections) -> None:
     is_away, trying, at_once = True, 0, []
 
     async def answer(body: object) -> None:
@@ -122,7 +122,7 @@ async def test_while_nobody_answers_few_messages_are_tried_and_none_is_given_up(
     assert 0 == await backlog(shop)
 
 
-async def test_a_topic_that_nobody_takes_holds_up_no_other(shop: Connections) -> None:
+async def test_an_unavailable_topic_does_not_block_others(shop: Connections) -> None:
     received = asyncio.Event()
 
     async def publish(topic: str, message: OutboxMessage) -> None:
@@ -144,7 +144,7 @@ async def test_a_topic_that_nobody_takes_holds_up_no_other(shop: Connections) ->
     await relay.stop()
 
 
-async def test_a_message_is_not_given_up_because_nobody_was_there_for_long(shop: Connections) -> None:
+async def test_a_long_outage_does_not_make_a_message_a_dead_letter(shop: Connections) -> None:
     """Neither when it is refused once afterwards, nor when a process dies with it."""
     errors: list[Exception] = [ConnectionError("the broker is away")] * 10 + [ValueError("it has just started")]
     is_away = False
@@ -171,7 +171,7 @@ async def test_a_message_is_not_given_up_because_nobody_was_there_for_long(shop:
 
 
 @pytest.mark.parametrize("error", [ValueError("no file \udc80"), asyncio.CancelledError()], ids=["not UTF-8", "cancelled"])
-async def test_whatever_publish_raises_is_noted_and_the_message_given_up(shop: Connections, error: BaseException) -> None:
+async def test_any_publish_exception_is_recorded_and_the_message_becomes_a_dead_letter(shop: Connections, error: BaseException) -> None:
     async def fail(body: object) -> None:
         if body == "poison":
             raise error
@@ -199,7 +199,7 @@ async def test_a_message_without_an_answer_delays_no_other(shop: Connections) ->
         is_answered.set()
 
 
-async def test_a_message_without_an_answer_is_tried_again_and_kept(shop: Connections) -> None:
+async def test_a_message_without_an_answer_is_retried_and_kept(shop: Connections) -> None:
     receiver = Receiver(lambda body: asyncio.Event().wait())
     async with relaying(shop, receiver, RelaySettings(attempts=1_000, lease_s=0.5, backoff_s_max=0.01)) as outbox:
         await send(outbox, shop, "hangs")
@@ -218,7 +218,7 @@ async def test_several_relays_share_the_work_and_each_message_is_published_once(
     assert list(range(1000)) == sorted(body for receiver in receivers for body in receiver.received if isinstance(body, int))
 
 
-async def test_a_relay_that_is_stopped_gives_back_what_it_has_claimed(shop: Connections) -> None:
+async def test_a_stopped_relay_releases_its_claims(shop: Connections) -> None:
     may_end = asyncio.Event()
 
     async def answer(body: object) -> None:
@@ -239,7 +239,7 @@ async def test_a_relay_that_is_stopped_gives_back_what_it_has_claimed(shop: Conn
     assert ([0], list(range(1, 9))) == (first.received, second.received)
 
 
-async def test_a_message_that_kills_its_relay_each_time_is_given_up(shop: Connections) -> None:
+async def test_a_message_that_kills_its_relay_each_time_becomes_a_dead_letter(shop: Connections) -> None:
     async with relaying(shop, None) as outbox:
         await send(outbox, shop, "deadly", "behind it", key="one")
     for _ in range(FAST.attempts):

@@ -16,7 +16,7 @@ from tests.integration.transactions.outbox import scenarios
 from tests.integration.transactions.outbox.stores import LONG_S, bodies, message, new_store, send
 
 
-async def test_a_message_comes_out_as_it_was_sent(shop: Connections) -> None:
+async def test_a_message_round_trips_through_the_table(shop: Connections) -> None:
     store = await new_store(shop)
     sent = [message({"café": [1, None]}, key="Zoë"), message(b"\x00\xff" * 100_000)]
     await send(shop, store, *sent)
@@ -24,7 +24,7 @@ async def test_a_message_comes_out_as_it_was_sent(shop: Connections) -> None:
     assert sent == [each.message for each in await store.claim(10, LONG_S)]
 
 
-async def test_a_message_is_there_only_if_its_transaction_committed(shop: Connections) -> None:
+async def test_a_message_is_stored_only_if_its_transaction_committed(shop: Connections) -> None:
     store = await new_store(shop)
     async with AsyncSession(shop.engine) as session:
         await store.add(await session.connection(), message(1), 0)
@@ -40,7 +40,7 @@ async def test_a_spread_claim_takes_the_oldest_of_each_topic(shop: Connections) 
     assert [0, "new"] == bodies(await store.claim(2, LONG_S, choice=ClaimOrder.OLDEST_OF_EACH_TOPIC))
 
 
-async def test_a_claimed_message_is_nobody_elses_until_the_lease_ends(shop: Connections) -> None:
+async def test_a_claim_is_exclusive_until_its_lease_expires(shop: Connections) -> None:
     store = await new_store(shop)
     await send(shop, store, message(1), message(2))
 
@@ -50,7 +50,7 @@ async def test_a_claimed_message_is_nobody_elses_until_the_lease_ends(shop: Conn
     assert (2, 2, True) == (again.message.body, again.attempts, again.is_abandoned)
 
 
-async def test_of_simultaneous_claims_one_gets_the_message(shop: Connections) -> None:
+async def test_only_one_of_several_concurrent_claims_gets_the_message(shop: Connections) -> None:
     store = await new_store(shop)
     await send(shop, store, *(message(number, key="one") for number in range(9)))
     claims = await asyncio.gather(*(store.claim(1, LONG_S) for _ in range(8)))
@@ -70,7 +70,7 @@ async def test_a_message_holds_back_the_later_ones_of_its_topic_and_key_and_no_o
     assert [[3, 4, 5], []] == await scenarios.claims_behind_a_message(shop, OutboxStore)
 
 
-async def test_what_is_returned_comes_again_with_its_attempts_and_a_dead_letter_does_not(shop: Connections) -> None:
+async def test_a_released_message_is_redelivered_with_its_attempt_count_and_a_dead_letter_is_not(shop: Connections) -> None:
     store = await new_store(shop)
     await send(shop, store, message(1), message(2), message(3))
     tried, untried, dead = await store.claim(10, LONG_S)
@@ -105,14 +105,14 @@ async def test_a_message_that_commits_after_later_ones_is_not_skipped(server_sho
     assert ["first number, last commit"] == bodies(await store.claim(10, LONG_S))
 
 
-async def test_relays_that_start_together_make_the_tables_once(shop: Connections) -> None:
+async def test_relays_that_start_together_create_the_tables_once(shop: Connections) -> None:
     await asyncio.gather(*(OutboxStore(shop).create() for _ in range(4)))
 
     assert [] == await OutboxStore(shop).claim(1, LONG_S)
 
 
 @pytest.mark.parametrize("shop", ["sqlite-aiosqlite"], indirect=True)
-async def test_a_claim_is_in_the_order_of_sending(shop: Connections) -> None:
+async def test_messages_are_claimed_in_sending_order(shop: Connections) -> None:
     store = await new_store(shop)
     await send(shop, store, *(message(number) for number in range(20)))
 

@@ -74,7 +74,7 @@ async def test_a_process_that_dies_before_prepare_has_done_nothing(account: Acco
 
 
 @pytest.mark.parametrize("commit", [True, False])
-async def test_what_a_process_has_prepared_before_it_dies_is_finished_by_another(account: Account, commit: bool) -> None:
+async def test_another_process_finishes_the_prepared_branch_of_a_dead_process(account: Account, commit: bool) -> None:
     manager, branch = await account.manager(), new_branch()
     process, details = await working_process(account, branch, prepares=True)
     process.kill()
@@ -85,7 +85,7 @@ async def test_what_a_process_has_prepared_before_it_dies_is_finished_by_another
     assert (5 if commit else 0, []) == (await account.read(), await waiting(manager, branch))
 
 
-async def test_what_a_process_has_prepared_before_it_stands_still_is_finished_by_another(account: Account) -> None:
+async def test_another_process_finishes_the_prepared_branch_of_a_paused_process(account: Account) -> None:
     """MariaDB lets nobody finish it while the connection is open."""
     manager, branch = await account.manager(), new_branch()
     process, details = await working_process(account, branch, prepares=True)
@@ -115,7 +115,7 @@ async def test_only_the_connection_that_prepared_is_closed(mariadb: Server, monk
     await account.close()
 
 
-async def test_a_prepare_whose_answer_is_lost_is_a_yes(lossy: tuple[Account, Relay]) -> None:
+async def test_a_prepare_whose_answer_is_lost_counts_as_a_yes_vote(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
     work = await manager.begin(branch, timeout=PATIENCE_S)
@@ -128,7 +128,7 @@ async def test_a_prepare_whose_answer_is_lost_is_a_yes(lossy: tuple[Account, Rel
     assert 5 == await account.read()
 
 
-async def test_a_prepare_that_is_lost_is_a_definite_no(lossy: tuple[Account, Relay]) -> None:
+async def test_a_lost_prepare_counts_as_a_definite_no_vote(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
     work = await manager.begin(branch, timeout=PATIENCE_S)
@@ -143,7 +143,7 @@ async def test_a_prepare_that_is_lost_is_a_definite_no(lossy: tuple[Account, Rel
 
 @pytest.mark.parametrize("lost", Lost)
 @pytest.mark.parametrize("commit", [True, False])
-async def test_a_decision_is_carried_out_though_a_connection_is_lost(lossy: tuple[Account, Relay], lost: Lost, commit: bool) -> None:
+async def test_a_decision_is_applied_though_a_connection_is_lost(lossy: tuple[Account, Relay], lost: Lost, commit: bool) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
     work = await manager.begin(branch, timeout=PATIENCE_S)
@@ -163,7 +163,7 @@ def gives_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("gives_up_soon")
-async def test_a_branch_is_given_up_though_its_server_has_gone_without_a_word(lossy: tuple[Account, Relay]) -> None:
+async def test_a_branch_can_be_abandoned_although_its_server_is_unresponsive(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager = await account.manager()
     work = await manager.begin(new_branch(), timeout=60)
@@ -178,7 +178,7 @@ async def test_a_branch_is_given_up_though_its_server_has_gone_without_a_word(lo
 
 
 @pytest.mark.usefixtures("gives_up_soon")
-async def test_a_vote_that_gets_no_answer_is_asked_for_at_the_server_that_has_taken_over(lossy: tuple[Account, Relay]) -> None:
+async def test_an_unanswered_vote_is_looked_up_on_the_server_that_took_over(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
     work = await manager.begin(branch, timeout=1)
@@ -190,7 +190,7 @@ async def test_a_vote_that_gets_no_answer_is_asked_for_at_the_server_that_has_ta
     assert [] == await waiting(manager, branch)
 
 
-async def test_a_function_whose_commit_is_lost_tells_what_happened(lossy: tuple[Account, Relay]) -> None:
+async def test_a_function_whose_commit_is_lost_reports_the_actual_outcome(lossy: tuple[Account, Relay]) -> None:
     account, between = lossy
     manager = await account.manager()
     told: list[str | bool] = []
@@ -235,7 +235,7 @@ class TestRestart:
             async with manager.engine.connect() as connection:
                 assert 1 == await connection.scalar(text("SELECT COUNT(*) FROM quorate_branches WHERE gid <> 'identity'"))
 
-    async def test_a_prepared_branch_survives_its_database(self, server: Server, account: Account) -> None:
+    async def test_a_prepared_branch_survives_a_database_restart(self, server: Server, account: Account) -> None:
         manager, branch, open_branch = await account.manager(), new_branch(), new_branch()
         work = await manager.begin(branch, timeout=PATIENCE_S)
         await account.add(work, 5)

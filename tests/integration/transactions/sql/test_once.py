@@ -87,7 +87,7 @@ async def test_a_confirm_without_its_try_is_an_error_and_leaves_no_trace(account
     assert balance == await account.read()
 
 
-async def test_of_simultaneous_calls_one_takes_effect(account: Account) -> None:
+async def test_only_one_of_several_concurrent_calls_takes_effect(account: Account) -> None:
     databases, branch = [await account.manager() for _ in range(2)], new_branch()
     ran = await asyncio.gather(*(call(database, branch, TRY) for database in databases * 4))
 
@@ -189,7 +189,7 @@ async def test_the_commit_of_a_session_is_proved_by_its_database(account: Accoun
     assert 1 == await account.read()
 
 
-async def test_who_was_asked_about_before_its_commit_cannot_commit_any_more(account: Account) -> None:
+async def test_a_session_cannot_commit_after_its_outcome_was_queried(account: Account) -> None:
     database, other, branch = await account.manager(), await account.manager(), new_branch()
 
     assert not await other.settle(branch)
@@ -202,7 +202,7 @@ async def test_who_was_asked_about_before_its_commit_cannot_commit_any_more(acco
     assert 0 == await account.read()
 
 
-async def test_a_question_waits_for_a_commit_that_is_under_way(account: Account) -> None:
+async def test_an_outcome_query_waits_for_a_commit_in_progress(account: Account) -> None:
     database, other, branch = await account.manager(), await account.manager(), new_branch()
     work = await database.begin(branch, timeout=PATIENCE_S)
     await account.add(work, 1)

@@ -46,7 +46,7 @@ def test_a_declaration_that_cannot_work_is_refused(name: str, address: str, mode
 
 
 @pytest.mark.parametrize(("address", "driver"), [("postgresql://host/bank", "asyncpg"), ("mariadb://host/bank", "asyncmy")])
-def test_an_address_without_a_driver_gets_the_fastest(address: str, driver: str) -> None:
+def test_an_address_without_a_driver_gets_the_fastest_driver(address: str, driver: str) -> None:
     assert driver == SqlDatabase("bank", address).engine.dialect.driver
 
 
@@ -68,7 +68,7 @@ async def test_a_database_that_does_not_exist_is_named(server: Server) -> None:
     await database.close()
 
 
-async def test_a_user_without_rights_is_told_what_an_administrator_is_to_run(server: Server, account: Account) -> None:
+async def test_missing_privileges_are_reported_with_the_statements_to_run(server: Server, account: Account) -> None:
     """And that is enough."""
     user, name = f"u{uuid.uuid4().hex[:8]}", account.url.rpartition("/")[2]
     if server.kind == "postgresql":
@@ -88,11 +88,11 @@ async def test_a_user_without_rights_is_told_what_an_administrator_is_to_run(ser
     await database.close()
 
 
-async def test_processes_that_start_at_once_all_open_it(account: Account) -> None:
+async def test_concurrently_starting_processes_all_open_the_database(account: Account) -> None:
     await asyncio.gather(*(account.manager() for _ in range(8)))
 
 
-async def test_it_opens_while_another_process_has_made_only_the_first_table(postgresql: Server) -> None:
+async def test_a_database_opens_while_another_process_has_created_only_the_first_table(postgresql: Server) -> None:
     """PostgreSQL lets the second CREATE TABLE IF NOT EXISTS wait for the first, and then fails it."""
     async with new_account(postgresql) as account:
         other = SqlDatabase("bank", account.url)
@@ -125,7 +125,7 @@ async def test_postgresql_without_prepared_transactions_names_the_setting(unprep
     await database.close()
 
 
-async def test_an_engine_of_the_user_stays_open(account: Account) -> None:
+async def test_a_user_supplied_engine_stays_open(account: Account) -> None:
     engine = create_async_engine(account.url, pool_size=1, max_overflow=0)
     async with engine.connect() as connection:
         await connection.execute(text("SELECT 1"))
@@ -147,7 +147,7 @@ async def test_an_engine_of_the_user_stays_open(account: Account) -> None:
     assert (True, 0) == (is_same, balance)
 
 
-async def test_rows_of_long_ago_are_removed(account: Account) -> None:
+async def test_expired_rows_are_removed(account: Account) -> None:
     """But not those that the longest transaction still needs."""
     database = await account.manager()
     old, recent = (

@@ -42,7 +42,7 @@ async def test_a_session_that_outlives_its_branch_is_refused_and_keeps_nothing_o
         await add(session, 1)
 
 
-async def test_a_savepoint_rolls_back_a_part(world: Account) -> None:
+async def test_a_savepoint_rolls_back_only_its_own_changes(world: Account) -> None:
     manager, branch = await world.manager(), new_branch()
     work = await manager.begin(branch, timeout=PATIENCE_S)
     await add(work.session, 1)
@@ -56,7 +56,7 @@ async def test_a_savepoint_rolls_back_a_part(world: Account) -> None:
     assert 1 == await world.read()
 
 
-async def test_a_rollback_of_the_session_gives_the_branch_up(world: Account) -> None:
+async def test_a_rollback_of_the_session_abandons_the_branch(world: Account) -> None:
     manager, branch = await world.manager(), new_branch()
     work = await manager.begin(branch, timeout=PATIENCE_S)
     await add(work.session, 1)
@@ -69,7 +69,7 @@ async def test_a_rollback_of_the_session_gives_the_branch_up(world: Account) -> 
     assert (0, []) == (await world.read(), await waiting(manager, branch))
 
 
-async def test_a_commit_past_the_session_is_refused(world: Account) -> None:
+async def test_a_commit_that_bypasses_the_session_is_refused(world: Account) -> None:
     manager = await world.manager()
     work = await manager.begin(new_branch(), timeout=PATIENCE_S)
     await add(work.session, 1)
@@ -98,7 +98,7 @@ async def test_after_a_failed_statement_that_was_swallowed_nothing_is_lost_silen
 
 
 @pytest.mark.parametrize("where", ["engine", "session"])
-async def test_the_isolation_level_is_the_users(world: Account, where: str) -> None:
+async def test_the_users_isolation_level_is_kept(world: Account, where: str) -> None:
     """At READ COMMITTED a transaction sees what others commit meanwhile, at REPEATABLE READ it does not: one of them is no default."""
     seen = {}
     for level in ("READ COMMITTED", "REPEATABLE READ"):

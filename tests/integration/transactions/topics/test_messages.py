@@ -49,7 +49,7 @@ async def test_a_message_is_visible_if_and_only_if_the_local_transaction_committ
 
 @pytest.mark.parametrize("other", ["keys", "action", "database", "service"])
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_beside_a_local_session_there_are_only_messages(tmp_path: Path, other: str, is_first: bool) -> None:
+async def test_a_local_session_can_be_combined_only_with_messages(tmp_path: Path, other: str, is_first: bool) -> None:
     shop = Shop(tmp_path)
     bank = shop.tx.database("bank", f"sqlite+aiosqlite:///{tmp_path}/bank.db", mode="local")
     keys = shop.tx.keys()
@@ -90,7 +90,7 @@ async def test_beside_a_local_session_there_are_only_messages(tmp_path: Path, ot
         assert calls in ([], ["booked 12A", "gave back 12A"])
 
 
-async def test_the_outcome_of_a_transaction_that_only_the_topics_know_can_be_asked_for(shop: Shop) -> None:
+async def test_the_outcome_of_a_transaction_that_only_the_topics_know_can_be_queried(shop: Shop) -> None:
     async with shop.tx.begin() as deal:
         await deal.send("orders", 1)
         await shop.insert(1)
@@ -100,7 +100,7 @@ async def test_the_outcome_of_a_transaction_that_only_the_topics_know_can_be_ask
     assert [Outcome.COMMITTED] * 2 == [await shop.tx.outcome(each.gid) for each in (deal, alone)]
 
 
-async def test_a_session_that_cannot_work_fails_the_whole(shop: Shop) -> None:
+async def test_an_unusable_session_fails_the_transaction(shop: Shop) -> None:
     with pytest.raises(OperationalError):
         async with shop.tx.begin() as deal:
             await deal.send("orders", 1)
@@ -111,7 +111,7 @@ async def test_a_session_that_cannot_work_fails_the_whole(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("is_done", [True, False])
-async def test_a_loop_that_is_left_has_its_answers_written_before_others_get_its_messages(tmp_path: Path, is_done: bool) -> None:
+async def test_leaving_a_loop_writes_its_acknowledgements_before_its_messages_are_redelivered(tmp_path: Path, is_done: bool) -> None:
     tx = Coordinator(data=tmp_path)
     got: list[tuple[object, int]] = []
     is_consuming = asyncio.Event()

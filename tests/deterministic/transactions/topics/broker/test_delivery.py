@@ -131,7 +131,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_every_message_is_consumed_and_those_with_one_key_in_order_whoever_dies(seed: int) -> None:
+def test_every_message_is_consumed_in_key_order_despite_crashes(seed: int) -> None:
     World(seed).run()
 
 
@@ -140,7 +140,7 @@ ABLATIONS = {"gives_back": (Feed, "_redeliver", lambda *_: None), "keeps_order":
 
 
 @pytest.mark.parametrize("rule", ABLATIONS)
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_any_rule_causes_a_violation(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*ABLATIONS[rule])
     caught = 0
     for seed in range(20):
@@ -152,7 +152,7 @@ def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkey
     assert caught > 0
 
 
-def test_a_new_leader_leaves_to_consumers_what_they_have() -> None:
+def test_a_new_leader_lets_consumers_keep_their_messages() -> None:
     world = World(0)
     for number in range(6):
         world.log.write(Operation.SEND, [row(f"m{number}")])
@@ -167,7 +167,7 @@ def test_a_new_leader_leaves_to_consumers_what_they_have() -> None:
     assert had == [set(program.has) for program in world.programs]
 
 
-def test_a_message_of_which_processes_die_is_a_dead_letter_and_its_neighbours_are_not() -> None:
+def test_a_message_that_crashes_consumers_becomes_a_dead_letter_and_its_neighbours_do_not() -> None:
     world = World(0)
     world.programs = [Program(world, "w0")]
     world.lead()
@@ -232,7 +232,7 @@ def test_consumers_of_a_group_that_was_removed_get_the_messages_of_the_next_one_
     assert 10 == len(world.done)
 
 
-def test_a_process_is_asked_about_messages_whose_own_process_is_gone_and_not_before() -> None:
+def test_held_messages_are_checked_back_only_after_their_sender_is_gone() -> None:
     log, asked = Log(), list[str]()
     delivery = log.machine.listener = Delivery(log.machine, log.now_ms, lambda: None)
 

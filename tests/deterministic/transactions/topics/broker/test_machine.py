@@ -95,7 +95,7 @@ class World:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_messages_are_visible_once_if_committed_and_stay_until_they_are_done(seed: int) -> None:
+def test_messages_are_visible_once_if_committed_and_stay_until_they_are_acknowledged(seed: int) -> None:
     World(seed).run()
 
 
@@ -115,7 +115,7 @@ ABLATIONS = {
 
 
 @pytest.mark.parametrize("rule", ABLATIONS)
-def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_any_rule_causes_a_violation(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*ABLATIONS[rule])
     caught = 0
     for seed in SEEDS:
@@ -127,7 +127,7 @@ def test_without_any_of_its_rules_a_seed_finds_what_goes_wrong(rule: str, monkey
     assert caught > 0
 
 
-def test_a_snapshot_holds_everything() -> None:
+def test_a_snapshot_contains_the_complete_state() -> None:
     log, restored = Log(), TopicsMachine()
     log.write(Operation.JOIN, TOPIC, GROUP)
     for number in range(1_200):
@@ -167,7 +167,7 @@ def test_a_message_that_fails_too_often_is_a_dead_letter_until_it_is_revived_or_
     assert {} == group.failed
 
 
-def test_a_replay_delivers_again_and_what_was_said_before_it_does_not_count() -> None:
+def test_a_replay_redelivers_and_ignores_earlier_acknowledgements() -> None:
     log = Log()
     log.write(Operation.JOIN, TOPIC, GROUP)
     for number in range(10):
@@ -185,7 +185,7 @@ def test_a_replay_delivers_again_and_what_was_said_before_it_does_not_count() ->
     assert 5 == group.position
 
 
-def test_full_topics_refuse_new_messages_and_say_who_has_to_consume_them_but_never_a_decision() -> None:
+def test_full_topics_refuse_messages_and_name_the_lagging_group_but_accept_decisions() -> None:
     log = Log()
     log.write(Operation.JOIN, TOPIC, GROUP)
     log.write(Operation.HOLD, gid(1), "w1", "", 0, [row("held", body=b"x" * 200_000)])
@@ -222,7 +222,7 @@ def test_full_topics_refuse_new_messages_and_say_who_has_to_consume_them_but_nev
         (Operation.KEEP, TOPIC, -1, 0, 0),
     ],
 )
-def test_an_operation_that_makes_no_sense_is_refused_in_a_sentence_and_changes_nothing(operation: tuple[object, ...]) -> None:
+def test_an_invalid_operation_is_refused_with_a_message_and_changes_nothing(operation: tuple[object, ...]) -> None:
     log = Log()
     log.write(Operation.JOIN, TOPIC, GROUP)
     before = b"".join(log.machine.freeze()())
@@ -234,7 +234,7 @@ def test_an_operation_that_makes_no_sense_is_refused_in_a_sentence_and_changes_n
     assert before == b"".join(log.machine.freeze()())
 
 
-def test_a_transaction_whose_outcome_was_forgotten_is_not_taken_for_rolled_back() -> None:
+def test_a_transaction_whose_outcome_was_forgotten_is_not_treated_as_rolled_back() -> None:
     log = Log()
     log.write(Operation.PUBLISH, gid(1), [row("m1")])
     assert [ResultTag.OK, State.COMMITTED] == log.ask(Query.OUTCOME, gid(1))

@@ -51,7 +51,7 @@ def consume(service: TopicsService, connection: Connection, number: int) -> None
     handler(cast(ServerConnection, connection), 1, number, "w1", number, TOPIC, GROUP, 100, 0, packb([]))
 
 
-async def test_loops_that_come_and_go_leave_nothing_at_their_connection() -> None:
+async def test_finished_consumer_loops_leave_no_state_on_their_connection() -> None:
     log, connection = Log(), Connection()
     log.write(Operation.JOIN, TOPIC, GROUP)
     async with leading(log) as service:

@@ -46,7 +46,7 @@ def new_topics(log: Log) -> Topics:
     return Topics(cast(Client, log), "w1", lambda size: "0" * size)
 
 
-async def test_what_is_written_while_others_are_written_shares_an_entry_and_each_gets_its_answer() -> None:
+async def test_concurrent_writes_share_an_entry_and_each_gets_its_own_result() -> None:
     log = Log()
     topics = new_topics(log)
 
@@ -69,7 +69,7 @@ async def test_what_is_written_while_others_are_written_shares_an_entry_and_each
     assert COMMANDS_MAX + 1 == len(log.commands)
 
 
-async def test_a_write_that_follows_the_answers_to_all_others_at_once_is_not_left_behind() -> None:
+async def test_a_write_issued_right_after_the_last_reply_is_still_sent() -> None:
     log = Log()
     topics = new_topics(log)
 
@@ -100,7 +100,7 @@ async def test_large_operations_go_into_entries_of_their_own() -> None:
     assert max(log.sizes) <= COMMAND_BYTES
 
 
-async def test_what_was_said_of_a_message_before_its_group_was_replayed_does_not_count() -> None:
+async def test_an_acknowledgement_from_before_a_replay_is_ignored() -> None:
     log = Log()
     topics = new_topics(log)
     log.answers.set()
@@ -119,7 +119,7 @@ async def test_what_was_said_of_a_message_before_its_group_was_replayed_does_not
     assert {} == consuming.unsettled
 
 
-async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_anew() -> None:
+async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_again() -> None:
     class Forgetful(Log):
         async def query(self, query: bytes, **more: object) -> bytes:
             answer: bytes = packb((ResultTag.FORGOTTEN,))
@@ -131,7 +131,7 @@ async def test_the_outcome_of_a_transaction_that_was_forgotten_is_not_decided_an
     assert [] == log.commands
 
 
-async def test_a_delay_that_cannot_be_leaves_the_message_unanswered() -> None:
+async def test_an_invalid_delay_leaves_the_message_unanswered() -> None:
     consuming = ConsumerLoop(new_topics(Log()), "t", "g", 1, 60)
     message = consuming.start_lease(TopicMessage(consuming, [7, 0, "id", "", packb("body")], 0))
 
@@ -142,7 +142,7 @@ async def test_a_delay_that_cannot_be_leaves_the_message_unanswered() -> None:
     consuming.forget(message)
 
 
-async def test_what_a_program_says_of_a_message_is_written_again_until_the_cluster_has_it() -> None:
+async def test_an_acknowledgement_is_retried_until_the_cluster_has_it() -> None:
     log = Log()
     topics = new_topics(log)
     log.failures.append(Unavailable("no leader"))

@@ -103,7 +103,7 @@ class InAtomicBlocks(TransactionTestCase):
         transaction.commit()
         assert not is_held()
 
-    def test_what_cannot_wait_for_the_commit_is_refused_or_reported(self):
+    def test_an_operation_that_cannot_wait_for_the_commit_is_refused_or_reported(self):
         grant, jobs = Lock("a", on=client).acquire(), Queue("jobs", on=InMemoryBackend())
         jobs.put("job")
         with self.assertLogs("quorate") as logged, transaction.atomic(), jobs.get():

@@ -76,7 +76,7 @@ class WithCommits(TransactionTestCase):
         with self.assertRaisesMessage(BadRequest, "inside `transaction.atomic"):
             is_first_delivery("billing", "m")
 
-    def test_a_delivery_that_was_rolled_back_is_first_again(self):
+    def test_a_rolled_back_delivery_is_not_a_duplicate(self):
         with suppress(ValueError), transaction.atomic():
             assert is_first_delivery("billing", "m")
             raise ValueError
