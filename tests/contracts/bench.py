@@ -27,7 +27,7 @@ TICKS_MAX = 2_000
 ROUNDS_MAX = 200
 
 
-class Seat:
+class BenchNode:
     """One node: a core, what it has durably written, and everything that came out of it."""
 
     def __init__(self, name: NodeId, number: int) -> None:
@@ -64,7 +64,7 @@ class Bench:
         self._factory = factory
         self._options = options
         self.members = Configuration(tuple(Member(f"n{number}", number) for number in range(1, count + 1)))
-        self.seats = {member.name: Seat(member.name, member.number) for member in self.members.members}
+        self.seats = {member.name: BenchNode(member.name, member.number) for member in self.members.members}
         self.wire: list[tuple[NodeId, NodeId, Message]] = []
         self.transfers: list[tuple[NodeId, Transfer]] = []
         self.repeat = 1
@@ -73,7 +73,7 @@ class Bench:
         for name in self.seats:
             self.start(name, self.members)
 
-    def start(self, name: NodeId, members: Configuration) -> Seat:
+    def start(self, name: NodeId, members: Configuration) -> BenchNode:
         seat = self.seats[name]
         seat.incarnation += 1
         seat.counter = seat.serial = 0
@@ -83,16 +83,16 @@ class Bench:
         seat.core = self._factory(name, members, self._options, rng, seat.incarnation, seat.disk.promise, seat.disk.snapshot, entries)
         return seat
 
-    def join(self, name: NodeId, number: int) -> Seat:
+    def join(self, name: NodeId, number: int) -> BenchNode:
         """A node that knows nothing of the cluster."""
-        self.seats[name] = Seat(name, number)
+        self.seats[name] = BenchNode(name, number)
         return self.start(name, Configuration())
 
     def crash(self, name: NodeId) -> None:
         """What was not synced is lost."""
         self.seats[name].core = None
 
-    def take(self, seat: Seat) -> Effects | None:
+    def take(self, seat: BenchNode) -> Effects | None:
         """One turn's effects, carried out in their order."""
         effects = seat.running.take()
         if effects is None:
@@ -115,7 +115,7 @@ class Bench:
             self.sync(seat)
         return effects
 
-    def sync(self, seat: Seat) -> None:
+    def sync(self, seat: BenchNode) -> None:
         """All batches so far become durable; the core is told of the last only."""
         batches, seat.unsynced = seat.unsynced, []
         for effects in batches:
@@ -124,12 +124,12 @@ class Bench:
         if batches:
             seat.running.synced(batches[-1].serial)
 
-    def _send(self, seat: Seat, effects: Effects, *, early: bool) -> None:
+    def _send(self, seat: BenchNode, effects: Effects, *, early: bool) -> None:
         for send in effects.sends if early else effects.sends_after_sync:
             if seat.name not in self.cut and send.to not in self.cut:
                 self.wire += [(seat.name, send.to, send.message)] * self.repeat
 
-    def _applied(self, seat: Seat) -> int:
+    def _applied(self, seat: BenchNode) -> int:
         return seat.committed[-1].index if seat.committed else seat.disk.base
 
     def settle(self) -> None:
@@ -157,7 +157,7 @@ class Bench:
             self.settle()
         raise AssertionError(f"not so after {TICKS_MAX} ticks: {[seat.core for seat in self.seats.values()]}")
 
-    def leader(self) -> Seat | None:
+    def leader(self) -> BenchNode | None:
         """The node that leads and whom a majority of the running nodes follow."""
         running = [seat for seat in self.seats.values() if seat.core is not None]
         for seat in running:
@@ -165,32 +165,32 @@ class Bench:
                 return seat
         return None
 
-    def elect(self) -> Seat:
+    def elect(self) -> BenchNode:
         self.run(lambda: self.leader() is not None)
         seat = self.leader()
         assert seat is not None
         return seat
 
-    def propose(self, seat: Seat, data: bytes) -> int:
+    def propose(self, seat: BenchNode, data: bytes) -> int:
         token = seat.token()
         seat.running.propose(data, token)
         self.settle()
         return token
 
-    def ask(self, seat: Seat, change: MembershipChange) -> int:
+    def ask(self, seat: BenchNode, change: MembershipChange) -> int:
         token = seat.token()
         seat.running.reconfigure(change, token)
         self.run(lambda: token in seat.done or any(refused.token == token for refused in seat.refused))
         return token
 
-    def others(self, than: Seat) -> list[Seat]:
+    def others(self, than: BenchNode) -> list[BenchNode]:
         return [seat for seat in self.seats.values() if seat is not than]
 
 
-def commands(seat: Seat) -> list[bytes]:
+def commands(seat: BenchNode) -> list[bytes]:
     return [entry.data for entry in seat.committed if entry.kind == Kind.COMMAND]
 
 
-def answered(seat: Seat) -> list[int]:
+def answered(seat: BenchNode) -> list[int]:
     """The tokens of reads that came to an end."""
     return [ready.token for ready in seat.reads] + [refused.token for refused in seat.refused]

@@ -13,7 +13,7 @@ import pytest
 
 from quorate import Barrier, Counter, Latch, Queue
 from quorate.primitives.backends.keys.backend import KeyBackend
-from tests.contracts.places import LONG_S
+from tests.contracts.backends import LONG_S
 from tests.contracts.scaling import MeteredWorld
 from tests.support.primitives.costs import Cost, assert_constant_cost
 from tests.support.primitives.jobs import fail
@@ -25,17 +25,17 @@ SAMPLE_COUNT = 20
 class Crowd:
     """`places` has one entry for each member. `place` belongs to a bystander."""
 
-    def __init__(self, world: MeteredWorld, name: str, place: KeyBackend, places: list[KeyBackend]) -> None:
-        self.world, self.name, self.place, self.places, self.count = world, name, place, places, len(places)
+    def __init__(self, world: MeteredWorld, name: str, backend: KeyBackend, backends: list[KeyBackend]) -> None:
+        self.world, self.name, self.backend, self.backends, self.count = world, name, backend, backends, len(backends)
         self.cost = Cost()
 
     def queue(self, **options: float) -> Queue:
-        return Queue(self.name, on=self.place, ttl=LONG_S, **options)
+        return Queue(self.name, on=self.backend, ttl=LONG_S, **options)
 
     def queues(self, **options: float) -> list[Queue]:
         """The members in one process share an object."""
-        shared = {place: Queue(self.name, on=place, ttl=LONG_S, **options) for place in set(self.places)}
-        return [shared[place] for place in self.places]
+        shared = {backend: Queue(self.name, on=backend, ttl=LONG_S, **options) for backend in set(self.backends)}
+        return [shared[backend] for backend in self.backends]
 
     async def fill(self, *, delay: float = 0) -> None:
         await asyncio.gather(*(self.queue().put("job", delay=delay) for _ in range(self.count)))
@@ -44,7 +44,7 @@ class Crowd:
         """Waits until every process has joined the queue's line."""
 
         async def have_joined() -> bool:
-            return (await self.place.store.range(prefix=f"_quorate/{kind}/{self.name}", limit=1)).total == len(set(self.places))
+            return (await self.backend.store.range(prefix=f"_quorate/{kind}/{self.name}", limit=1)).total == len(set(self.backends))
 
         await until(have_joined)
 
@@ -111,10 +111,10 @@ async def dead_letters(crowd: Crowd) -> None:
 
 async def jobs_of_crashed_workers(crowd: Crowd) -> None:
     await crowd.fill()
-    for place in crowd.places:
-        await Queue(crowd.name, on=place, ttl=LONG_S).get()
-    for place in set(crowd.places):
-        await place.sessions.close()
+    for backend in crowd.backends:
+        await Queue(crowd.name, on=backend, ttl=LONG_S).get()
+    for backend in set(crowd.backends):
+        await backend.sessions.close()
     queue = crowd.queue()
     async with crowd.measuring(crowd.count):
         assert [2] * crowd.count == [(await queue.get()).attempt for _ in range(crowd.count)]
@@ -140,7 +140,9 @@ async def competing_workers_that_do_not_wait(crowd: Crowd) -> None:
 
 async def parties_of_a_barrier(crowd: Crowd, parties: int = 0) -> None:
     async with crowd.measuring(crowd.count):
-        await asyncio.gather(*(meet(Barrier(crowd.name, parties=parties or crowd.count, on=place, ttl=LONG_S)) for place in crowd.places))
+        await asyncio.gather(
+            *(meet(Barrier(crowd.name, parties=parties or crowd.count, on=backend, ttl=LONG_S)) for backend in crowd.backends)
+        )
 
 
 async def parties_that_wait_for_a_later_round(crowd: Crowd) -> None:
@@ -148,7 +150,7 @@ async def parties_that_wait_for_a_later_round(crowd: Crowd) -> None:
 
 
 async def waiters_and_counts_of_a_latch(crowd: Crowd) -> None:
-    latches = [Latch(crowd.name, count=crowd.count, on=place) for place in crowd.places]
+    latches = [Latch(crowd.name, count=crowd.count, on=backend) for backend in crowd.backends]
     with patch(
         "quorate.primitives.coordination.counting.RECHECK_S", LONG_S
     ):  # Like heartbeats, these reads would measure how long the test takes.
@@ -158,7 +160,7 @@ async def waiters_and_counts_of_a_latch(crowd: Crowd) -> None:
 
 async def adds_to_a_counter(crowd: Crowd) -> None:
     async with crowd.measuring(crowd.count):
-        await asyncio.gather(*(Counter(crowd.name, on=place).add(5) for place in crowd.places))
+        await asyncio.gather(*(Counter(crowd.name, on=backend).add(5) for backend in crowd.backends))
 
 
 CASES = (
@@ -187,9 +189,9 @@ class CoordinationScalingContract:
         self, world: MeteredWorld, name: str, case: Callable[[Crowd], Awaitable[None]], is_spread: bool
     ) -> None:
         async def measure(count: int) -> Cost:
-            place, *places = [await world.place() for _ in range(1 + (count if is_spread else 1))]
-            await asyncio.gather(*(each.sessions.get(LONG_S) for each in (place, *places)))
-            crowd = Crowd(world, f"{name}/{count:04}", place, places if is_spread else places * count)
+            backend, *backends = [await world.backend() for _ in range(1 + (count if is_spread else 1))]
+            await asyncio.gather(*(each.sessions.get(LONG_S) for each in (backend, *backends)))
+            crowd = Crowd(world, f"{name}/{count:04}", backend, backends if is_spread else backends * count)
             await case(crowd)
             return crowd.cost
 

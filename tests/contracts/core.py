@@ -7,7 +7,7 @@ from quorate.protocols.core import (
     Transfer,
 )
 from quorate.protocols.shared.log import pack
-from tests.contracts.bench import TICKS_MAX, Bench, Seat, answered, commands
+from tests.contracts.bench import TICKS_MAX, Bench, BenchNode, answered, commands
 
 
 class CoreContract:
@@ -260,7 +260,7 @@ class CoreContract:
 
     # --- snapshots ---
 
-    def snapshot_of(self, bench: Bench, seat: Seat) -> Snapshot:
+    def snapshot_of(self, bench: Bench, seat: BenchNode) -> Snapshot:
         last = seat.committed[-1]
         return Snapshot(f"{seat.name}-{last.index}", last.index, last.term, bench.members)
 
@@ -295,10 +295,10 @@ class CoreContract:
 
         assert new == seat.disk.snapshot
 
-    def notice(self, bench: Bench, leader: Seat) -> None:
+    def notice(self, bench: Bench, leader: BenchNode) -> None:
         """Give the leader the time that it needs to go on without a node that just died."""
 
-    def lagging(self, bench: Bench) -> tuple[Seat, Seat, Snapshot]:
+    def lagging(self, bench: Bench) -> tuple[BenchNode, BenchNode, Snapshot]:
         """(leader, a follower that lacks what the leader has compacted, the snapshot it needs)."""
         leader = bench.elect()
         bench.run(lambda: all(seat.running.leader == leader.name for seat in bench.seats.values()))

@@ -9,7 +9,7 @@ import pytest
 
 from quorate import Busy, Election
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
-from tests.contracts.places import LONG_S
+from tests.contracts.backends import LONG_S
 from tests.support.primitives.costs import Cost, assert_constant_cost
 from tests.support.waiting import until
 
@@ -50,7 +50,7 @@ def full(*values: object):
 
 
 class MeteredWorld(Protocol):
-    async def place(self) -> Backend:
+    async def backend(self) -> Backend:
         """The backend as another process would have it."""
 
     async def cost(self) -> Cost:
@@ -65,15 +65,15 @@ class Crowd:
         self.holds: list[LockHandle] = []
         self.waiters: list[asyncio.Task[None]] = []
 
-    async def line_up(self, *, is_spread: bool = False) -> None:
-        self.place = await self.world.place()
-        places = [await self.world.place() for _ in range(self.count // WAITERS_PER_PROCESS if is_spread else 1)]
-        for place in places:  # connects and opens a session
-            await (await place.acquire(lock(self.name + "/first use", 0, 0))).release()
+    async def start_waiter(self, *, is_spread: bool = False) -> None:
+        self.backend = await self.world.backend()
+        backends = [await self.world.backend() for _ in range(self.count // WAITERS_PER_PROCESS if is_spread else 1)]
+        for backend in backends:  # connects and opens a session
+            await (await backend.acquire(lock(self.name + "/first use", 0, 0))).release()
         first = self.want(self.name, self.count, 0)
-        self.holds = [await self.place.acquire(first) for _ in range(first.permits)]
+        self.holds = [await self.backend.acquire(first) for _ in range(first.permits)]
         self.began = await self.world.cost()
-        self.waiters = [asyncio.create_task(self._take_turn(places[number % len(places)], number + 1)) for number in range(self.count)]
+        self.waiters = [asyncio.create_task(self._take_turn(backends[number % len(backends)], number + 1)) for number in range(self.count)]
 
         async def have_joined() -> bool:
             return (await self.world.cost() - self.began).entries >= self.count or any(waiter.done() for waiter in self.waiters)
@@ -81,8 +81,8 @@ class Crowd:
         await until(have_joined)
         assert [] == [waiter for waiter in self.waiters if waiter.done()]
 
-    async def _take_turn(self, place: Backend, number: int) -> None:
-        await (await place.acquire(self.want(self.name, self.count, number))).release()
+    async def _take_turn(self, backend: Backend, number: int) -> None:
+        await (await backend.acquire(self.want(self.name, self.count, number))).release()
 
     async def finish(self) -> None:
         for hold in self.holds:
@@ -94,14 +94,14 @@ class Crowd:
         for waiter in self.waiters:
             waiter.cancel()
         await asyncio.wait(self.waiters)
-        self.waiters = [asyncio.create_task(self._take_turn(self.place, 0))]
+        self.waiters = [asyncio.create_task(self._take_turn(self.backend, 0))]
         await self.finish()
 
 
 async def check_turns(world: MeteredWorld, name: str, want: Want, is_spread: bool) -> None:
     async def measure(count: int) -> Cost:
         crowd = Crowd(world, want, name, count)
-        await crowd.line_up(is_spread=is_spread)
+        await crowd.start_waiter(is_spread=is_spread)
         await crowd.finish()
         return (await world.cost() - crowd.began).per(count)
 
@@ -134,7 +134,7 @@ class ScalingContract:
     ) -> None:
         async def measure(count: int) -> Cost:
             crowd = Crowd(world, want, name, count)
-            await crowd.line_up(is_spread=is_spread)
+            await crowd.start_waiter(is_spread=is_spread)
             await crowd.give_up()
             return (await world.cost() - crowd.began).per(count)
 
@@ -144,12 +144,12 @@ class ScalingContract:
     async def test_the_cost_of_a_nonblocking_attempt_does_not_grow_with_the_waiters(self, world: MeteredWorld, name: str) -> None:
         async def measure(count: int) -> Cost:
             crowd = Crowd(world, lock, name, count)
-            await crowd.line_up()
-            await crowd.place.contenders("lock", crowd.name)  # the waiters' own requests are answered by now
+            await crowd.start_waiter()
+            await crowd.backend.contenders("lock", crowd.name)  # the waiters' own requests are answered by now
             began = await world.cost()
             for _ in range(SAMPLE_COUNT):
                 with pytest.raises(Busy, match="pid"):
-                    await crowd.place.acquire(LockRequest("lock", crowd.name, LONG_S, 0))
+                    await crowd.backend.acquire(LockRequest("lock", crowd.name, LONG_S, 0))
             cost = await world.cost() - began
             await crowd.finish()
             return Cost(cost.requests, cost.bytes).per(SAMPLE_COUNT)
@@ -160,11 +160,11 @@ class ScalingContract:
     async def test_finding_the_leader_costs_the_same_among_any_number_of_candidates(self, world: MeteredWorld, name: str) -> None:
         async def measure(count: int) -> Cost:
             crowd = Crowd(world, election, name, count)
-            await crowd.line_up()
-            await crowd.place.contenders("election", crowd.name)  # the candidates' own requests are answered by now
+            await crowd.start_waiter()
+            await crowd.backend.contenders("election", crowd.name)  # the candidates' own requests are answered by now
             began = await world.cost()
             for _ in range(SAMPLE_COUNT):
-                async with aclosing(Election(crowd.name, on=crowd.place).observe()) as leaders:
+                async with aclosing(Election(crowd.name, on=crowd.backend).observe()) as leaders:
                     assert crowd.holds[0].token == (await anext(leaders)).token
             cost = await world.cost() - began
             await crowd.finish()

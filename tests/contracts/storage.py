@@ -55,7 +55,7 @@ def indexes(recovered: Recovered) -> list[tuple[int, int]]:
     return [(each.index, each.term) for each in recovered.entries]
 
 
-def nobody(serial: int) -> None:
+def ignore_result(serial: int) -> None:
     """Takes an answer that a test does not look at."""
 
 
@@ -69,11 +69,11 @@ class StorageContract:
 
     def test_an_empty_snapshot_mark_clears_the_previous_mark(self, world: StorageWorld) -> None:
         storage = world.storage("a")
-        storage.write(batch(1, entry(1), entry(2)), nobody)
-        storage.write(batch(2, snapshot=snapshot(2)), nobody)
-        storage.write(batch(3, entry(3)), nobody)
-        storage.write(batch(4, truncate=0, snapshot=NOTHING, promise=Promised(7, "n2")), nobody)
-        storage.write(batch(5, entry(1, 7)), nobody)
+        storage.write(batch(1, entry(1), entry(2)), ignore_result)
+        storage.write(batch(2, snapshot=snapshot(2)), ignore_result)
+        storage.write(batch(3, entry(3)), ignore_result)
+        storage.write(batch(4, truncate=0, snapshot=NOTHING, promise=Promised(7, "n2")), ignore_result)
+        storage.write(batch(5, entry(1, 7)), ignore_result)
         world.settle()
         world.crash()
         recovered = world.storage("a").load()
@@ -84,37 +84,37 @@ class StorageContract:
         assert Recovered() == world.storage("g").load()
 
     def test_writes_reported_as_durable_are_recovered(self, world: StorageWorld) -> None:
-        told: list[int] = []
+        acknowledged: list[int] = []
         entries = [entry(1), Entry(2, 9, (1 << 64) - 1, int(Kind.NOOP), b"")]
-        world.storage("g").write(batch(1, *entries, promise=Promised(9, "n1")), told.append)
+        world.storage("g").write(batch(1, *entries, promise=Promised(9, "n1")), acknowledged.append)
         world.settle()
         world.crash()
         back = world.storage("g").load()
 
-        assert [1] == told
+        assert [1] == acknowledged
         assert Promised(9, "n1") == back.promise
         assert entries == back.entries
         assert back.snapshot is None
 
     def test_write_never_calls_its_callback_synchronously(self, world: StorageWorld) -> None:
-        told: list[int] = []
+        acknowledged: list[int] = []
         storage = world.storage("g")
-        storage.write(batch(1), told.append)
-        storage.write(batch(2, entry(1)), told.append)
-        storage.write(batch(3), told.append)
+        storage.write(batch(1), acknowledged.append)
+        storage.write(batch(2, entry(1)), acknowledged.append)
+        storage.write(batch(3), acknowledged.append)
 
-        assert [] == told
+        assert [] == acknowledged
 
     def test_serials_are_reported_in_order_up_to_the_last(self, world: StorageWorld) -> None:
         """Telling a serial tells all before it, so a storage may pass over some; never back, never beyond."""
-        told: list[int] = []
+        acknowledged: list[int] = []
         storage = world.storage("g")
         for serial in range(1, 8):
-            storage.write(batch(serial, entry(serial)) if serial % 3 else batch(serial), told.append)
+            storage.write(batch(serial, entry(serial)) if serial % 3 else batch(serial), acknowledged.append)
         world.settle()
 
-        assert sorted(set(told)) == told
-        assert 7 == told[-1]
+        assert sorted(set(acknowledged)) == acknowledged
+        assert 7 == acknowledged[-1]
 
     def test_a_batch_with_nothing_to_write_waits_for_those_before_it(self, world: StorageWorld) -> None:
         order: list[str] = []
@@ -126,19 +126,19 @@ class StorageContract:
         assert "barrier 2" == order[-1]
 
     def test_an_empty_batch_is_reported_durable_on_an_idle_disk(self, world: StorageWorld) -> None:
-        told: list[int] = []
+        acknowledged: list[int] = []
         storage = world.storage("g")
-        storage.write(batch(1, entry(1)), nobody)
+        storage.write(batch(1, entry(1)), ignore_result)
         world.settle()
-        storage.write(batch(2), told.append)
+        storage.write(batch(2), acknowledged.append)
         world.settle()
 
-        assert [2] == told
+        assert [2] == acknowledged
 
     def test_an_unsynced_batch_may_be_lost_but_never_partially(self, world: StorageWorld) -> None:
-        world.storage("g").write(batch(1, entry(1)), nobody)
+        world.storage("g").write(batch(1, entry(1)), ignore_result)
         world.settle()
-        world.storage("g").write(batch(2, entry(2), entry(3), promise=Promised(5, None)), nobody)
+        world.storage("g").write(batch(2, entry(2), entry(3), promise=Promised(5, None)), ignore_result)
         world.crash()
         back = world.storage("g").load()
 
@@ -146,45 +146,45 @@ class StorageContract:
 
     def test_the_newest_promise_is_recovered(self, world: StorageWorld) -> None:
         storage = world.storage("g")
-        storage.write(batch(1, promise=Promised(1, "n1")), nobody)
-        storage.write(batch(2, promise=Promised(2, None)), nobody)
-        storage.write(batch(3, entry(1)), nobody)
+        storage.write(batch(1, promise=Promised(1, "n1")), ignore_result)
+        storage.write(batch(2, promise=Promised(2, None)), ignore_result)
+        storage.write(batch(3, entry(1)), ignore_result)
 
         assert Promised(2, None) == self.reload(world).promise
 
     def test_truncation_drops_later_entries_and_precedes_the_entries_of_its_batch(self, world: StorageWorld) -> None:
         storage = world.storage("g")
-        storage.write(batch(1, *[entry(index) for index in range(1, 6)]), nobody)
-        storage.write(batch(2, entry(3, term=2), truncate=2), nobody)
+        storage.write(batch(1, *[entry(index) for index in range(1, 6)]), ignore_result)
+        storage.write(batch(2, entry(3, term=2), truncate=2), ignore_result)
 
         assert [(1, 1), (2, 1), (3, 2)] == indexes(self.reload(world))
 
     def test_truncation_alone_is_durable(self, world: StorageWorld) -> None:
         storage = world.storage("g")
-        storage.write(batch(1, entry(1), entry(2)), nobody)
-        storage.write(batch(2, truncate=0), nobody)
+        storage.write(batch(1, entry(1), entry(2)), ignore_result)
+        storage.write(batch(2, truncate=0), ignore_result)
 
         assert [] == indexes(self.reload(world))
 
     def test_writing_an_entry_never_truncates_by_itself(self, world: StorageWorld) -> None:
         """A later entry of an index replaces the earlier one, and leaves those above alone."""
         storage = world.storage("g")
-        storage.write(batch(1, entry(1), entry(2), entry(3)), nobody)
-        storage.write(batch(2, entry(2, term=7)), nobody)
+        storage.write(batch(1, entry(1), entry(2), entry(3)), ignore_result)
+        storage.write(batch(2, entry(2, term=7)), ignore_result)
 
         assert [(1, 1), (2, 7), (3, 1)] == indexes(self.reload(world))
 
     def test_entries_need_not_be_written_in_the_order_of_their_indexes(self, world: StorageWorld) -> None:
         storage = world.storage("g")
-        storage.write(batch(1, entry(5)), nobody)
-        storage.write(batch(2, entry(2)), nobody)
+        storage.write(batch(1, entry(5)), ignore_result)
+        storage.write(batch(2, entry(2)), ignore_result)
 
         assert [(2, 1), (5, 1)] == indexes(self.reload(world))
 
     def test_a_snapshot_mark_drops_the_entries_it_covers(self, world: StorageWorld) -> None:
         storage = world.storage("g")
-        storage.write(batch(1, *[entry(index) for index in range(1, 6)]), nobody)
-        storage.write(batch(2, entry(6), snapshot=snapshot(4)), nobody)
+        storage.write(batch(1, *[entry(index) for index in range(1, 6)]), ignore_result)
+        storage.write(batch(2, entry(6), snapshot=snapshot(4)), ignore_result)
         back = self.reload(world)
 
         assert snapshot(4) == back.snapshot
@@ -192,29 +192,29 @@ class StorageContract:
 
     def test_a_snapshot_beyond_the_log_leaves_it_empty(self, world: StorageWorld) -> None:
         storage = world.storage("g")
-        storage.write(batch(1, entry(1), entry(2)), nobody)
-        storage.write(batch(2, snapshot=snapshot(100, 3), truncate=100), nobody)
+        storage.write(batch(1, entry(1), entry(2)), ignore_result)
+        storage.write(batch(2, snapshot=snapshot(100, 3), truncate=100), ignore_result)
         back = self.reload(world)
 
         assert (snapshot(100, 3), []) == (back.snapshot, back.entries)
 
     def test_groups_do_not_see_each_other(self, world: StorageWorld) -> None:
-        told: dict[str, list[int]] = {"a": [], "b": []}
-        world.storage("a").write(batch(1, entry(1, 5), promise=Promised(5, "a")), told["a"].append)
-        world.storage("b").write(batch(1, entry(1, 6)), told["b"].append)
-        world.storage("b").write(batch(2, truncate=0), told["b"].append)
+        acknowledged: dict[str, list[int]] = {"a": [], "b": []}
+        world.storage("a").write(batch(1, entry(1, 5), promise=Promised(5, "a")), acknowledged["a"].append)
+        world.storage("b").write(batch(1, entry(1, 6)), acknowledged["b"].append)
+        world.storage("b").write(batch(2, truncate=0), acknowledged["b"].append)
         world.settle()
         world.crash()
         a, b = world.storage("a").load(), world.storage("b").load()
 
-        assert ([1], 2) == (told["a"], told["b"][-1])
+        assert ([1], 2) == (acknowledged["a"], acknowledged["b"][-1])
         assert ([(1, 5)], Promised(5, "a")) == (indexes(a), a.promise)
         assert ([], None) == (indexes(b), b.promise)
 
     def test_the_log_survives_repeated_restarts(self, world: StorageWorld) -> None:
         for life in range(1, 6):
             assert [(index, 1) for index in range(1, life)] == indexes(world.storage("g").load())
-            world.storage("g").write(batch(1, entry(life)), nobody)
+            world.storage("g").write(batch(1, entry(life)), ignore_result)
             world.settle()
             world.crash()
 

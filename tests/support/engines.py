@@ -7,7 +7,7 @@ import pytest
 
 from quorate.protocols.engines import ENGINES
 
-BY_HAND = ("logship",)
+MANUAL_FAILOVER = ("logship",)
 """Engines whose failover is an operator's: tests marked `failover` do not run on them."""
 
 
@@ -22,7 +22,7 @@ def _wanted(metafunc: pytest.Metafunc, *, is_marked: bool) -> list[str]:
         return ["raft"]
     if option("--exhaustive"):
         return list(ENGINES)
-    others = [name for name in ENGINES if name not in ("raft", *BY_HAND)]
+    others = [name for name in ENGINES if name not in ("raft", *MANUAL_FAILOVER)]
     return ["raft", others[crc32(metafunc.function.__name__.encode()) % len(others)]]
 
 
@@ -31,5 +31,5 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "engine" in metafunc.fixturenames and not is_parametrized:
         marks = {mark.name for mark in metafunc.definition.iter_markers()}
         names = _wanted(metafunc, is_marked="every_engine" in marks)
-        chosen = [name for name in names if "failover" not in marks or name not in BY_HAND]
+        chosen = [name for name in names if "failover" not in marks or name not in MANUAL_FAILOVER]
         metafunc.parametrize("engine", chosen, scope="session")

@@ -29,14 +29,14 @@ IN_BLOCK, IN_RELEASE = 0, -1
 
 
 @asynccontextmanager
-async def place_at(kind: str, address: str) -> AsyncIterator[Client | Backend]:
+async def backend_at(kind: str, address: str) -> AsyncIterator[Client | Backend]:
     match kind:
         case "redis":
             async with Redis.from_url(f"redis://{address}") as redis:
                 yield RedisBackend(redis)
         case "zookeeper":
-            async with ZooKeeperBackend(address) as place:
-                yield place
+            async with ZooKeeperBackend(address) as backend:
+                yield backend
         case _:
             async with connect(address) as client:
                 yield client
@@ -93,7 +93,7 @@ def live(kind: str, address: str, name: str, turn: int) -> None:
     selector = StoppingSelector()
 
     async def run() -> None:
-        async with place_at(kind, address) as on:
+        async with backend_at(kind, address) as on:
             await hold(on, f"{name}/{turn}", turn, selector)
             selector.turns_left = 0
             if leaving := [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "leave_with_retries"]:

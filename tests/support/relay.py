@@ -35,7 +35,7 @@ class Relay:
         self._sent_before = after.encode()
 
     @contextmanager
-    def standing_still(self, *, new: bool = False) -> Iterator[None]:
+    def stalled(self, *, new: bool = False) -> Iterator[None]:
         """For the connections that were made before: as if their server were gone without a word, and another had taken its address. With
         `new` also for those that are made meanwhile: as if the client were cut off."""
         before = self._lets_pass

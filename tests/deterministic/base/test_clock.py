@@ -63,12 +63,12 @@ def test_a_clock_drifts_from_now_on() -> None:
 
 
 def test_a_clock_reports_its_exact_offset_although_time_passes_between_readings() -> None:
-    class Passing(VirtualClock):
+    class AdvancingClock(VirtualClock):
         def now_ms(self) -> int:
             self.pass_ms(1)
             return super().now_ms()
 
-    clock = SkewedClock(Passing())
+    clock = SkewedClock(AdvancingClock())
 
     assert [0, 0, 0] == [clock.offset_ms for _ in range(3)]
 

@@ -16,7 +16,7 @@ class CountingStore(MemoryStore):
         return super().write(operation)
 
 
-class CountingPlace(KeyBackend):
+class CountingBackend(KeyBackend):
     """Leases are granted before it counts."""
 
     store: CountingStore

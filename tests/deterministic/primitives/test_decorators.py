@@ -60,22 +60,22 @@ def rate_limited(limiter):
     return Subject(limiter, after=has_one_left, needs_loop=isinstance(limiter, DistributedRateLimiter))
 
 
-def locking(make, rival=lambda here: Lock("x", on=here, timeout=0)):
-    here = InMemoryBackend()
+def locking(make, rival=lambda memory: Lock("x", on=memory, timeout=0)):
+    memory = InMemoryBackend()
 
     async def is_free():
         with suppress(Busy):
-            async with rival(here):
+            async with rival(memory):
                 return True
 
     async def is_held():
         return not await is_free()
 
-    return Subject(make(here), is_held, is_free, needs_loop=True)
+    return Subject(make(memory), is_held, is_free, needs_loop=True)
 
 
-def one_permit(here):
-    return Semaphore("x", permits=1, on=here, timeout=0)
+def one_permit(memory):
+    return Semaphore("x", permits=1, on=memory, timeout=0)
 
 
 SUBJECTS = {
@@ -91,11 +91,11 @@ SUBJECTS = {
     "SharedLimiter": lambda: rate_limited(DistributedRateLimiter("x", rate="2/h", on=InMemoryBackend(), mode="strict")),
     "ConcurrencyLimiter": lambda: showing(ConcurrencyLimiter("x"), during="1 of 20", after="0 of 20"),
     "ConcurrencyLimiter.request": lambda: showing((limiter := ConcurrencyLimiter("x")).request(), during="1 of 20", of=limiter),
-    "Lock": lambda: locking(lambda here: Lock("x", on=here)),
-    "Lock.all": lambda: locking(lambda here: Lock.all("x", "y", on=here)),
+    "Lock": lambda: locking(lambda memory: Lock("x", on=memory)),
+    "Lock.all": lambda: locking(lambda memory: Lock.all("x", "y", on=memory)),
     "Semaphore": lambda: locking(one_permit, one_permit),
-    "read": lambda: locking(lambda here: ReadWriteLock("x", on=here).read()),
-    "write": lambda: locking(lambda here: ReadWriteLock("x", on=here).write()),
+    "read": lambda: locking(lambda memory: ReadWriteLock("x", on=memory).read()),
+    "write": lambda: locking(lambda memory: ReadWriteLock("x", on=memory).write()),
 }
 
 

@@ -21,7 +21,7 @@ Scenario = Callable[[Callable[[], object], Cost, int], Awaitable[Cost]]
 """Takes a function that makes a process's `on=`, the running totals and the size of the crowd. Returns the cost per operation."""
 
 
-def measure_here(scenario: Scenario, count: int) -> Cost:
+def measure_in_memory(scenario: Scenario, count: int) -> Cost:
     async def run() -> Cost:
         loop = asyncio.get_running_loop()
 
@@ -29,8 +29,8 @@ def measure_here(scenario: Scenario, count: int) -> Cost:
             now_ms = staticmethod(lambda: round(loop.time() * 1000))
             call_later = staticmethod(lambda delay_ms, callback: loop.call_later(delay_ms / 1000, callback))
 
-        here = InMemoryBackend(clock=VirtualTiming())
-        return await scenario(lambda: here, total, count)
+        memory = InMemoryBackend(clock=VirtualTiming())
+        return await scenario(lambda: memory, total, count)
 
     with counting_in_memory() as total:
         return asyncio.run(run())
@@ -102,7 +102,7 @@ def scenarios(*modes: str) -> list[object]:
 
 @pytest.mark.parametrize("scenario", scenarios("local", "quota", "strict"))
 def test_costs_do_not_grow_in_memory(scenario: Scenario) -> None:
-    assert_no_growth(*(measure_here(scenario, count) for count in CROWDS))
+    assert_no_growth(*(measure_in_memory(scenario, count) for count in CROWDS))
 
 
 @pytest.mark.full
@@ -116,15 +116,15 @@ async def test_the_work_for_a_change_and_a_call_does_not_grow_with_the_instances
         pass
 
     async def measure(count: int) -> int:
-        here = InMemoryBackend()
-        service = ServiceClient("billing", on=here, rng=Random(1))
+        memory = InMemoryBackend()
+        service = ServiceClient("billing", on=memory, rng=Random(1))
         async with AsyncExitStack() as stack:
             for number in range(count):
-                await stack.enter_async_context(Registration("billing", address=f"host-{number}:80", on=here))
+                await stack.enter_async_context(Registration("billing", address=f"host-{number}:80", on=memory))
             await service.call(call)
             with counting_lines() as lines:
                 for _ in range(5):
-                    async with Registration("billing", address="newcomer:80", on=here):
+                    async with Registration("billing", address="newcomer:80", on=memory):
                         await spin()
                         await service.call(call)
         return lines.count
@@ -134,8 +134,8 @@ async def test_the_work_for_a_change_and_a_call_does_not_grow_with_the_instances
 
 
 async def test_a_service_that_applies_changes_one_by_one_agrees_with_one_that_reads_everything() -> None:
-    here, rng = InMemoryBackend(), Random(1)
-    service = ServiceClient("billing", on=here, tag="v2")
+    memory, rng = InMemoryBackend(), Random(1)
+    service = ServiceClient("billing", on=memory, tag="v2")
     entered: list[Registration] = []
     for _ in range(60):
         for _ in range(rng.choice((1, 1, 3, 16, 17))):
@@ -143,6 +143,6 @@ async def test_a_service_that_applies_changes_one_by_one_agrees_with_one_that_re
                 await entered.pop(rng.randrange(len(entered))).__aexit__(None, None, None)
             else:
                 settings = {"address": f"host-{rng.randrange(5)}:80", "weight": rng.randint(1, 3), "tags": [rng.choice(("v1", "v2"))]}
-                entered.append(await Registration("billing", on=here, **settings).__aenter__())
+                entered.append(await Registration("billing", on=memory, **settings).__aenter__())
         await spin()
-        assert set(await ServiceClient("billing", on=here, tag="v2").instances()) == set(await service.instances())
+        assert set(await ServiceClient("billing", on=memory, tag="v2").instances()) == set(await service.instances())

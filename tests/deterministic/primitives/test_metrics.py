@@ -24,14 +24,14 @@ def registry() -> Iterator[CollectorRegistry]:
 
 
 async def test_waits_and_losses_are_counted_by_name_prefix(registry: CollectorRegistry) -> None:
-    here = InMemoryBackend()
+    memory = InMemoryBackend()
     with pytest.raises(LockLost):
-        async with Lock("invoice/42", on=here) as grant:
+        async with Lock("invoice/42", on=memory) as grant:
             with pytest.raises(Busy):
-                await Lock("invoice/42", on=here, timeout=0).acquire()
-            here.expire_leases()
+                await Lock("invoice/42", on=memory, timeout=0).acquire()
+            memory.expire_leases()
             await grant.lost.wait()
-    async with Lock("invoice/43", on=here):
+    async with Lock("invoice/43", on=memory):
         pass
 
     labels = {"kind": "lock", "name": "invoice"}

@@ -8,7 +8,7 @@ from quorate.protocols.kraft import KRaftOptions, kraft
 from quorate.protocols.multipaxos import MultiPaxosOptions, multipaxos
 from quorate.protocols.raft import RaftOptions, raft
 from quorate.protocols.zab import ZabOptions, zab
-from tests.contracts.bench import Bench, Seat, commands
+from tests.contracts.bench import Bench, BenchNode, commands
 from tests.contracts.membership import MembershipContract
 
 
@@ -43,7 +43,7 @@ class TestFastPaxos(MembershipContract):
         self.options = replace(type(self).options, fast_window=4)
         super().test_synced_is_cumulative()
 
-    def notice(self, bench: Bench, leader: Seat) -> None:
+    def notice(self, bench: Bench, leader: BenchNode) -> None:
         core = leader.core
         assert isinstance(core, FastPaxos)
         bench.run(lambda: not core.coordinator.open and core.coordinator.closing is None and core.coordinator.message is not None)

@@ -12,11 +12,11 @@ from quorate.testkit.engine_simulator.engines import load
 STEPS = 3_000
 
 
-class Overslept(AssertionError):
+class EarlyEffect(AssertionError):
     """A tick did something before the one that was said to be the first."""
 
 
-class Watched(Raft):
+class IdleCheckingRaft(Raft):
     """Ticked all along, and compared with what it said it would do if it were not."""
 
     left = 0
@@ -39,8 +39,8 @@ class Watched(Raft):
         self._after = repr(self.state)
         if not was_due:
             if effects is not None or before != self._after:
-                raise Overslept(f"{before}: {effects}")
-            Watched.idle_count += 1
+                raise EarlyEffect(f"{before}: {effects}")
+            IdleCheckingRaft.idle_count += 1
         self.left = self.due_ticks + self.late
         return effects
 
@@ -48,7 +48,7 @@ class Watched(Raft):
 def _told(name: str) -> Callable[..., object]:
     plain = getattr(Raft, name)
 
-    def event(self: Watched, *arguments: Any, **options: Any) -> object:
+    def event(self: IdleCheckingRaft, *arguments: Any, **options: Any) -> object:
         self._is_due = True
         return plain(self, *arguments, **options)
 
@@ -56,30 +56,30 @@ def _told(name: str) -> Callable[..., object]:
 
 
 for _name in ("receive", "unreachable", "synced", "propose", "read", "reconfigure", "transfer", "compact", "received", "transferred"):
-    setattr(Watched, _name, _told(_name))
+    setattr(IdleCheckingRaft, _name, _told(_name))
 
 
-class Overlong(Watched):
+class OverstatesIdleTime(IdleCheckingRaft):
     """Believes that it may be left alone for one tick more than it may."""
 
     late = 1
 
 
-def violations(kind: type[Watched], seeds: range) -> list[str]:
+def violations(kind: type[IdleCheckingRaft], seeds: range) -> list[str]:
     subject = SystemUnderTest(replace(load("raft"), factory=kind))
     results = [subject.run(Case(seed, STEPS)) for seed in seeds]
     return [str(result.violation) for result in results if result.violation is not None]
 
 
 def test_no_tick_has_an_effect_before_the_announced_idle_time_ends() -> None:
-    before = Watched.idle_count
+    before = IdleCheckingRaft.idle_count
 
-    assert [] == violations(Watched, range(12))
-    assert Watched.idle_count > before + 1_000
+    assert [] == violations(IdleCheckingRaft, range(12))
+    assert IdleCheckingRaft.idle_count > before + 1_000
 
 
 def test_an_idle_time_that_is_one_tick_too_long_is_detected() -> None:
-    found = violations(Overlong, range(2))
+    found = violations(OverstatesIdleTime, range(2))
 
     assert 2 == len(found)
-    assert all("Overslept" in violation for violation in found), found
+    assert all("EarlyEffect" in violation for violation in found), found

@@ -13,7 +13,7 @@ import pytest
 from quorate import connect
 from quorate.cluster.local import LocalCluster
 from tests.support.cluster.processes import follower, running_cluster
-from tests.support.cluster.small_logs import SMALL_LOGS, cluster, put_many, settled, state, told
+from tests.support.cluster.small_logs import SMALL_LOGS, cluster, log_events, put_many, settled, state
 from tests.support.waiting import PATIENCE_S, until
 from tests.support.workload import Workload
 
@@ -24,13 +24,13 @@ __all__ = ["cluster"]
 async def test_a_lagging_node_catches_up_from_a_snapshot_while_the_cluster_serves(cluster: LocalCluster) -> None:
     async with Workload(cluster.endpoints) as load:
         away = await asyncio.to_thread(follower, cluster)
-        restored = len(told(cluster, away, "snapshot restored"))
+        restored = len(log_events(cluster, away, "snapshot restored"))
         cluster.kill(away)
         await put_many(cluster, "big-", 600)
         before = load.acknowledged
         cluster.start(away)
         await asyncio.to_thread(cluster.wait_ready, away)
-        await until(lambda: len(told(cluster, away, "snapshot restored")) > restored, f"{away} restores a snapshot", blocking=True)
+        await until(lambda: len(log_events(cluster, away, "snapshot restored")) > restored, f"{away} restores a snapshot", blocking=True)
         await load.progress(100)
         await load.stop()
 
@@ -49,9 +49,9 @@ async def test_a_node_that_dies_while_it_receives_a_snapshot_still_catches_up(cl
     cluster.kill(away)
     await put_many(cluster, "big-", 600)
     for _ in range(3):
-        lives = len(told(cluster, away, "listening"))
+        lives = len(log_events(cluster, away, "listening"))
         cluster.start(away)
-        await until(lambda lives=lives: len(told(cluster, away, "listening")) > lives, f"{away} listens", blocking=True)  # type: ignore[misc]
+        await until(lambda lives=lives: len(log_events(cluster, away, "listening")) > lives, f"{away} listens", blocking=True)  # type: ignore[misc]
         cluster.kill(away)
     cluster.start(away)
     await asyncio.to_thread(cluster.wait_ready, away)
@@ -82,7 +82,7 @@ async def test_a_node_that_waits_for_the_others_to_form_the_cluster_stops_at_onc
 ) -> None:
     with LocalCluster.create(tmp_path, engine=engine, settings=SMALL_LOGS) as cluster:
         cluster.start("n1")
-        await until(lambda: bool(told(cluster, "n1", "bootstrapping the cluster")), "n1 waits", blocking=True)
+        await until(lambda: bool(log_events(cluster, "n1", "bootstrapping the cluster")), "n1 waits", blocking=True)
         assert not cluster.status("n1", timeout_s=PATIENCE_S).ready
         assert "waiting for n2" in cluster.status("n1", timeout_s=PATIENCE_S).ready_detail
         cluster.signal("n1", number)

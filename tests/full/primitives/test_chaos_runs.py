@@ -29,7 +29,7 @@ async def test_primitive_workloads_stay_correct_when_the_leader_is_killed(tmp_pa
         recorders = [Recorder(now_ns=clock.now_ns, facts=kind.facts()) for kind in WORKLOADS]
         workloads = [kind(LOAD, addresses, recorder, clock, 1) for kind, recorder in zip(WORKLOADS, recorders, strict=True)]
 
-        async def go_on() -> None:
+        async def wait_for_progress() -> None:
             """Until all have done something more."""
             goals = [workload.meter.acknowledged + USES for workload in workloads]
             for workload, goal in zip(workloads, goals, strict=True):
@@ -39,12 +39,12 @@ async def test_primitive_workloads_stay_correct_when_the_leader_is_killed(tmp_pa
             for workload in workloads:
                 await entered.enter_async_context(workload)
                 workload.start()
-            await go_on()
+            await wait_for_progress()
             leader = await asyncio.to_thread(cluster.wait_leader)
             await asyncio.to_thread(cluster.kill, leader)
-            await go_on()
+            await wait_for_progress()
             await asyncio.to_thread(cluster.start, leader)
-            await go_on()
+            await wait_for_progress()
             await asyncio.gather(*(workload.stop() for workload in workloads))
             await asyncio.gather(*(workload.read_back(name, 5) for workload in workloads for name in cluster.names))
 

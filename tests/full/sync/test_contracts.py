@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 import pytest
 
 from quorate.cluster.local import LocalCluster
+from tests.contracts.backends import BackendContract, name
 from tests.contracts.coordination import CoordinationContract
-from tests.contracts.places import PlaceContract, name
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.lock_servers import zookeeper_server
@@ -23,13 +23,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
-class TestCluster(ThroughThreads, PlaceContract, CoordinationContract):
+class TestCluster(ThroughThreads, BackendContract, CoordinationContract):
     @pytest.fixture
     def world(self, entered: AsyncExitStack, cluster: LocalCluster) -> ServerWorld:
         return ServerWorld(entered, "cluster", *(int(address.rpartition(":")[2]) for address in cluster.endpoints.split(",")))
 
 
-class TestZooKeeper(ThroughThreads, PlaceContract):
+class TestZooKeeper(ThroughThreads, BackendContract):
     @pytest.fixture
     def world(self, entered: AsyncExitStack, zookeeper_server: Server) -> ServerWorld:
         return ServerWorld(entered, "zookeeper", zookeeper_server.port)

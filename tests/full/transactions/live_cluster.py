@@ -40,7 +40,7 @@ async def http_addresses(endpoints: str) -> list[str]:
     return [addresses.pop(leader), *addresses.values()]
 
 
-class Asked(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     body: dict[str, object]
 
@@ -52,13 +52,13 @@ class Node:
         self._session = session
         self.address = address
 
-    async def post(self, path: str, body: object = None, **headers: str) -> Asked:
+    async def post(self, path: str, body: object = None, **headers: str) -> HttpResponse:
         async with self._session.post(f"http://{self.address}{path}", json=body or {}, headers=headers) as answer:
-            return Asked(answer.status, await answer.json())
+            return HttpResponse(answer.status, await answer.json())
 
-    async def get(self, path: str) -> Asked:
+    async def get(self, path: str) -> HttpResponse:
         async with self._session.get(f"http://{self.address}{path}") as answer:
-            return Asked(answer.status, await answer.json())
+            return HttpResponse(answer.status, await answer.json())
 
     async def page(self) -> str:
         async with self._session.get(f"http://{self.address}/transactions", headers={"Accept": "text/html"}) as answer:

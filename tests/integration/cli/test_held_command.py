@@ -14,7 +14,7 @@ TTL_S = 3_600.0
 STARTS_DEAF_CHILD = "trap '' TERM; sleep 600 & echo $! > child"
 
 
-class Held:
+class FakeLease:
     """A lease whose time the command decides: it is about to expire once the file `ready` exists, and expires with the file `expire`."""
 
     def __init__(self, folder: Path) -> None:
@@ -38,7 +38,7 @@ def looks_at_the_lease_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def run(folder: Path, script: str) -> CommandResult:
     with SignalForwarder() as signals:
-        return await run_held(["sh", "-c", f"cd {folder}; {script}"], Held(folder), ttl=TTL_S, environment=os.environ, signals=signals)
+        return await run_held(["sh", "-c", f"cd {folder}; {script}"], FakeLease(folder), ttl=TTL_S, environment=os.environ, signals=signals)
 
 
 def is_alive(pid: int) -> bool:

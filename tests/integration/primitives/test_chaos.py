@@ -25,7 +25,7 @@ from tests.support.waiting import PATIENCE_S, until
 FAST = Load(clients=12, rate=20_000, keys=3)
 
 
-class Yielding(MemoryStore):
+class YieldingStore(MemoryStore):
     """As in a cluster, others get their turn before a transaction is carried out."""
 
     async def transaction(
@@ -35,7 +35,7 @@ class Yielding(MemoryStore):
         return await super().transaction(comparisons, then, otherwise)
 
 
-class Careless(Yielding):
+class UncheckedStore(YieldingStore):
     """It gives a job to whoever asks, whether another has it or not."""
 
     async def transaction(
@@ -50,9 +50,9 @@ async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verd
 
     class InMemory(kind):  # type: ignore[misc, valid-type]
         def _connect(self, address: str) -> AbstractAsyncContextManager[Backend]:
-            return nullcontext(place)
+            return nullcontext(backend)
 
-    place = KeyBackend(store)
+    backend = KeyBackend(store)
     clock = BootClock()
     with Recorder(now_ns=clock.now_ns, facts=kind.facts()) as recorder:
         async with InMemory(FAST, {"n1": ""}, recorder, clock, 1) as workload:
@@ -65,23 +65,23 @@ async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verd
 
 @pytest.mark.parametrize("kind", WORKLOADS)
 async def test_correct_primitives_pass(kind: type[PrimitivesWorkload]) -> None:
-    verdict = await verdict_of(kind, Yielding(LoopTiming()))
+    verdict = await verdict_of(kind, YieldingStore(LoopTiming()))
 
     assert Validity.VALID is verdict.answer, verdict
 
 
 async def test_a_semaphore_that_admits_an_extra_holder_is_detected() -> None:
-    class OneMore(SemaphoresWorkload):
+    class ExtraPermitWorkload(SemaphoresWorkload):
         def _semaphore(self, name: str, on: Backend, timeout_s: float) -> Semaphore:
             return Semaphore(name, permits=PERMITS + 1, on=on, timeout=timeout_s)
 
-    verdict = await verdict_of(OneMore, Yielding(LoopTiming()))
+    verdict = await verdict_of(ExtraPermitWorkload, YieldingStore(LoopTiming()))
 
     assert Validity.INVALID is verdict.answer, verdict
 
 
 async def test_a_queue_that_delivers_a_job_twice_is_detected() -> None:
-    verdict = await verdict_of(QueuesWorkload, Careless(LoopTiming()))
+    verdict = await verdict_of(QueuesWorkload, UncheckedStore(LoopTiming()))
 
     assert Validity.INVALID is verdict.answer, verdict
     assert "was dequeued more often than it was enqueued" in verdict.findings[0].why

@@ -66,9 +66,9 @@ def test_a_client_that_is_never_closed_serves_one_loop_after_another(tmp_path):
 
 
 def test_the_tasks_of_forked_workers_have_distinct_identities():
-    here = InMemoryBackend()
+    memory = InMemoryBackend()
 
-    assert in_child(lambda: here.id) != in_child(lambda: here.id)
+    assert in_child(lambda: memory.id) != in_child(lambda: memory.id)
 
 
 def test_a_declared_embedded_node_starts_once_for_each_lifespan(tmp_path):
@@ -99,8 +99,8 @@ def test_a_lock_in_memory_expires_after_the_loop_of_its_holder_has_ended():
 
 
 async def test_a_forked_child_does_not_inherit_a_put_or_a_session_in_progress():
-    here = InMemoryBackend()
-    queue, lock = Queue("mail", on=here), Lock("job", on=here)
+    memory = InMemoryBackend()
+    queue, lock = Queue("mail", on=memory), Lock("job", on=memory)
 
     async def in_own_loop() -> list[str]:
         async with asyncio.timeout(10):

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.contracts.backends import BackendContract, name
 from tests.contracts.coordination import CoordinationContract
-from tests.contracts.places import PlaceContract, name
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server
@@ -17,14 +17,14 @@ from tests.support.sync.adapter import NOT_APPLICABLE, MemoryWorld, ServerWorld,
 __all__ = ["entered", "name", "redis_server"]
 
 
-class TestMemory(ThroughThreads, PlaceContract, CoordinationContract):
+class TestMemory(ThroughThreads, BackendContract, CoordinationContract):
     @pytest.fixture
     def world(self) -> MemoryWorld:
         return MemoryWorld()
 
 
 @pytest.mark.full
-class TestNode(ThroughThreads, PlaceContract, CoordinationContract):
+class TestNode(ThroughThreads, BackendContract, CoordinationContract):
     @pytest.fixture
     async def world(self, tmp_path: Path) -> AsyncIterator[ServerWorld]:
         async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
@@ -32,11 +32,11 @@ class TestNode(ThroughThreads, PlaceContract, CoordinationContract):
 
 
 @pytest.mark.full
-class TestRedis(ThroughThreads, PlaceContract):
+class TestRedis(ThroughThreads, BackendContract):
     @pytest.fixture
     def world(self, entered: AsyncExitStack, redis_server: Server) -> ServerWorld:
         return ServerWorld(entered, "redis", redis_server.port)
 
 
 def test_every_test_that_is_left_out_exists() -> None:
-    assert set(NOT_APPLICABLE) <= {*vars(PlaceContract), *vars(CoordinationContract)}
+    assert set(NOT_APPLICABLE) <= {*vars(BackendContract), *vars(CoordinationContract)}

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from quorate.cluster.storage.journal import Journal
-from tests.support.cluster.storage.world import HandLoop
+from tests.support.cluster.storage.world import ManualLoop
 
 WRITER = """
 import asyncio, sys
@@ -37,14 +37,14 @@ def killed_writer(directory: Path, disk: str) -> tuple[int, int]:
     """A process writes until it is killed with -9: the last batch it was told of, and the last that is there."""
     with subprocess.Popen([sys.executable, "-c", WRITER, str(directory), disk], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
-        told = [int(process.stdout.readline()) for _ in range(300)]
+        acknowledged = [int(process.stdout.readline()) for _ in range(300)]
         process.kill()
-        told += [int(line) for line in process.stdout.read().split("\n")[:-1]]
-    journal = Journal.open(str(directory), HandLoop(), fresh=False)
+        acknowledged += [int(line) for line in process.stdout.read().split("\n")[:-1]]
+    journal = Journal.open(str(directory), ManualLoop(), fresh=False)
     entries = journal.group("g").load().entries
     journal.close()
     assert list(range(1, len(entries) + 1)) == [entry.index for entry in entries]
-    return told[-1], len(entries)
+    return acknowledged[-1], len(entries)
 
 
 def test_a_killed_process_keeps_every_write_that_was_reported_durable(tmp_path: Path) -> None:

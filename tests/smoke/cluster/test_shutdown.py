@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.support.cluster.small_logs import cluster, put_many, settled, state, told
+from tests.support.cluster.small_logs import cluster, log_events, put_many, settled, state
 from tests.support.waiting import TimedOut
 from tests.support.workload import Workload
 
@@ -22,8 +22,8 @@ async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_
         await load.progress(100)
         leader = await asyncio.to_thread(cluster.wait_leader)
         others = [name for name in cluster.names if name != leader]
-        elected = {name: len(told(cluster, name, "became leader")) for name in others}
-        transfers = {event: len(told(cluster, leader, event)) for event in ("transfer started", "transfer done")}
+        elected = {name: len(log_events(cluster, name, "became leader")) for name in others}
+        transfers = {event: len(log_events(cluster, leader, event)) for event in ("transfer started", "transfer done")}
         await asyncio.to_thread(cluster.stop, leader)
         next_leader = await asyncio.to_thread(cluster.wait_leader)
         await load.progress(200)
@@ -34,13 +34,13 @@ async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_
         assert 0 == load.uncertain, "a session made every repetition safe"
         assert [] == await load.verify()
 
-    started, handed_over = (told(cluster, leader, event)[count:] for event, count in transfers.items())
+    started, handed_over = (log_events(cluster, leader, event)[count:] for event, count in transfers.items())
     assert next_leader in others
     if len(handed_over) < len(started):
         raise TimedOut(f"the node gave up a leadership transfer: {started}")
     assert 1 == len(handed_over) == len(started), (started, handed_over)
     successor = str(handed_over[0]["to"])
-    assert len(told(cluster, successor, "became leader")) > elected[successor]
+    assert len(log_events(cluster, successor, "became leader")) > elected[successor]
 
 
 async def test_nodes_stopped_in_turn_shut_down_cleanly_and_restart(cluster: LocalCluster) -> None:

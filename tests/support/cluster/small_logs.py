@@ -26,7 +26,7 @@ def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
         yield made
 
 
-def told(cluster: LocalCluster, name: str, event: str) -> list[dict[str, object]]:
+def log_events(cluster: LocalCluster, name: str, event: str) -> list[dict[str, object]]:
     """The log lines of one node with this event, oldest first; of groups only the default one's."""
     lines = [json.loads(line) for line in cluster.log_path(name).read_text().splitlines() if line.startswith("{")]
     return [line for line in lines if line["event"] == event and line.get("group", "default") == "default"]

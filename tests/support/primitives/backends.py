@@ -27,10 +27,10 @@ class RelayedWorld:
         return [await self.entered.enter_async_context(relay(port)) for port in ports]
 
     @contextmanager
-    def cut_off(self, place: Backend) -> Iterator[None]:
+    def cut_off(self, backend: Backend) -> Iterator[None]:
         with ExitStack() as still:
-            for each in self.relays[place]:
-                still.enter_context(each.standing_still(new=True))
+            for each in self.relays[backend]:
+                still.enter_context(each.stalled(new=True))
             yield
 
 
@@ -45,12 +45,12 @@ class ClusterWorld(RelayedWorld):
         super().__init__(entered)
         self.addresses = addresses
 
-    async def place(self) -> Backend:
+    async def backend(self) -> Backend:
         relays = await self.relay(*(int(address.rpartition(":")[2]) for address in self.addresses))
         endpoints = [f"127.0.0.1:{each.port}" for each in relays]
-        place = backend_of(await self.entered.enter_async_context(connect(endpoints, only_given=True, timeout=PATIENCE_S)))
-        self.relays[place] = relays
-        return place
+        backend = backend_of(await self.entered.enter_async_context(connect(endpoints, only_given=True, timeout=PATIENCE_S)))
+        self.relays[backend] = relays
+        return backend
 
 
 class ServerWorld(RelayedWorld):
@@ -64,12 +64,12 @@ class ServerWorld(RelayedWorld):
 
 
 class RedisWorld(ServerWorld):
-    async def place(self, **options: object) -> Backend:
+    async def backend(self, **options: object) -> Backend:
         [through] = await self.relay(self.server.port)
         redis = await self.entered.enter_async_context(Redis(port=through.port, **options))
-        place = await self.entered.enter_async_context(RedisBackend(redis))
-        self.relays[place] = [through]
-        return place
+        backend = await self.entered.enter_async_context(RedisBackend(redis))
+        self.relays[backend] = [through]
+        return backend
 
     async def cost(self) -> Cost:
         """Needs a server of its own. The requests include the commands inside scripts, and the entries are the tokens."""
@@ -84,23 +84,23 @@ class RedisClusterWorld(RelayedWorld):
         super().__init__(entered)
         self.ports = [server.port for server in servers]
 
-    async def place(self, **options: object) -> Backend:
+    async def backend(self, **options: object) -> Backend:
         relays = await self.relay(*self.ports)
         through = {port: each.port for port, each in zip(self.ports, relays)}
         redis = RedisCluster("127.0.0.1", relays[0].port, address_remap=lambda address: (address[0], through[address[1]]), **options)
-        place = await self.entered.enter_async_context(RedisBackend(redis))
-        self.relays[place] = relays
-        return place
+        backend = await self.entered.enter_async_context(RedisBackend(redis))
+        self.relays[backend] = relays
+        return backend
 
 
 class ZooKeeperWorld(ServerWorld):
     _question_count = 0
 
-    async def place(self, **options: object) -> Backend:
+    async def backend(self, **options: object) -> Backend:
         [through] = await self.relay(self.server.port)
-        place = await self.entered.enter_async_context(ZooKeeperBackend(f"127.0.0.1:{through.port}", **options))
-        self.relays[place] = [through]
-        return place
+        backend = await self.entered.enter_async_context(ZooKeeperBackend(f"127.0.0.1:{through.port}", **options))
+        self.relays[backend] = [through]
+        return backend
 
     async def status(self) -> dict[str, str]:
         """The answer to `srvr`, which the server counts as a packet and as a connection."""
@@ -117,7 +117,7 @@ class ZooKeeperWorld(ServerWorld):
 
         async def is_quiet() -> bool:
             """Waiters make a few more requests after they have joined, which must not count toward the next measurement."""
-            sessions = [session for place in self.relays for session in place._pool.sessions]
+            sessions = [session for backend in self.relays for session in backend._pool.sessions]
             answer_counts.append(sum(session.response_count for session in sessions))
             return answer_counts[-3:] == answer_counts[-1:] * 3 and not any(session._in_flight for session in sessions)
 

@@ -20,7 +20,7 @@ from quorate import QuorateError, sync
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.wrappers import Wrapper
-from tests.contracts import coordination, places
+from tests.contracts import backends, coordination
 from tests.support.primitives.backends import RelayedWorld
 from tests.support.waiting import PATIENCE_S
 
@@ -169,8 +169,8 @@ class ThroughThreads:
         runtime = current_runtime()
         runtime.prepare_call()
         monkeypatch.setattr(runtime.threads, "mailbox", Mailbox)
-        monkeypatch.setattr(places, "tasks", partial(places.tasks, runtime.loop))
-        for suite, names in (places, ["Election", "Lock", "Semaphore"]), (coordination, ["Barrier", "Counter", "Latch", "Queue"]):
+        monkeypatch.setattr(backends, "tasks", partial(backends.tasks, runtime.loop))
+        for suite, names in (backends, ["Election", "Lock", "Semaphore"]), (coordination, ["Barrier", "Counter", "Latch", "Queue"]):
             for name in names:
                 monkeypatch.setattr(suite, name, partial(_create, getattr(sync, name)))
 
@@ -183,11 +183,11 @@ class MemoryWorld:
     def __init__(self) -> None:
         self._backend = sync.InMemoryBackend()
 
-    async def place(self) -> Adapted:
+    async def backend(self) -> Adapted:
         return Adapted(self._backend)
 
     @contextmanager
-    def cut_off(self, place: Adapted) -> Iterator[None]:
+    def cut_off(self, backend: Adapted) -> Iterator[None]:
         Caller(self._backend.expire_leases).outcome.result()
         yield
 
@@ -199,16 +199,16 @@ class ServerWorld(RelayedWorld):
         super().__init__(entered)
         self._kind, self._ports = kind, ports
 
-    async def place(self) -> Adapted:
+    async def backend(self) -> Adapted:
         relays = await self.relay(*self._ports)
         addresses = [f"127.0.0.1:{each.port}" for each in relays]
         if self._kind == "cluster":
             on = await in_thread(sync.connect(addresses, only_given=True, timeout=PATIENCE_S).start)
-            place = Adapted(sync.Backend(lambda: backend_of(on.target._inner)), on.target)
+            backend = Adapted(sync.Backend(lambda: backend_of(on.target._inner)), on.target)
         elif self._kind == "redis":
-            place = on = Adapted(sync.RedisBackend(redis.Redis("127.0.0.1", relays[0].port)))
+            backend = on = Adapted(sync.RedisBackend(redis.Redis("127.0.0.1", relays[0].port)))
         else:
-            place = on = Adapted(sync.ZooKeeperBackend(addresses[0]))
+            backend = on = Adapted(sync.ZooKeeperBackend(addresses[0]))
         self.entered.push_async_callback(on.close)
-        self.relays[place] = relays
-        return place
+        self.relays[backend] = relays
+        return backend

@@ -123,7 +123,7 @@ def test_a_rollback_asks_a_watcher_that_lost_nothing_to_resume(world):
     assert isinstance(client.error, Unavailable)
 
 
-class Checking(Client):
+class CheckingClient(Client):
     """A sink that compares each batch with the changes that were made."""
 
     def __init__(self, hub, changes):
@@ -155,7 +155,7 @@ def test_no_order_of_small_steps_loses_or_repeats_an_event(world, monkeypatch, s
         (history_search, "WATCH_EVENTS_MAX", (2, 5)),
     ):
         monkeypatch.setattr(module, name, rng.choice(values))
-    clients = [Checking(world.hub, changes) for _ in range(3)]
+    clients = [CheckingClient(world.hub, changes) for _ in range(3)]
     for id in range(300):
         client, key = rng.choice(clients), rng.choice(keys)
         match rng.randrange(12):

@@ -15,7 +15,7 @@ from tests.deterministic.cluster.kv.watched import Client, World
 
 
 @dataclass
-class Tried:
+class TrackedWatch:
     """A watch under test, and what it must have seen."""
 
     bounds: tuple[bytes, bytes]
@@ -43,7 +43,7 @@ def test_every_watch_sees_what_a_naive_store_saw(run: list[tuple[object, ...]]) 
     """Whatever the order of writes, compactions, full sinks and snapshots: a watch has seen exactly the changes of its range
     from its first revision on, in order, or it has ended with Compacted after exactly those up to some revision."""
     world, model = World(), Model()
-    tried: list[Tried] = []
+    tried: list[TrackedWatch] = []
     for act in run:
         match act:
             case ("watch", (bytes() as start, bytes() as end), int() as first, int() as room):
@@ -52,7 +52,7 @@ def test_every_watch_sees_what_a_naive_store_saw(run: list[tuple[object, ...]]) 
                         world.watch((start, end), first, room)
                     continue
                 client, watcher = world.watch((start, end), first, room)
-                tried.append(Tried((start, end), first or model.revision + 1, client, watcher))
+                tried.append(TrackedWatch((start, end), first or model.revision + 1, client, watcher))
             case ("resume", int() as which, int() as room) if tried:
                 one = tried[which % len(tried)]
                 one.client.room = max(one.client.room, room)

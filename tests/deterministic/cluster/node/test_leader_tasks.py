@@ -45,7 +45,7 @@ class Node(HostingNode):
         raise NotImplementedError
 
 
-class Working(Service):
+class RecordingService(Service):
     """Tells what happens to its work; `errors` are raised first, one each."""
 
     name = "working"
@@ -68,13 +68,13 @@ class Working(Service):
             self.said.append("ends")
 
 
-class Led:
+class LeaderTaskRunner:
     """The world's core says who leads; barriers are passed when the test says so."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.node = Node(world)
-        self.service = Working(self.node)
+        self.service = RecordingService(self.node)
         LeaderTask(self.node, self.service, world.replica).begin()
 
     async def leader(self, name: str, term: int) -> None:
@@ -94,11 +94,11 @@ class Led:
 
 
 @pytest.fixture
-async def led(tmp_path: Path) -> Led:
-    return Led(await World(tmp_path).begin())
+async def led(tmp_path: Path) -> LeaderTaskRunner:
+    return LeaderTaskRunner(await World(tmp_path).begin())
 
 
-async def test_a_leader_task_starts_after_a_barrier_and_is_cancelled_when_leadership_ends(led: Led) -> None:
+async def test_a_leader_task_starts_after_a_barrier_and_is_cancelled_when_leadership_ends(led: LeaderTaskRunner) -> None:
     await led.leader("n1", 2)
     assert [] == led.service.said
     await led.barrier()
@@ -110,7 +110,7 @@ async def test_a_leader_task_starts_after_a_barrier_and_is_cancelled_when_leader
     assert not led.world.replica.is_leader
 
 
-async def test_a_new_term_restarts_the_task_after_the_previous_run_has_ended(led: Led) -> None:
+async def test_a_new_term_restarts_the_task_after_the_previous_run_has_ended(led: LeaderTaskRunner) -> None:
     await led.leader("n1", 2)
     await led.barrier()
     led.service.may_end.clear()
@@ -126,7 +126,7 @@ async def test_a_new_term_restarts_the_task_after_the_previous_run_has_ended(led
 
 
 @pytest.mark.parametrize("error", [ValueError("a mistake"), asyncio.CancelledError()])
-async def test_a_leader_task_restarts_after_an_error(led: Led, error: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_task_restarts_after_an_error(led: LeaderTaskRunner, error: BaseException, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_tasks, "RESTART_S", 0)
     led.service.errors.append(error)
     await led.leader("n1", 2)
@@ -138,7 +138,7 @@ async def test_a_leader_task_restarts_after_an_error(led: Led, error: BaseExcept
 
 
 @pytest.mark.parametrize("end", ["fail", "stop"])
-async def test_stopping_the_replica_cancels_the_leader_task(led: Led, end: str) -> None:
+async def test_stopping_the_replica_cancels_the_leader_task(led: LeaderTaskRunner, end: str) -> None:
     await led.leader("n1", 2)
     await led.barrier()
     if end == "fail":

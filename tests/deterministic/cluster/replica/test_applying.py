@@ -135,7 +135,7 @@ async def test_the_newer_of_two_consecutively_installed_snapshots_wins(world: Wo
     assert 10 == world.applier.index
 
 
-class Large(Words):
+class SlowToFreeMachine(Words):
     """Whose replaced state takes steps to free."""
 
     freed = 0
@@ -151,7 +151,7 @@ class Large(Words):
 
 
 async def test_the_state_that_a_snapshot_replaces_is_freed_step_by_step_while_entries_are_applied(tmp_path: Path) -> None:
-    machine = Large()
+    machine = SlowToFreeMachine()
     world = await World(tmp_path, machine).begin()
     await world.install(world.written(5, b"v"))
     await world.commit(Entry(6, 1, 0, Kind.COMMAND, b"x"))

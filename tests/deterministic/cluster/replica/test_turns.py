@@ -12,7 +12,7 @@ from tests.deterministic.cluster.replica.scripted_core import ScriptedCore
 from tests.support.clocks import VirtualClock
 
 
-class Dozer(ScriptedCore):
+class IdleCore(ScriptedCore):
     """A core that says for how long nothing is due."""
 
     def __init__(self, due_ticks: int) -> None:
@@ -23,7 +23,7 @@ class Dozer(ScriptedCore):
         self.fed.append(("tick", elapsed, turns))
 
 
-class Rester(Dozer):
+class HeartbeatAnsweringCore(IdleCore):
     """An idle core that answers the heartbeats of term 1 directly."""
 
     def answer_heartbeat(self, sender: NodeId, message: Message) -> Sequence[Message] | None:
@@ -47,10 +47,10 @@ class Group:
     def write(self, effects: Effects, synced: Callable[[int], None]) -> None: ...
 
     def send(self, to: NodeId, message: Message) -> None:
-        self.world.diary.append(f"{self.name} sends")
+        self.world.events.append(f"{self.name} sends")
 
     def start_reads(self) -> None:
-        self.world.diary.append(f"{self.name} works")
+        self.world.events.append(f"{self.name} works")
 
     def handle_effects(self, effects: Effects) -> None: ...
 
@@ -61,7 +61,7 @@ class Group:
         self.check_count += 1
 
     def apply(self) -> None:
-        self.world.diary.append(f"{self.name} applies")
+        self.world.events.append(f"{self.name} applies")
         self.world.work_s += 0.0015 if self.slices else 0
         self.slices = max(0, self.slices - 1)
         if self.slices:
@@ -71,12 +71,12 @@ class Group:
 class World:
     def __init__(self, timer_ticks: int = 1) -> None:
         self.clock = VirtualClock()
-        self.diary: list[str] = []
+        self.events: list[str] = []
         self.work_s = 0.0
-        self.scheduler = TurnScheduler(self.clock, lambda: self.diary.append("flush"), lambda: self.work_s, timer_ticks)
+        self.scheduler = TurnScheduler(self.clock, lambda: self.events.append("flush"), lambda: self.work_s, timer_ticks)
 
     def group(self, name: str, due_ticks: int | None = None) -> Group:
-        return Group(name, ScriptedCore() if due_ticks is None else Dozer(due_ticks), self)
+        return Group(name, ScriptedCore() if due_ticks is None else IdleCore(due_ticks), self)
 
     def _stop_timer(self) -> None:
         """On a slow machine it would fire by itself, too."""
@@ -98,7 +98,7 @@ async def test_the_groups_of_a_turn_all_work_before_anything_is_written_and_appl
         world.group(name).driver.wake()
     await asyncio.sleep(0)
 
-    assert ["a works", "b works", "flush", "a applies", "b applies", "flush"] == world.diary
+    assert ["a works", "b works", "flush", "a applies", "b applies", "flush"] == world.events
 
 
 async def test_a_group_that_misses_the_time_slice_applies_first_in_the_next_turn() -> None:
@@ -109,11 +109,11 @@ async def test_a_group_that_misses_the_time_slice_applies_first_in_the_next_turn
         group.slices = 3
         group.driver.wake()
     await asyncio.sleep(0)
-    assert ["a", "b"] == [line[0] for line in world.diary if "applies" in line]
-    world.diary.clear()
+    assert ["a", "b"] == [line[0] for line in world.events if "applies" in line]
+    world.events.clear()
     await asyncio.sleep(0)
 
-    assert ["c", "a"] == [line[0] for line in world.diary if "applies" in line]
+    assert ["c", "a"] == [line[0] for line in world.events if "applies" in line]
 
 
 async def test_a_group_that_the_slice_does_not_reach_does_not_run_its_core_again() -> None:
@@ -125,15 +125,15 @@ async def test_a_group_that_the_slice_does_not_reach_does_not_run_its_core_again
     for _ in range(4):
         await asyncio.sleep(0)
 
-    assert [f"{name} {what}" for what in ("works", "applies") for name in "abcde"] == [line for line in world.diary if line != "flush"]
+    assert [f"{name} {what}" for what in ("works", "applies") for name in "abcde"] == [line for line in world.events if line != "flush"]
 
 
 async def resting_group() -> tuple[World, Group]:
     world = World()
-    group = Group("a", Rester(50), world)
+    group = Group("a", HeartbeatAnsweringCore(50), world)
     group.driver.wake()
     await asyncio.sleep(0)
-    world.diary.clear()
+    world.events.clear()
     group.core.fed.clear()
     return world, group
 
@@ -147,7 +147,7 @@ async def test_a_routine_heartbeat_is_answered_without_a_turn_but_after_the_cloc
         await asyncio.sleep(0)
 
     assert 2 * [("tick", 20, 1), ("answer_heartbeat",)] == group.core.fed
-    assert ["a sends", "a sends"] == world.diary
+    assert ["a sends", "a sends"] == world.events
 
 
 async def test_a_heartbeat_gets_a_turn_if_it_is_not_routine_or_the_core_has_other_work() -> None:
@@ -160,7 +160,7 @@ async def test_a_heartbeat_gets_a_turn_if_it_is_not_routine_or_the_core_has_othe
         await asyncio.sleep(0)
 
         assert "receive" in [event[0] for event in group.core.fed]
-        assert ["a works", "flush", "a applies", "flush"] == world.diary
+        assert ["a works", "flush", "a applies", "flush"] == world.events
 
 
 async def test_a_resting_core_gets_no_second_turn_for_a_batch_that_only_sends() -> None:
@@ -170,7 +170,7 @@ async def test_a_resting_core_gets_no_second_turn_for_a_batch_that_only_sends() 
     for _ in range(3):
         await asyncio.sleep(0)
 
-    assert 1 == world.diary.count("a works")
+    assert 1 == world.events.count("a works")
 
 
 async def test_a_core_that_reports_no_idle_time_receives_every_tick() -> None:
@@ -263,7 +263,7 @@ async def test_a_slow_timer_misses_no_tick_and_no_deadline() -> None:
 
 async def test_groups_with_more_to_send_take_turns_without_waiting_for_an_event() -> None:
     world = World()
-    world.scheduler.encoded_bytes = lambda: 2 * TURN_BYTES_MAX * sum(line.endswith("sends") for line in world.diary)
+    world.scheduler.encoded_bytes = lambda: 2 * TURN_BYTES_MAX * sum(line.endswith("sends") for line in world.events)
     for name in "ab":
         group = world.group(name)
         batches = [Effects(serial, [Send("n2", Message())], entries=[None], has_more=serial == 1) for serial in (2, 1)]
@@ -272,7 +272,7 @@ async def test_groups_with_more_to_send_take_turns_without_waiting_for_an_event(
     sent = []
     for _ in range(5):
         await asyncio.sleep(0)
-        sent.append("".join(line[0] for line in world.diary if line.endswith("sends")))
+        sent.append("".join(line[0] for line in world.events if line.endswith("sends")))
 
     assert ["a", "ab", "aba", "abab", "abab"] == sent
 

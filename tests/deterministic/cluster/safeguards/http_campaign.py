@@ -30,7 +30,7 @@ JSON = "application/json"
 REFUSALS = ("NotAllowed", "Forbidden")
 
 
-class Asked(NamedTuple):
+class HttpRequest(NamedTuple):
     route: str
     host: str
     origin: str
@@ -67,7 +67,7 @@ class HttpCampaign(UsersCampaign):
         node, user = rng.choice(list(self.cluster.hosts)), rng.choice(USERS[:-1]) if machine == WITHOUT_TLS else machine
         caller = Caller(user, "" if user in (CERTIFIED, STRANGER) else rng.choice(self.administrator.secrets[user][-2:]), node)
         host = rng.choice((node, node, "localhost", BALANCER, OTHER_SITE))
-        asked = Asked(
+        asked = HttpRequest(
             rng.choices((*PROBES, "GET /metrics", *NEEDS), (2, 2, 0.3, 4, 6))[0],
             host,
             rng.choice(("", "", f"https://{host}", f"https://{BALANCER}", f"https://{OTHER_SITE}", "null")),
@@ -113,7 +113,7 @@ class HttpCampaign(UsersCampaign):
                 self.violations.append(f"probe reveals the reason: {body}")
 
 
-def _obstacle(machine: str, asked: Asked) -> str:
+def _obstacle(machine: str, asked: HttpRequest) -> str:
     """Why no user may ask so; empty if one may."""
     if asked.route in PROBES:
         return ""

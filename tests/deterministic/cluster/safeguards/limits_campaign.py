@@ -21,7 +21,7 @@ from tests.deterministic.cluster.safeguards.random_requests import TTL_MS
 from tests.deterministic.cluster.safeguards.users_campaign import UsersCampaign, ask
 
 LIMITED, UNLIMITED, MODEST = USERS[:3]
-PLACES = 12
+CAPACITY = 12
 CONNECTIONS, RATE = 3, 20
 """The limits of LIMITED."""
 LOGIN_S_MAX = 0.5
@@ -36,12 +36,12 @@ SHARES = {
 class LimitsCampaign(UsersCampaign):
     def prepare(self, patch):
         for (module, share), whole in SHARES.items():
-            patch.setattr(module, share, getattr(module, share) * PLACES // whole)
+            patch.setattr(module, share, getattr(module, share) * CAPACITY // whole)
         patch.setattr(control, "LOGIN_S_MAX", LOGIN_S_MAX)
         patch.setattr(
             security,
             "AccessControl",
-            lambda connections_max, **rest: control.AccessControl(connections_max=connections_max * PLACES // CONNECTIONS_MAX, **rest),
+            lambda connections_max, **rest: control.AccessControl(connections_max=connections_max * CAPACITY // CONNECTIONS_MAX, **rest),
         )
 
     async def set_up(self):
@@ -56,7 +56,7 @@ class LimitsCampaign(UsersCampaign):
     def actions(self):
         deeds = {
             LIMITED: [partial(self._take_connections, LIMITED, CONNECTIONS), self._flood],
-            UNLIMITED: [partial(self._take_connections, UNLIMITED, PLACES - 1), *(partial(self._take, kind) for kind in self._takers())],
+            UNLIMITED: [partial(self._take_connections, UNLIMITED, CAPACITY - 1), *(partial(self._take, kind) for kind in self._takers())],
             MODEST: [self._ask_modestly],
             "stranger": [self._stay_without_user],
         }
@@ -105,8 +105,8 @@ class LimitsCampaign(UsersCampaign):
     async def _take(self, kind, node):
         async with self.connection(node) as connection:
             await self._log_in(connection, UNLIMITED)
-            count = self._count_served(kind, [await ask(connection, *self._takers()[kind]()) for _ in range(PLACES)])
-        if (count if kind == "watches" else self.served[kind]) >= PLACES:  # watches end with their connection
+            count = self._count_served(kind, [await ask(connection, *self._takers()[kind]()) for _ in range(CAPACITY)])
+        if (count if kind == "watches" else self.served[kind]) >= CAPACITY:  # watches end with their connection
             self.violations.append(f"pool exhausted: {kind}")
 
     async def _ask_modestly(self, node):

@@ -21,11 +21,11 @@ from tests.deterministic.cluster.safeguards.address_campaign import only_members
 from tests.deterministic.cluster.safeguards.discovery_campaign import all_members_form
 from tests.deterministic.cluster.safeguards.restore_campaigns import (
     TTL_MS,
-    leases_begin_anew,
+    leases_get_their_full_ttl,
     nodes_begin_at_one_index,
     numbers_are_new,
     numbers_are_new_after_every_restore,
-    old_clients_are_told,
+    old_clients_get_errors,
     old_nodes_stay_out,
     only_one_backup_forms,
     used_directories_stay,
@@ -85,11 +85,11 @@ ABLATIONS = {
             [bootstrap], "_backup_of", lambda storage: "any" if BACKUP_SEPARATOR in storage else "", 1, "formed with another backup"
         ),
     },
-    old_clients_are_told: {
+    old_clients_get_errors: {
         "KeepsSessions": Ablation([GroupMachine], "forget_sessions", lambda _: None, 0, "old session survives"),
         "NothingIsCompacted": Ablation([keyvalue], "renumbered", renumbered_without_compacting, 0, "old watch survives"),
     },
-    leases_begin_anew: {
+    leases_get_their_full_ttl: {
         "LeasesEndAtOnce": Ablation([Deadlines], "_begin_term", no_time_in_a_new_term, 0, "lease ended early"),
     },
     used_directories_stay: {

@@ -138,7 +138,7 @@ def only_one_backup_forms(seed: int) -> None:
         world.exchange_disks(dict.fromkeys(others, backup))
 
 
-def old_clients_are_told(seed: int) -> None:
+def old_clients_get_errors(seed: int) -> None:
     """A write in a session of the old cluster is refused, and a watch from one of its revisions ends with Compacted."""
     with old_cluster(seed) as world:
         cluster, backup = world.cluster, world.backup()
@@ -158,7 +158,7 @@ def old_clients_are_told(seed: int) -> None:
         do(cluster, watch())
 
 
-def leases_begin_anew(seed: int) -> None:
+def leases_get_their_full_ttl(seed: int) -> None:
     """A restored lease has all its time again."""
     with old_cluster(seed) as world:
         cluster = world.cluster

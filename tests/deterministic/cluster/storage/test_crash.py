@@ -27,7 +27,7 @@ class Model:
     """A group's states after each of its batches, and how many of them were told durable."""
 
     states: list[Recovered] = field(default_factory=lambda: [Recovered()])
-    told: int = 0
+    acknowledged: int = 0
 
     def apply(self, effects: Effects) -> None:
         last = self.states[-1]
@@ -44,9 +44,9 @@ class Model:
         state.entries = sorted([each for each in state.entries if each.index not in new] + effects.entries, key=lambda each: each.index)
         self.states.append(state)
 
-    def tell(self, serial: int) -> None:
-        assert serial >= self.told, (serial, self.told)
-        self.told = serial
+    def acknowledge(self, serial: int) -> None:
+        assert serial >= self.acknowledged, (serial, self.acknowledged)
+        self.acknowledged = serial
 
 
 def workload(rng: Random) -> list[tuple[str, Effects]]:
@@ -75,7 +75,7 @@ def workload(rng: Random) -> list[tuple[str, Effects]]:
 def run(world: JournalWorld, models: dict[str, Model], rng: Random) -> None:
     for name, effects in workload(rng):
         models[name].apply(effects)
-        world.storage(name).write(effects, models[name].tell)
+        world.storage(name).write(effects, models[name].acknowledge)
         if rng.random() < 0.7:
             world.journal.step()
             world.loop.run()
@@ -109,12 +109,12 @@ def life(
         back = again.storage(name).load()
         wrote = [number for number, state in enumerate(model.states) if state == back]
         assert wrote, f"{name}: a state that never was: {back}"
-        assert wrote[-1] >= model.told, f"{name}: batch {model.told} was told durable, recovered {wrote}"
+        assert wrote[-1] >= model.acknowledged, f"{name}: batch {model.acknowledged} was told durable, recovered {wrote}"
     # ... and the log goes on from here.
-    told: list[int] = []
-    again.storage("busy").write(batch(1, entry(10_000)), told.append)
+    acknowledged: list[int] = []
+    again.storage("busy").write(batch(1, entry(10_000)), acknowledged.append)
     again.settle()
-    assert [1] == told
+    assert [1] == acknowledged
     return steps
 
 
@@ -150,7 +150,7 @@ def test_a_disk_that_fails_from_any_step_on_loses_nothing_that_was_reported_dura
 @pytest.mark.parametrize("faults", [Faults(fail_sync=EIO), Faults(fail_write=EIO)], ids=["sync", "write"])
 def test_what_a_restart_reads_after_a_failure_survives_a_power_cut(tmp_path: Path, step_count: int, faults: Faults) -> None:
     """The process ends and the machine runs on, so the next process reads pages that may never have reached the disk."""
-    told_less = 0
+    acknowledged_less = 0
     for fail_at in range(step_count):
         files = FaultyFiles(RealFiles(), sync_below=False)
         world = JournalWorld(str(tmp_path / f"{fail_at}"), files)
@@ -166,12 +166,12 @@ def test_what_a_restart_reads_after_a_failure_survives_a_power_cut(tmp_path: Pat
         files.trace, files.faults = None, Faults()
         world.start()
         read = {name: world.storage(name).load() for name in GROUPS}
-        told_less += any(read[name] != model.states[model.told] for name, model in models.items())
+        acknowledged_less += any(read[name] != model.states[model.acknowledged] for name, model in models.items())
         world.crash()
 
         assert read == {name: world.storage(name).load() for name in GROUPS}
     # A batch whose write failed is there in part, and is cut off; one whose sync failed can be read.
-    assert (told_less > 0) == (faults.fail_sync is not None)
+    assert (acknowledged_less > 0) == (faults.fail_sync is not None)
 
 
 def test_without_fdatasync_the_same_crashes_lose_acknowledged_writes(tmp_path: Path, step_count: int) -> None:

@@ -16,7 +16,7 @@ from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import INCARNATION_MAX, Kind
 from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
 from tests.contracts.storage import CONFIGURATION, Promised, batch, entry, nobody
-from tests.support.cluster.storage.world import HandLoop
+from tests.support.cluster.storage.world import ManualLoop
 
 OPTIONS = JournalOptions(segment_bytes=4096, threads=False)
 FIXTURE = Path(__file__).parent / "fixtures" / "format-1"
@@ -95,7 +95,7 @@ def test_a_flipped_bit_never_makes_another_identity(tmp_path: Path, name: str) -
 @pytest.mark.parametrize("lost", ["identity.json", "state.json"])
 def test_a_log_without_its_identity_is_refused(tmp_path: Path, lost: str) -> None:
     with opened(tmp_path / "data") as directory:
-        directory.close_journal(directory.open_journal(HandLoop(), OPTIONS))
+        directory.close_journal(directory.open_journal(ManualLoop(), OPTIONS))
     (tmp_path / "data" / lost).unlink()
 
     with pytest.raises(DamagedDirectory, match="missing, but the directory contains a log"):
@@ -116,14 +116,14 @@ def test_the_bootstrap_is_recorded_once(tmp_path: Path) -> None:
 
 def test_after_a_clean_shutdown_the_next_start_requires_the_complete_log(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as directory:
-        journal = directory.open_journal(HandLoop(), OPTIONS)
+        journal = directory.open_journal(ManualLoop(), OPTIONS)
         journal.group("g").write(batch(1, entry(1, 1, b"x" * 100)), nobody)
         directory.close_journal(journal)
         end = journal.position
     FaultyFiles(RealFiles()).flip(str(tmp_path / "data" / "wal" / "segment-0000000001.wal"), end.offset - 50)
 
     with opened(tmp_path / "data") as directory, pytest.raises(DamagedLog, match="clean shutdown"):
-        directory.open_journal(HandLoop(), OPTIONS)
+        directory.open_journal(ManualLoop(), OPTIONS)
 
 
 def test_the_clean_mark_stays_until_the_log_is_written(tmp_path: Path) -> None:
@@ -131,10 +131,10 @@ def test_the_clean_mark_stays_until_the_log_is_written(tmp_path: Path) -> None:
     mark = tmp_path / "data" / "clean.json"
     files = FaultyFiles(RealFiles(), sync_below=False)
     with opened(tmp_path / "data", files) as directory:
-        directory.close_journal(directory.open_journal(HandLoop(), OPTIONS))
+        directory.close_journal(directory.open_journal(ManualLoop(), OPTIONS))
     marks: list[tuple[str, bool]] = []
     with opened(tmp_path / "data", files) as directory:
-        journal = directory.open_journal(HandLoop(), OPTIONS)
+        journal = directory.open_journal(ManualLoop(), OPTIONS)
         marks.append(("opened", mark.exists()))
         journal.group("g").write(batch(1, entry(1)), lambda serial: None)
         files.trace = lambda step: marks.append((step.split()[0], mark.exists()))
@@ -169,7 +169,7 @@ def test_a_directory_whose_name_could_not_be_synced_is_synced_by_the_next_start(
 def test_a_failed_log_leaves_no_clean_mark(tmp_path: Path) -> None:
     files = FaultyFiles(RealFiles())
     with opened(tmp_path / "data", files) as directory:
-        journal = directory.open_journal(HandLoop(), OPTIONS)
+        journal = directory.open_journal(ManualLoop(), OPTIONS)
         files.faults.fail_sync = 5
         journal.group("g").write(batch(1, entry(1)), nobody)
         journal.step()
@@ -181,18 +181,18 @@ def test_a_failed_log_leaves_no_clean_mark(tmp_path: Path) -> None:
 
 def test_a_log_that_vanished_is_refused(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as directory:
-        directory.open_journal(HandLoop(), OPTIONS)
+        directory.open_journal(ManualLoop(), OPTIONS)
     shutil.rmtree(tmp_path / "data" / "wal")
 
     with opened(tmp_path / "data") as directory, pytest.raises(DamagedLog, match="the log has no segments"):
-        directory.open_journal(HandLoop(), OPTIONS)
+        directory.open_journal(ManualLoop(), OPTIONS)
 
 
 def first_life(path: Path, files: FaultyFiles, seen: dict[str, object]) -> None:
     """All that a first start does to the directory; `seen` is what others may have been told."""
     with opened(path, files) as directory:
         seen["storage"], seen["incarnation"] = directory.storage, directory.incarnation
-        journal = directory.open_journal(HandLoop(), OPTIONS)
+        journal = directory.open_journal(ManualLoop(), OPTIONS)
         directory.record_bootstrap(CONFIGURATION)
         seen["bootstrap"] = CONFIGURATION
         journal.group("g").write(batch(1, promise=Promised(1, "n1")), lambda serial: seen.update(promise=Promised(1, "n1")))
@@ -213,7 +213,7 @@ def test_a_crash_during_the_first_start_loses_nothing_that_peers_have_seen(tmp_p
             first_life(path, broken, seen)
         broken.crash(None if seed is None else Random(seed * 1000 + crash_at))
         with opened(path, broken) as again:
-            journal = again.open_journal(HandLoop(), OPTIONS)
+            journal = again.open_journal(ManualLoop(), OPTIONS)
             assert seen.get("storage", again.storage) == again.storage
             assert again.incarnation > int(str(seen.get("incarnation", 0)))
             assert seen.get("bootstrap", again.bootstrap) == again.bootstrap
@@ -225,7 +225,7 @@ def make_fixture(path: Path) -> None:
     """How fixtures/format-1 was made: `python -m tests.deterministic.cluster.storage.test_directory`; never again for the same format."""
     with opened(path, cluster="fixture") as directory:
         directory.record_bootstrap(CONFIGURATION)
-        journal = directory.open_journal(HandLoop(), OPTIONS)
+        journal = directory.open_journal(ManualLoop(), OPTIONS)
         with SnapshotStore(directory.snapshots_path("default")).create(2, 1, CONFIGURATION) as writing:
             writing.write(b"the state at index 2")
             taken = writing.finish()
@@ -241,7 +241,7 @@ def make_fixture(path: Path) -> None:
 def test_a_data_directory_of_format_1_opens(tmp_path: Path) -> None:
     shutil.copytree(FIXTURE, tmp_path / "data")
     with opened(tmp_path / "data", cluster="fixture") as directory:
-        journal = directory.open_journal(HandLoop(), OPTIONS)
+        journal = directory.open_journal(ManualLoop(), OPTIONS)
         back = journal.group("default").load()
         other = journal.group("other").load()
         assert back.snapshot is not None
@@ -260,7 +260,7 @@ def test_the_log_can_be_appended_to_in_a_directory_of_format_1(tmp_path: Path) -
     shutil.copytree(FIXTURE, tmp_path / "data")
     for life in range(3):
         with opened(tmp_path / "data", cluster="fixture") as directory:
-            journal = directory.open_journal(HandLoop(), OPTIONS)
+            journal = directory.open_journal(ManualLoop(), OPTIONS)
             group = journal.group("default")
             assert 1 + life == len(group.load().entries)
             group.write(batch(1, entry(4 + life)), nobody)

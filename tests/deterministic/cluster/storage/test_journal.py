@@ -28,20 +28,20 @@ def faulty(directory: Path) -> tuple[JournalWorld, FaultyFiles]:
 
 def test_writes_queued_during_a_sync_share_the_next_sync(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
-    told: list[tuple[str, int]] = []
+    acknowledged: list[tuple[str, int]] = []
 
-    def tell(group: str, serial: int) -> None:
-        told.append((group, serial))
+    def acknowledge(group: str, serial: int) -> None:
+        acknowledged.append((group, serial))
 
     for serial in range(1, 6):
         for group in ("a", "b", "c"):
-            world.storage(group).write(batch(serial, entry(serial)), partial(tell, group))
+            world.storage(group).write(batch(serial, entry(serial)), partial(acknowledge, group))
     world.journal.step()
     world.loop.run()
     counters = world.journal.counters
 
     assert (1, 15, 14) == (counters.sync_count, counters.record_count, counters.merged_count)
-    assert [("a", 5), ("b", 5), ("c", 5)] == told  # one call per group and sync
+    assert [("a", 5), ("b", 5), ("c", 5)] == acknowledged  # one call per group and sync
     assert 0 == counters.queue_bytes
 
 
@@ -83,18 +83,18 @@ def test_entries_that_came_without_a_blob_are_packed(tmp_path: Path) -> None:
 
 def test_a_barrier_behind_a_sync_completes_with_that_sync(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
-    told: list[int] = []
-    world.storage("g").write(batch(1, entry(1)), told.append)
-    world.storage("g").write(batch(2), told.append)
+    acknowledged: list[int] = []
+    world.storage("g").write(batch(1, entry(1)), acknowledged.append)
+    world.storage("g").write(batch(2), acknowledged.append)
     world.journal.step()
-    world.storage("g").write(batch(3, entry(2)), told.append)
-    world.storage("g").write(batch(4), told.append)
+    world.storage("g").write(batch(3, entry(2)), acknowledged.append)
+    world.storage("g").write(batch(4), acknowledged.append)
     world.loop.run()
-    first = list(told)
+    first = list(acknowledged)
     world.settle()
 
     assert [2] == first
-    assert [2, 4] == told
+    assert [2, 4] == acknowledged
 
 
 def test_unused_segments_are_recycled_and_the_log_stays_small(tmp_path: Path) -> None:
@@ -292,24 +292,24 @@ def test_a_write_during_a_segment_roll_takes_precedence_over_the_rewrite(tmp_pat
 def test_after_a_failed_write_or_sync_nothing_is_acknowledged_or_written(tmp_path: Path, faults: Faults) -> None:
     world, files = faulty(tmp_path)
     failures: list[LogFailed] = []
-    told: list[int] = []
+    acknowledged: list[int] = []
     world.journal.on_failed = failures.append
     storage = world.storage("g")
-    storage.write(batch(1, entry(1)), told.append)
+    storage.write(batch(1, entry(1)), acknowledged.append)
     world.settle()
     files.faults = faults
-    storage.write(batch(2, entry(2)), told.append)
-    storage.write(batch(3), told.append)
+    storage.write(batch(2, entry(2)), acknowledged.append)
+    storage.write(batch(3), acknowledged.append)
     world.journal.step()
-    storage.write(batch(4, entry(3)), told.append)  # before the loop has heard of it
+    storage.write(batch(4, entry(3)), acknowledged.append)  # before the loop has heard of it
     world.settle()
     steps = files.step_count
     files.faults = Faults()  # the disk is well again: too late
-    storage.write(batch(5, entry(4)), told.append)
-    storage.write(batch(6), told.append)
+    storage.write(batch(5, entry(4)), acknowledged.append)
+    storage.write(batch(6), acknowledged.append)
     world.settle()
 
-    assert [1] == told
+    assert [1] == acknowledged
     assert 1 == len(failures)
     assert "segment-0000000001.wal" in str(failures[0])
     assert not failures[0].definite
@@ -324,18 +324,18 @@ def test_after_a_failed_write_or_sync_nothing_is_acknowledged_or_written(tmp_pat
 def test_a_full_disk_is_detected_at_segment_creation_before_any_acknowledgement(tmp_path: Path) -> None:
     world, files = faulty(tmp_path)
     failures: list[LogFailed] = []
-    told: list[int] = []
+    acknowledged: list[int] = []
     world.journal.on_failed = failures.append
     files.faults.free_bytes = 6000  # one segment more, not two
     for serial in range(1, 100):
-        world.storage("g").write(batch(serial, entry(serial, 1, b"x" * 500)), told.append)
+        world.storage("g").write(batch(serial, entry(serial, 1, b"x" * 500)), acknowledged.append)
         world.settle()
     files.crash()
     world.start()
 
     assert "No space left" in str(failures[0])
-    assert 0 < len(told) < 20
-    assert [(serial, 1) for serial in told] == indexes(world.storage("g").load())
+    assert 0 < len(acknowledged) < 20
+    assert [(serial, 1) for serial in acknowledged] == indexes(world.storage("g").load())
     assert [] == [name for name in files.list(world.directory) if "spare" in name]
 
 
@@ -356,18 +356,18 @@ async def test_with_threads_every_write_is_acknowledged_and_recovered(tmp_path: 
     journal = Journal.open(str(tmp_path / "wal"), loop, fresh=True, options=options)
     finished = asyncio.Event()
     groups, last = ("a", "b", "c"), 400
-    told = dict.fromkeys(groups, 0)
+    acknowledged = dict.fromkeys(groups, 0)
 
-    def tell(group: str, serial: int) -> None:
-        assert serial > told[group]
-        told[group] = serial
-        if set(told.values()) == {last}:
+    def acknowledge(group: str, serial: int) -> None:
+        assert serial > acknowledged[group]
+        acknowledged[group] = serial
+        if set(acknowledged.values()) == {last}:
             finished.set()
 
     for serial in range(1, last + 1):
         for group in groups:
             mark = snapshot(serial - 2) if serial % 20 == 0 else None
-            journal.group(group).write(batch(serial, entry(serial, 1, b"x" * 400), snapshot=mark), partial(tell, group))
+            journal.group(group).write(batch(serial, entry(serial, 1, b"x" * 400), snapshot=mark), partial(acknowledge, group))
         await asyncio.sleep(0)
     await finished.wait()
     position = journal.close()
@@ -388,12 +388,12 @@ async def test_with_threads_a_failure_is_reported_on_the_event_loop(tmp_path: Pa
     failed: asyncio.Future[LogFailed] = asyncio.get_running_loop().create_future()
     journal.on_failed = failed.set_result
     files.faults.fail_sync = EIO
-    told: list[int] = []
-    journal.group("g").write(batch(1, entry(1)), told.append)
+    acknowledged: list[int] = []
+    journal.group("g").write(batch(1, entry(1)), acknowledged.append)
     problem = await failed
 
     assert isinstance(problem.cause, OSError)
-    assert (None, []) == (journal.close(), told)
+    assert (None, []) == (journal.close(), acknowledged)
 
 
 def test_the_entries_of_a_damaged_segment_are_not_replaced_by_an_incomplete_copy(tmp_path: Path) -> None:

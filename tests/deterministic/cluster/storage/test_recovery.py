@@ -13,7 +13,7 @@ from quorate.cluster.storage.wal import MARKER, LogPosition
 from quorate.protocols.core import Entry
 from quorate.testkit.node_faults.faulty_files import FaultyFiles
 from tests.contracts.storage import Promised, batch, entry, snapshot
-from tests.support.cluster.storage.world import HandLoop, JournalWorld
+from tests.support.cluster.storage.world import JournalWorld, ManualLoop
 
 KEEP_ALL = JournalOptions(segment_bytes=4096, segments_max=1000, threads=False)
 
@@ -33,7 +33,7 @@ def segment(world: JournalWorld, number: int) -> str:
 
 
 def reopened(world: JournalWorld, clean: LogPosition | None = None) -> tuple[Journal, list[Entry]]:
-    journal = Journal.open(world.directory, HandLoop(), fresh=False, clean=clean, files=world.files, options=world.options)
+    journal = Journal.open(world.directory, ManualLoop(), fresh=False, clean=clean, files=world.files, options=world.options)
     return journal, journal.group("g").load().entries
 
 
@@ -146,7 +146,7 @@ def test_a_missing_segment_is_refused(tmp_path: Path, lost: int) -> None:
 
 def test_a_log_without_segments_is_refused_unless_it_is_new(tmp_path: Path) -> None:
     with pytest.raises(DamagedLog, match="the log has no segments"):
-        Journal.open(str(tmp_path / "wal"), HandLoop(), fresh=False, options=KEEP_ALL)
+        Journal.open(str(tmp_path / "wal"), ManualLoop(), fresh=False, options=KEEP_ALL)
 
 
 def test_segments_of_another_log_are_refused(tmp_path: Path) -> None:

@@ -7,12 +7,12 @@ from tests.deterministic.cluster.kv.serving import Wire
 async def test_a_silently_closed_connection_does_not_block_others() -> None:
     """So uvloop treats one whose dialling is cancelled in its last moment: no `connection_lost`, `is_closing` says no, `write` raises."""
 
-    class Dead(Wire):
+    class ClosedWire(Wire):
         def write(self, data: bytes | bytearray | memoryview) -> None:
             raise RuntimeError("the handler is closed")
 
     outbox = Outbox()
-    wires = [Dead(), Wire()]
+    wires = [ClosedWire(), Wire()]
     connections = [ServerConnection({}, outbox=outbox) for _ in wires]
     for connection, wire in zip(connections, wires, strict=True):
         connection.connection_made(wire)

@@ -12,7 +12,7 @@ HEARTBEAT = pack((2, "m", ("default", 7, b"beat")))
 WITHIN_S = 4.0
 
 
-class Taking(Stream):
+class RecordingStream(Stream):
     def __init__(self) -> None:
         super().__init__(frame_size_max=32 << 20)
         self.frames: list[object] = []
@@ -36,8 +36,8 @@ class Wire(asyncio.Transport):
         self.is_aborted = True
 
 
-async def opened() -> tuple[Taking, Wire]:
-    stream, wire = Taking(), Wire()
+async def opened() -> tuple[RecordingStream, Wire]:
+    stream, wire = RecordingStream(), Wire()
     stream.connection_made(wire)
     stream.end_if_unfinished(WITHIN_S)
     return stream, wire

@@ -34,7 +34,7 @@ def candidate(on):
     return Election("x", on=on, ttl=60).campaign()
 
 
-def line_up(cluster, acquires, *, shares_client=False):
+def start_contenders(cluster, acquires, *, shares_client=False):
     """Starts the contenders in order. Returns the process and the task of each."""
     contenders, shared = [], cluster.client("shared")
     for number, acquire in enumerate(acquires):
@@ -77,7 +77,9 @@ def test_only_the_next_waiter_follows_the_holder(acquire, acquire_deleted, has_o
     if has_older_nodes:
         monkeypatch.setattr(LockMethods, "methods", lambda _: {})
     with quiet_cluster(1) as cluster:
-        first, holder, (_, deleted), (_, last) = line_up(cluster, [acquire, acquire, acquire_deleted, acquire], shares_client=shares_client)
+        first, holder, (_, deleted), (_, last) = start_contenders(
+            cluster, [acquire, acquire, acquire_deleted, acquire], shares_client=shares_client
+        )
         release(cluster, first)  # a holder that had to wait releases in a different way
         delete_key(cluster, 1)
         assert not last.done()
@@ -92,7 +94,7 @@ def test_only_the_next_waiter_follows_the_holder(acquire, acquire_deleted, has_o
 
 def test_a_waiter_whose_key_is_deleted_during_the_delay_after_a_dead_holder_does_not_acquire():
     with quiet_cluster(1) as cluster:
-        _, (_, deleted), (_, last) = line_up(cluster, [lock_with_delay] * 3)
+        _, (_, deleted), (_, last) = start_contenders(cluster, [lock_with_delay] * 3)
         delete_key(cluster, 0)  # leaves the mark behind, as a holder's death does
         delete_key(cluster, 0)
 

@@ -8,8 +8,8 @@ from quorate import InMemoryBackend, Lock, ManualClock, Unavailable
 from quorate.primitives.backends.session_pool import EXACT_COUNT_MAX, STEPS, SWEEP_MS, round_down
 
 
-def live_ttls(here: InMemoryBackend) -> list[float]:
-    return [lease.left_ms / 1000 for lease in here.store.leases if lease.left_ms]
+def live_ttls(memory: InMemoryBackend) -> list[float]:
+    return [lease.left_ms / 1000 for lease in memory.store.leases if lease.left_ms]
 
 
 async def sweep(clock: ManualClock, count: int) -> None:
@@ -25,36 +25,36 @@ def test_a_rounded_ttl_is_never_longer_and_less_than_a_quarter_shorter(ttl_ms):
 
 
 async def test_a_few_constant_ttls_are_kept_exactly():
-    here, ttls = InMemoryBackend(clock=ManualClock()), [0.5, 7, 45, 3600]
+    memory, ttls = InMemoryBackend(clock=ManualClock()), [0.5, 7, 45, 3600]
     for ttl in ttls * 2:
-        await (await Lock("job", on=here, ttl=ttl).acquire()).release()
+        await (await Lock("job", on=memory, ttl=ttl).acquire()).release()
 
-    assert ttls == live_ttls(here)
+    assert ttls == live_ttls(memory)
 
 
 async def test_a_thousand_locks_with_computed_ttls_share_a_few_leases():
-    here = InMemoryBackend()
-    grants = [await Lock(f"job/{number}", on=here, ttl=99 - number / 12).acquire() for number in range(1_000)]
+    memory = InMemoryBackend()
+    grants = [await Lock(f"job/{number}", on=memory, ttl=99 - number / 12).acquire() for number in range(1_000)]
 
-    assert len(live_ttls(here)) <= EXACT_COUNT_MAX + len(STEPS)
+    assert len(live_ttls(memory)) <= EXACT_COUNT_MAX + len(STEPS)
     assert all(0 < grant.hold.left_ms <= round(grant.wanted.ttl * 1000) for grant in grants)
 
 
 async def test_idle_leases_are_revoked_except_the_latest_and_those_in_use():
-    here = InMemoryBackend(clock=(clock := ManualClock()))
-    held = await Lock("held", on=here, ttl=20).acquire()
+    memory = InMemoryBackend(clock=(clock := ManualClock()))
+    held = await Lock("held", on=memory, ttl=20).acquire()
     for ttl in (30, 40, 50):
-        await (await Lock("job", on=here, ttl=ttl).acquire()).release()
+        await (await Lock("job", on=memory, ttl=ttl).acquire()).release()
     await sweep(clock, 3)
 
-    assert ([20, 50], True) == (live_ttls(here), held.hold.is_valid)
+    assert ([20, 50], True) == (live_ttls(memory), held.hold.is_valid)
     await held.release()
     await sweep(clock, 3)
-    assert [50] == live_ttls(here)
+    assert [50] == live_ttls(memory)
 
 
 async def test_concurrent_callers_share_one_failed_attempt_and_the_next_caller_tries_again(monkeypatch):
-    here, attempts = InMemoryBackend(), []
+    memory, attempts = InMemoryBackend(), []
 
     async def unavailable(*, ttl):
         attempts.append(ttl)
@@ -62,17 +62,17 @@ async def test_concurrent_callers_share_one_failed_attempt_and_the_next_caller_t
         raise Unavailable("no leader")
 
     with monkeypatch.context() as patch:
-        patch.setattr(here.store, "lease", unavailable)
-        errors = await asyncio.gather(*(Lock("job", on=here).acquire() for _ in range(100)), return_exceptions=True)
+        patch.setattr(memory.store, "lease", unavailable)
+        errors = await asyncio.gather(*(Lock("job", on=memory).acquire() for _ in range(100)), return_exceptions=True)
 
     assert ([10], {Unavailable}) == (attempts, set(map(type, errors)))
-    assert (await Lock("job", on=here).acquire()).token
+    assert (await Lock("job", on=memory).acquire()).token
 
 
 async def test_a_lease_that_has_expired_under_blocking_code_is_not_used_for_the_next_lock(monkeypatch):
-    here = InMemoryBackend()
-    await (await Lock("job", on=here).acquire()).release()
-    now_ms = here.store.timing.now_ms
-    monkeypatch.setattr(here.store.timing, "now_ms", lambda: now_ms() + 11_000)
+    memory = InMemoryBackend()
+    await (await Lock("job", on=memory).acquire()).release()
+    now_ms = memory.store.timing.now_ms
+    monkeypatch.setattr(memory.store.timing, "now_ms", lambda: now_ms() + 11_000)
 
-    assert (await Lock("job", on=here).acquire()).hold.is_valid
+    assert (await Lock("job", on=memory).acquire()).hold.is_valid

@@ -48,7 +48,7 @@ def shares(balancer, count=3000, **how):
     return Counter(call(balancer, **how) for _ in range(count))
 
 
-async def told(balancer, *acts):
+async def events_during(balancer, *acts):
     """The events while these happen."""
     events, reader = [], balancer.events()
 
@@ -199,7 +199,7 @@ async def test_five_failures_in_a_row_eject_an_instance_for_longer_each_time(clo
         for _ in range(count):
             call(balancer, ConnectionError(), avoid=("b", "c"))
 
-    events = await told(
+    events = await events_during(
         balancer,
         lambda: fail(4),
         lambda: call(balancer, avoid=("b", "c")),
@@ -210,7 +210,7 @@ async def test_five_failures_in_a_row_eject_an_instance_for_longer_each_time(clo
     a = Instance("a")
 
     assert [Ejected(a, 30, 5), Readmitted(a)] == events
-    assert [Ejected(a, 30, 5), Readmitted(a), Ejected(a, 60, 6)] == await told(
+    assert [Ejected(a, 30, 5), Readmitted(a), Ejected(a, 60, 6)] == await events_during(
         balancer, lambda: fail(5), lambda: clock.advance(30), lambda: fail(1)
     )
     assert {"b", "c"} == set(shares(balancer, 100))
@@ -253,7 +253,7 @@ def test_only_failures_of_the_instance_count():
 async def test_panic_mode_uses_all_instances_and_emits_an_event():
     balancer = make(["a", "b", "c", "d", "e"])
 
-    events = await told(
+    events = await events_during(
         balancer,
         *(lambda name=name: balancer.mark(name, healthy=False) for name in "abc"),
     )
@@ -261,7 +261,7 @@ async def test_panic_mode_uses_all_instances_and_emits_an_event():
     assert [Panicking(2, 5)] == events
     assert "2 of 5 instances available, PANIC MODE" in repr(balancer)
     assert set("abcde") == set(shares(balancer, 200))
-    assert [PanicEnded(3, 5)] == await told(balancer, lambda: balancer.mark("a", healthy=True))
+    assert [PanicEnded(3, 5)] == await events_during(balancer, lambda: balancer.mark("a", healthy=True))
     assert set("ade") == set(shares(balancer, 200))
 
 

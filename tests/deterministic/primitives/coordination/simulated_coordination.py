@@ -32,7 +32,7 @@ BUDGET = Budget(seconds=100, states_max=200_000)
 Holds = Callable[[Comparison], bool]
 
 
-class Careless:
+class LossyClient:
     """A client that loses a share of the replies to its transactions, and sends only the conditions that `keeps` accepts."""
 
     def __init__(self, client: Client, keeps: Holds, lost_share: float) -> None:
@@ -64,8 +64,8 @@ class World(FailingProcesses):
         self.done_count = 0
         super().__init__(cluster, Random(f"{seed}/coordination"), processes)
 
-    def place(self, client: Client) -> KeyBackend:
-        return KeyBackend(Careless(client, self.keeps or (lambda comparison: True), self.lost_share))  # type: ignore[arg-type]
+    def backend(self, client: Client) -> KeyBackend:
+        return KeyBackend(LossyClient(client, self.keeps or (lambda comparison: True), self.lost_share))  # type: ignore[arg-type]
 
     @contextmanager
     def recorded(self, process: RecordedProcess) -> Iterator[None]:
@@ -91,7 +91,7 @@ class QueueWorld(World):
         super().__init__(cluster, seed, keeps, processes=4)
 
     def begin(self, client: Client, process: Process) -> None:
-        queue = Queue("x", on=self.place(client), ttl=TTL_S, maxsize=SIZE_MAX)
+        queue = Queue("x", on=self.backend(client), ttl=TTL_S, maxsize=SIZE_MAX)
         process.spawn(self.produce(queue, process.name))
         process.spawn(self.work(queue, process))
 
@@ -218,7 +218,7 @@ class RetryWorld(World):
         super().__init__(cluster, seed, keeps, processes=4)
 
     def begin(self, client: Client, process: Process) -> None:
-        queue = Queue("x", on=self.place(client), ttl=TTL_S, maxsize=SIZE_MAX, max_attempts=ATTEMPTS_MAX, backoff=0.1)
+        queue = Queue("x", on=self.backend(client), ttl=TTL_S, maxsize=SIZE_MAX, max_attempts=ATTEMPTS_MAX, backoff=0.1)
         for work in (self.produce(queue, process.name), self.work(queue, process), self.revive(queue)):
             process.spawn(work)
 
@@ -313,7 +313,7 @@ class BarrierWorld(World):
         super().__init__(cluster, seed, keeps, processes=PARTIES)
 
     def begin(self, client: Client, process: Process) -> None:
-        process.spawn(self.meet(Barrier("x", parties=PARTIES, on=self.place(client), ttl=TTL_S, timeout=self.rng.choice((None, 5)))))
+        process.spawn(self.meet(Barrier("x", parties=PARTIES, on=self.backend(client), ttl=TTL_S, timeout=self.rng.choice((None, 5)))))
 
     async def meet(self, barrier: Barrier) -> None:
         while True:
@@ -366,7 +366,7 @@ class CounterWorld(World):
         super().__init__(cluster, seed, keeps, processes=3)
 
     def begin(self, client: Client, process: Process) -> None:
-        process.spawn(self.count(Counter("x", on=self.place(client))))
+        process.spawn(self.count(Counter("x", on=self.backend(client))))
 
     async def count(self, counter: Counter) -> None:
         """A swap is recorded as what it adds; one that did not swap, as what it read at some time: not at all."""

@@ -9,7 +9,7 @@ from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.coordination.barrier import SMALL_PARTIES_MAX
-from tests.deterministic.primitives.log_entries import CountingPlace
+from tests.deterministic.primitives.log_entries import CountingBackend
 from tests.support.clocks import spin
 
 
@@ -19,12 +19,12 @@ def clock() -> ManualClock:
 
 
 @pytest.fixture
-def here(clock: ManualClock) -> InMemoryBackend:
+def memory(clock: ManualClock) -> InMemoryBackend:
     return InMemoryBackend(clock=clock)
 
 
-async def test_all_parties_enter_and_leave_each_round_together(here: InMemoryBackend) -> None:
-    barrier = Barrier("epoch", parties=4, on=here)
+async def test_all_parties_enter_and_leave_each_round_together(memory: InMemoryBackend) -> None:
+    barrier = Barrier("epoch", parties=4, on=memory)
     events: list[tuple[int, str]] = []
     numbers: list[set[int]] = [set(), set(), set()]
 
@@ -48,32 +48,32 @@ async def test_all_parties_enter_and_leave_each_round_together(here: InMemoryBac
         assert "begins" not in of_round[:4]
         assert of_round.index("leaves") > max(at for at, what in enumerate(of_round) if what == "is done")
     assert [{0, 1, 2, 3}] * 3 == numbers
-    assert () == (await here.store.range(prefix="_quorate/barrier/")).items
+    assert () == (await memory.store.range(prefix="_quorate/barrier/")).items
 
 
-async def test_an_extra_party_waits_for_the_next_round(here: InMemoryBackend) -> None:
-    barrier = Barrier("epoch", parties=2, on=here)
-    go_on = asyncio.Event()
+async def test_an_extra_party_waits_for_the_next_round(memory: InMemoryBackend) -> None:
+    barrier = Barrier("epoch", parties=2, on=memory)
+    proceed = asyncio.Event()
     begun: list[str] = []
 
     async def party(name: str) -> None:
         async with barrier:
             begun.append(name)
-            await go_on.wait()
+            await proceed.wait()
 
     tasks = [asyncio.create_task(party(name)) for name in "abcd"]
     await spin()
     assert ["a", "b"] == sorted(begun)
-    go_on.set()
+    proceed.set()
     await asyncio.gather(*tasks)
 
     assert ["a", "b", "c", "d"] == sorted(begun)
 
 
-async def test_a_party_that_gives_up_breaks_only_the_current_round(here: InMemoryBackend, clock: ManualClock) -> None:
-    patient = asyncio.create_task(enter(Barrier("epoch", parties=3, on=here)))
+async def test_a_party_that_gives_up_breaks_only_the_current_round(memory: InMemoryBackend, clock: ManualClock) -> None:
+    patient = asyncio.create_task(enter(Barrier("epoch", parties=3, on=memory)))
     await spin()
-    hasty = asyncio.create_task(enter(Barrier("epoch", parties=3, on=here, timeout=5)))
+    hasty = asyncio.create_task(enter(Barrier("epoch", parties=3, on=memory, timeout=5)))
     await spin()
     clock.advance(5)
 
@@ -81,11 +81,11 @@ async def test_a_party_that_gives_up_breaks_only_the_current_round(here: InMemor
         await hasty
     with pytest.raises(BarrierBroken, match=r"barrier epoch: .+ \(pid \d+\) has died or given up"):
         await patient
-    await asyncio.gather(*(enter(Barrier("epoch", parties=3, on=here)) for _ in range(3)))
+    await asyncio.gather(*(enter(Barrier("epoch", parties=3, on=memory)) for _ in range(3)))
 
 
-async def test_a_failing_block_breaks_the_barrier_for_the_other_parties_on_exit(here: InMemoryBackend) -> None:
-    barrier = Barrier("epoch", parties=2, on=here)
+async def test_a_failing_block_breaks_the_barrier_for_the_other_parties_on_exit(memory: InMemoryBackend) -> None:
+    barrier = Barrier("epoch", parties=2, on=memory)
 
     async def fail() -> None:
         async with barrier:
@@ -98,8 +98,8 @@ async def test_a_failing_block_breaks_the_barrier_for_the_other_parties_on_exit(
 
 
 @pytest.mark.parametrize("turns", range(12))
-async def test_a_cancelled_party_leaves_nothing_behind(here: InMemoryBackend, turns: int) -> None:
-    task = asyncio.create_task(enter(Barrier("epoch", parties=2, on=here)))
+async def test_a_cancelled_party_leaves_nothing_behind(memory: InMemoryBackend, turns: int) -> None:
+    task = asyncio.create_task(enter(Barrier("epoch", parties=2, on=memory)))
     for _ in range(turns):
         await asyncio.sleep(0)
     task.cancel()
@@ -107,48 +107,48 @@ async def test_a_cancelled_party_leaves_nothing_behind(here: InMemoryBackend, tu
         await task
     await spin()
 
-    assert () == (await here.store.range(prefix="_quorate/")).items
+    assert () == (await memory.store.range(prefix="_quorate/")).items
 
 
-async def test_a_disconnected_process_stops_waiting(here: InMemoryBackend) -> None:
-    waiting = asyncio.create_task(enter(Barrier("epoch", parties=2, on=here)))
+async def test_a_disconnected_process_stops_waiting(memory: InMemoryBackend) -> None:
+    waiting = asyncio.create_task(enter(Barrier("epoch", parties=2, on=memory)))
     await spin()
-    here.expire_leases()
+    memory.expire_leases()
 
     with pytest.raises(BarrierBroken):
         await waiting
 
 
 async def test_a_round_costs_two_log_entries_for_each_party_and_one_more() -> None:
-    place = CountingPlace()
-    await place.entries()
-    barrier = Barrier("epoch", parties=8, on=place)
+    backend = CountingBackend()
+    await backend.entries()
+    barrier = Barrier("epoch", parties=8, on=backend)
     for _ in range(2):
         await asyncio.gather(*(enter(barrier) for _ in range(8)))
 
-        assert 17 == await place.entries()
+        assert 17 == await backend.entries()
 
 
 @pytest.mark.parametrize("dead", [{0}, {5}, {0, 1, 2}, {SMALL_PARTIES_MAX}], ids=str)
-async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(here: InMemoryBackend, dead: set[int]) -> None:
-    places = [KeyBackend(here.store) for _ in range(SMALL_PARTIES_MAX + 1)]
+async def test_the_death_of_any_waiters_breaks_a_large_round_for_the_others(memory: InMemoryBackend, dead: set[int]) -> None:
+    backends = [KeyBackend(memory.store) for _ in range(SMALL_PARTIES_MAX + 1)]
     tasks = []
-    for place in places:
-        tasks.append(asyncio.create_task(Barrier("epoch", parties=100, on=place).__aenter__()))
+    for backend in backends:
+        tasks.append(asyncio.create_task(Barrier("epoch", parties=100, on=backend).__aenter__()))
         await spin()
     for number in dead:
-        await places[number].sessions.close()
+        await backends[number].sessions.close()
 
     assert {BarrierBroken} == {type(each) for each in await asyncio.gather(*tasks, return_exceptions=True)}
     await spin()
-    assert () == (await here.store.range(prefix="_quorate/")).items
+    assert () == (await memory.store.range(prefix="_quorate/")).items
 
 
-async def test_a_large_round_leaves_nothing_behind(here: InMemoryBackend) -> None:
-    await asyncio.gather(*(enter(Barrier("epoch", parties=20, on=here)) for _ in range(40)))
+async def test_a_large_round_leaves_nothing_behind(memory: InMemoryBackend) -> None:
+    await asyncio.gather(*(enter(Barrier("epoch", parties=20, on=memory)) for _ in range(40)))
     await spin()
 
-    assert () == (await here.store.range(prefix="_quorate/")).items
+    assert () == (await memory.store.range(prefix="_quorate/")).items
 
 
 async def enter(barrier: Barrier) -> None:
@@ -158,9 +158,9 @@ async def enter(barrier: Barrier) -> None:
 
 async def test_a_large_round_that_an_older_client_removes_succeeds_for_every_party() -> None:
     """A client of the previous release deletes the round's keys and leaves the links of the waiters."""
-    here, start = InMemoryBackend(), prefix_of("barrier", "x")
-    barrier, key = Barrier("x", parties=20, on=here), start + b"older"
-    lease = await here.store.lease(ttl=60)
+    memory, start = InMemoryBackend(), prefix_of("barrier", "x")
+    barrier, key = Barrier("x", parties=20, on=memory), start + b"older"
+    lease = await memory.store.lease(ttl=60)
 
     async def party() -> None:
         async with barrier:
@@ -168,9 +168,9 @@ async def test_a_large_round_that_an_older_client_removes_succeeds_for_every_par
 
     parties = asyncio.gather(*(party() for _ in range(19)))
     for count in (19, 39):
-        while not any(item.key == start and item.version == count for item in (await here.store.range(prefix=start)).items):  # noqa: ASYNC110
+        while not any(item.key == start and item.version == count for item in (await memory.store.range(prefix=start)).items):  # noqa: ASYNC110
             await asyncio.sleep(0)
-        await here.store.transaction([], [commands.put(start, b""), commands.put(key, "older", lease=lease.id)])
-    await here.store.transaction([], [commands.delete_range(prefix=start)])
+        await memory.store.transaction([], [commands.put(start, b""), commands.put(key, "older", lease=lease.id)])
+    await memory.store.transaction([], [commands.delete_range(prefix=start)])
 
     await parties

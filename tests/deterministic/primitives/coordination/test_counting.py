@@ -7,14 +7,14 @@ import pytest
 from quorate import BadRequest, Busy, Counter, InMemoryBackend, Latch, ManualClock
 from quorate.cluster.kv_api.commands import put
 from quorate.primitives.coordination.counting import RECHECK_S
-from tests.deterministic.primitives.log_entries import CountingPlace
+from tests.deterministic.primitives.log_entries import CountingBackend
 from tests.support.clocks import spin
 
 
 async def test_a_latch_opens_for_all_with_the_last_count() -> None:
-    here = InMemoryBackend()
-    latch = Latch("migrated", count=3, on=here)
-    waiting = [asyncio.create_task(Latch("migrated", count=3, on=here).wait()) for _ in range(3)]
+    memory = InMemoryBackend()
+    latch = Latch("migrated", count=3, on=memory)
+    waiting = [asyncio.create_task(Latch("migrated", count=3, on=memory).wait()) for _ in range(3)]
     await latch.count_down()
     await latch.count_down()
     await spin()
@@ -62,10 +62,10 @@ async def test_a_large_latch_opens_at_once_with_the_last_count() -> None:
 @pytest.mark.parametrize("timeout", [None, 1])
 async def test_a_large_latch_opens_when_clients_of_the_previous_release_count(timeout: float | None) -> None:
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    waiting = asyncio.create_task(Latch("migrated", count=50, on=here).wait(timeout=timeout))
+    memory = InMemoryBackend(clock=clock)
+    waiting = asyncio.create_task(Latch("migrated", count=50, on=memory).wait(timeout=timeout))
     await spin()
-    await here.store.transaction([], [put("_quorate/latch/migrated\0", "")] * 50)
+    await memory.store.transaction([], [put("_quorate/latch/migrated\0", "")] * 50)
     clock.advance(timeout or RECHECK_S)
 
     await waiting
@@ -80,13 +80,13 @@ async def test_a_reset_latch_starts_counting_again() -> None:
 
 
 async def test_a_counter_adds_up_amounts_of_any_size_and_sign() -> None:
-    here = InMemoryBackend()
-    counter = Counter("hits", on=here)
+    memory = InMemoryBackend()
+    counter = Counter("hits", on=memory)
     amounts = [1, 1, 5, -3, 0, 2**63 - 1, -(2**63 - 1), 1 - 2**40, 1000]
     sums = [await counter.add(amount) for amount in amounts]
 
     assert [sum(amounts[: end + 1]) for end in range(len(amounts))] == sums
-    assert sum(amounts) == await Counter("hits", on=here).get()
+    assert sum(amounts) == await Counter("hits", on=memory).get()
     with pytest.raises(BadRequest, match="must fit in 63 bits"):
         await counter.add(2**63)
 
@@ -101,10 +101,10 @@ async def test_a_counter_is_swapped_only_if_it_has_the_expected_value() -> None:
 
 
 async def test_an_update_costs_one_log_entry_and_a_read_costs_none() -> None:
-    place = CountingPlace()
-    await place.entries()
-    latch, counter = Latch("migrated", count=2, on=place), Counter("hits", on=place)
+    backend = CountingBackend()
+    await backend.entries()
+    latch, counter = Latch("migrated", count=2, on=backend), Counter("hits", on=backend)
     await asyncio.gather(latch.wait(), latch.count_down(), latch.count_down(), *(counter.add(1_000_003) for _ in range(10)))
 
     assert 10_000_030 == await counter.get()
-    assert 12 == await place.entries()
+    assert 12 == await backend.entries()

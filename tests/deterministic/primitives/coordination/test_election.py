@@ -32,31 +32,31 @@ class Worker:
 
 
 @pytest.fixture
-def here() -> InMemoryBackend:
+def memory() -> InMemoryBackend:
     return InMemoryBackend(clock=ManualClock())
 
 
-async def test_the_next_candidate_leads_when_the_leader_leaves(here: InMemoryBackend) -> None:
+async def test_the_next_candidate_leads_when_the_leader_leaves(memory: InMemoryBackend) -> None:
     first, second = Worker(), Worker()
-    async with Election("scheduler", on=here).leading(first.lead):
+    async with Election("scheduler", on=memory).leading(first.lead):
         token = (await first.leads_again()).token
-        waiting = Election("scheduler", on=here).leading(second.lead)
+        waiting = Election("scheduler", on=memory).leading(second.lead)
         await waiting.__aenter__()
-        await until_contenders(here, 2)
+        await until_contenders(memory, 2)
         assert [] == second.terms
     later = (await second.leads_again()).token
     await waiting.__aexit__(None, None, None)
 
     assert later > token
     assert (1, 1) == (first.cancelled_count, second.cancelled_count)
-    assert [] == await here.contenders("election", "scheduler")
+    assert [] == await memory.contenders("election", "scheduler")
 
 
-async def test_the_leader_function_is_cancelled_on_loss_and_called_again_on_reelection(here: InMemoryBackend) -> None:
+async def test_the_leader_function_is_cancelled_on_loss_and_called_again_on_reelection(memory: InMemoryBackend) -> None:
     worker = Worker()
-    async with Election("scheduler", on=here).leading(worker.lead):
+    async with Election("scheduler", on=memory).leading(worker.lead):
         before = await worker.leads_again()
-        here.expire_leases()
+        memory.expire_leases()
         after = await worker.leads_again()
 
         assert 1 == worker.cancelled_count
@@ -64,20 +64,20 @@ async def test_the_leader_function_is_cancelled_on_loss_and_called_again_on_reel
         assert not before.hold.is_valid
 
 
-async def test_an_exception_in_the_leader_function_ends_the_block(here: InMemoryBackend) -> None:
+async def test_an_exception_in_the_leader_function_ends_the_block(memory: InMemoryBackend) -> None:
     async def fail(term: LeaderTerm) -> None:
         raise ValueError("no jobs")
 
     with pytest.raises(ValueError, match="no jobs"):
-        async with Election("scheduler", on=here).leading(fail):
+        async with Election("scheduler", on=memory).leading(fail):
             await asyncio.Event().wait()
 
-    assert [] == await here.contenders("election", "scheduler")
+    assert [] == await memory.contenders("election", "scheduler")
     task = asyncio.current_task()
     assert task is not None and 0 == task.cancelling()
 
 
-async def test_a_failure_of_the_leader_function_during_exit_is_raised(here: InMemoryBackend) -> None:
+async def test_a_failure_of_the_leader_function_during_exit_is_raised(memory: InMemoryBackend) -> None:
     began = asyncio.Event()
 
     async def fail(term: LeaderTerm) -> None:
@@ -88,11 +88,11 @@ async def test_a_failure_of_the_leader_function_during_exit_is_raised(here: InMe
             raise ValueError("cannot clean up")
 
     with pytest.raises(ValueError, match="cannot clean up"):
-        async with Election("scheduler", on=here).leading(fail):
+        async with Election("scheduler", on=memory).leading(fail):
             await began.wait()
 
 
-async def test_a_failure_in_the_same_loop_iteration_as_the_exit_is_raised(here: InMemoryBackend) -> None:
+async def test_a_failure_in_the_same_loop_iteration_as_the_exit_is_raised(memory: InMemoryBackend) -> None:
     began = asyncio.Event()
 
     async def fail(term: LeaderTerm) -> None:
@@ -100,67 +100,67 @@ async def test_a_failure_in_the_same_loop_iteration_as_the_exit_is_raised(here: 
         raise ValueError("no jobs")
 
     with pytest.raises(ValueError, match="no jobs"):
-        async with Election("scheduler", on=here).leading(fail):
+        async with Election("scheduler", on=memory).leading(fail):
             await began.wait()
 
 
-async def test_an_invalid_name_ends_the_block(here: InMemoryBackend) -> None:
+async def test_an_invalid_name_ends_the_block(memory: InMemoryBackend) -> None:
     with pytest.raises(BadRequest, match="name"):
-        async with Election("", on=here).leading(Worker().lead):
+        async with Election("", on=memory).leading(Worker().lead):
             await asyncio.Event().wait()
 
 
-async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_not_a_failure(here: InMemoryBackend) -> None:
+async def test_a_token_that_is_refused_after_a_sleep_is_a_loss_and_not_a_failure(memory: InMemoryBackend) -> None:
     tokens = []
 
     async def write(term: LeaderTerm) -> None:
         tokens.append(term.token)
         if len(tokens) == 1:
-            here.expire_leases()
+            memory.expire_leases()
             _ = term.token
 
-    async with Election("scheduler", on=here).leading(write):
+    async with Election("scheduler", on=memory).leading(write):
         await until(lambda: len(tokens) == 2)
 
     assert tokens[1] > tokens[0]
 
 
-async def test_leadership_continues_after_the_leader_function_returns(here: InMemoryBackend) -> None:
+async def test_leadership_continues_after_the_leader_function_returns(memory: InMemoryBackend) -> None:
     calls = []
 
     async def start(term: LeaderTerm) -> None:
         calls.append(term.token)
 
-    async with Election("scheduler", on=here).leading(start):
-        await until_contenders(here, 1)
+    async with Election("scheduler", on=memory).leading(start):
+        await until_contenders(memory, 1)
         for _ in range(20):
             await asyncio.sleep(0)
 
-        assert calls == [contender.token for contender in await here.contenders("election", "scheduler")]
-        here.expire_leases()
+        assert calls == [contender.token for contender in await memory.contenders("election", "scheduler")]
+        memory.expire_leases()
         await until(lambda: len(calls) == 2)
 
 
-async def test_a_resigned_candidate_lets_another_lead_until_it_resumes(here: InMemoryBackend) -> None:
+async def test_a_resigned_candidate_lets_another_lead_until_it_resumes(memory: InMemoryBackend) -> None:
     first, second = Worker(), Worker()
-    async with Election("scheduler", on=here).leading(first.lead) as candidacy:
+    async with Election("scheduler", on=memory).leading(first.lead) as candidacy:
         await first.leads_again()
-        async with Election("scheduler", on=here).leading(second.lead):
+        async with Election("scheduler", on=memory).leading(second.lead):
             await candidacy.resign()
             assert 1 == first.cancelled_count
             await second.leads_again()
-            assert 1 == len(await here.contenders("election", "scheduler"))
+            assert 1 == len(await memory.contenders("election", "scheduler"))
             candidacy.resume()
             candidacy.resume()
-            await until_contenders(here, 2)
+            await until_contenders(memory, 2)
         await first.leads_again()
 
         assert 2 == len(first.terms)
     assert 2 == first.cancelled_count
-    assert [] == await here.contenders("election", "scheduler")
+    assert [] == await memory.contenders("election", "scheduler")
 
 
-async def test_the_leader_function_may_resign(here: InMemoryBackend) -> None:
+async def test_the_leader_function_may_resign(memory: InMemoryBackend) -> None:
     ended = asyncio.Event()
 
     async def lead_once(term: LeaderTerm) -> None:
@@ -169,14 +169,14 @@ async def test_the_leader_function_may_resign(here: InMemoryBackend) -> None:
         finally:
             ended.set()
 
-    async with Election("scheduler", on=here).leading(lead_once) as candidacy:
+    async with Election("scheduler", on=memory).leading(lead_once) as candidacy:
         await ended.wait()
-        await until_contenders(here, 0)
+        await until_contenders(memory, 0)
 
 
-async def test_observers_see_each_leader_and_what_it_proclaims(here: InMemoryBackend) -> None:
+async def test_observers_see_each_leader_and_what_it_proclaims(memory: InMemoryBackend) -> None:
     worker = Worker()
-    election = Election("scheduler", on=here)
+    election = Election("scheduler", on=memory)
     leaders = election.observe()
 
     assert await anext(leaders) is None
@@ -194,14 +194,14 @@ async def test_observers_see_each_leader_and_what_it_proclaims(here: InMemoryBac
     assert await anext(leaders) is None
 
 
-async def test_no_end_event_is_emitted_without_its_start_event(here: InMemoryBackend) -> None:
+async def test_no_end_event_is_emitted_without_its_start_event(memory: InMemoryBackend) -> None:
     worker = Worker()
-    election = Election("scheduler", on=here)
+    election = Election("scheduler", on=memory)
     async with election.leading(worker.lead):
         first = await worker.leads_again()
         events = election.events()  # begins while it leads
         told = [await anext(events)]
-        here.expire_leases()
+        memory.expire_leases()
         second = await worker.leads_again()
         told += [await anext(events), await anext(events)]
     told.append(await anext(events))
@@ -220,8 +220,8 @@ async def seen(leaders: AsyncIterator[Contender | None]) -> Contender:
     return leader
 
 
-async def until_contenders(here: InMemoryBackend, count: int) -> None:
+async def until_contenders(memory: InMemoryBackend, count: int) -> None:
     async def are_there() -> bool:
-        return len(await here.contenders("election", "scheduler")) == count
+        return len(await memory.contenders("election", "scheduler")) == count
 
     await until(are_there, f"{count} contenders")

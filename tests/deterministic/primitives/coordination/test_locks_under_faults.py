@@ -56,14 +56,14 @@ def leaving_the_key_behind(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
-    class Timeless:
+    class NeverExpiring:
         is_valid = True
 
         def on_session_lost(self) -> None:
             pass
 
     for hold in (shortcuts.WatchedHandle, shortcuts.ContendedHandle):
-        patch.setattr(shortcuts, hold.__name__, type(hold.__name__, (Timeless, hold), {}))
+        patch.setattr(shortcuts, hold.__name__, type(hold.__name__, (NeverExpiring, hold), {}))
 
 
 @pytest.mark.parametrize("ablate", [overtaking, leaving_the_key_behind, pytest.param(ignoring_the_clock, marks=pytest.mark.full)])

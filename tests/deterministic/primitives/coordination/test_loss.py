@@ -9,12 +9,12 @@ from quorate import Busy, Grant, InMemoryBackend, Lock, LockLost, ManualClock, S
 
 
 @pytest.fixture
-async def here() -> InMemoryBackend:
+async def memory() -> InMemoryBackend:
     return InMemoryBackend()
 
 
-def lose_soon(here: InMemoryBackend) -> None:
-    asyncio.get_running_loop().call_soon(here.expire_leases)
+def lose_soon(memory: InMemoryBackend) -> None:
+    asyncio.get_running_loop().call_soon(memory.expire_leases)
 
 
 async def turns() -> None:
@@ -23,15 +23,15 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-async def for_ever() -> None:
+async def forever() -> None:
     await asyncio.Event().wait()
 
 
-async def test_a_lost_lock_raises_from_the_block_and_the_task_continues(here: InMemoryBackend) -> None:
+async def test_a_lost_lock_raises_from_the_block_and_the_task_continues(memory: InMemoryBackend) -> None:
     with pytest.raises(LockLost, match="token 1 is no longer valid"):
-        async with Lock("x", on=here):
-            lose_soon(here)
-            await for_ever()
+        async with Lock("x", on=memory):
+            lose_soon(memory)
+            await forever()
 
     task = asyncio.current_task()
     assert task is not None
@@ -39,145 +39,145 @@ async def test_a_lost_lock_raises_from_the_block_and_the_task_continues(here: In
     await asyncio.sleep(0)
 
 
-async def test_a_block_that_swallows_the_cancellation_does_not_hide_the_loss(here: InMemoryBackend) -> None:
+async def test_a_block_that_swallows_the_cancellation_does_not_hide_the_loss(memory: InMemoryBackend) -> None:
     with pytest.raises(LockLost):
-        async with Lock("x", on=here):
-            lose_soon(here)
+        async with Lock("x", on=memory):
+            lose_soon(memory)
             with suppress(asyncio.CancelledError):
-                await for_ever()
+                await forever()
 
 
-async def test_a_cancellation_from_outside_wins(here: InMemoryBackend) -> None:
+async def test_a_cancellation_from_outside_wins(memory: InMemoryBackend) -> None:
     inside = asyncio.Event()
 
     async def work() -> None:
-        async with Lock("x", on=here):
+        async with Lock("x", on=memory):
             inside.set()
-            await for_ever()
+            await forever()
 
     task = asyncio.create_task(work())
     await inside.wait()
-    here.expire_leases()
+    memory.expire_leases()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-async def test_timeouts_around_and_inside_the_block_still_raise_timeout_error(here: InMemoryBackend) -> None:
+async def test_timeouts_around_and_inside_the_block_still_raise_timeout_error(memory: InMemoryBackend) -> None:
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.001), Lock("x", on=here):
-            await for_ever()
+        async with asyncio.timeout(0.001), Lock("x", on=memory):
+            await forever()
     with pytest.raises(TimeoutError):
-        async with Lock("x", on=here), asyncio.timeout(0.001):
-            await for_ever()
+        async with Lock("x", on=memory), asyncio.timeout(0.001):
+            await forever()
     with pytest.raises(LockLost):
-        async with asyncio.timeout(60), Lock("x", on=here), asyncio.timeout(60):
-            lose_soon(here)
-            await for_ever()
+        async with asyncio.timeout(60), Lock("x", on=memory), asyncio.timeout(60):
+            lose_soon(memory)
+            await forever()
 
 
-async def test_tasks_of_a_group_in_the_block_are_cancelled(here: InMemoryBackend) -> None:
+async def test_tasks_of_a_group_in_the_block_are_cancelled(memory: InMemoryBackend) -> None:
     ended: list[str] = []
 
     async def work() -> None:
         try:
-            await for_ever()
+            await forever()
         finally:
             ended.append("work")
 
     with pytest.raises(LockLost):
-        async with Lock("x", on=here), asyncio.TaskGroup() as group:
+        async with Lock("x", on=memory), asyncio.TaskGroup() as group:
             group.create_task(work())
             await asyncio.sleep(0)
-            lose_soon(here)
+            lose_soon(memory)
 
     assert ["work"] == ended
 
 
-async def test_losing_the_outer_lock_also_ends_the_inner_block(here: InMemoryBackend) -> None:
+async def test_losing_the_outer_lock_also_ends_the_inner_block(memory: InMemoryBackend) -> None:
     other = InMemoryBackend()
     with pytest.raises(LockLost, match="lock outer"):
-        async with Lock("outer", on=here), Lock("inner", on=other):
-            lose_soon(here)
-            await for_ever()
+        async with Lock("outer", on=memory), Lock("inner", on=other):
+            lose_soon(memory)
+            await forever()
 
     async with Lock("inner", on=other, timeout=0):
         pass
 
 
-async def test_an_exception_from_the_block_propagates(here: InMemoryBackend) -> None:
+async def test_an_exception_from_the_block_propagates(memory: InMemoryBackend) -> None:
     with pytest.raises(ZeroDivisionError):
-        async with Lock("x", on=here):
-            lose_soon(here)
+        async with Lock("x", on=memory):
+            lose_soon(memory)
             try:
-                await for_ever()
+                await forever()
             finally:
                 _ = 1 / 0
 
 
-async def test_a_cancellation_during_the_release_releases_once(here: InMemoryBackend) -> None:
+async def test_a_cancellation_during_the_release_releases_once(memory: InMemoryBackend) -> None:
     async def work() -> None:
-        async with Lock("x", on=here):
+        async with Lock("x", on=memory):
             task = asyncio.current_task()
             assert task is not None
             task.cancel()  # arrives at the next await: in the release
 
     with pytest.raises(asyncio.CancelledError):
         await asyncio.create_task(work())
-    async with Lock("x", on=here, timeout=5):
+    async with Lock("x", on=memory, timeout=5):
         pass
 
 
-async def test_in_event_mode_the_block_continues_but_its_token_becomes_invalid(here: InMemoryBackend) -> None:
-    async with Lock("x", on=here, on_loss="event") as grant:
-        here.expire_leases()
+async def test_in_event_mode_the_block_continues_but_its_token_becomes_invalid(memory: InMemoryBackend) -> None:
+    async with Lock("x", on=memory, on_loss="event") as grant:
+        memory.expire_leases()
         await grant.lost.wait()
         with pytest.raises(LockLost):
             _ = grant.token
 
 
-async def test_a_grant_that_is_released_twice_does_not_free_the_next_one(here: InMemoryBackend) -> None:
-    first = await Lock("x", on=here).acquire()
+async def test_a_grant_that_is_released_twice_does_not_free_the_next_one(memory: InMemoryBackend) -> None:
+    first = await Lock("x", on=memory).acquire()
     await first.release()
-    second = await Lock("x", on=here).acquire()
+    second = await Lock("x", on=memory).acquire()
     await first.release()
 
     with pytest.raises(Busy):
-        await Lock("x", on=here, timeout=0).acquire()
+        await Lock("x", on=memory, timeout=0).acquire()
     assert second.token > first.hold.token
 
 
-async def test_the_owner_reenters_with_the_same_token(here: InMemoryBackend) -> None:
+async def test_the_owner_reenters_with_the_same_token(memory: InMemoryBackend) -> None:
     tokens: list[int] = []
 
     async def again(owner: Grant) -> None:
-        async with Lock("x", on=here, owner=owner) as grant:
+        async with Lock("x", on=memory, owner=owner) as grant:
             tokens.append(grant.token)
 
-    async with Lock("x", on=here) as grant:
+    async with Lock("x", on=memory) as grant:
         await again(grant)
         tokens.append(grant.token)
         with pytest.raises(Busy):
-            await Lock("x", on=here, timeout=0).acquire()
+            await Lock("x", on=memory, timeout=0).acquire()
 
     assert tokens[0] == tokens[1]
 
 
-async def test_a_released_grant_cannot_reenter(here: InMemoryBackend) -> None:
-    async with Lock("x", on=here) as grant:
+async def test_a_released_grant_cannot_reenter(memory: InMemoryBackend) -> None:
+    async with Lock("x", on=memory) as grant:
         pass
 
     with pytest.raises(LockLost, match="has already been released"):
-        await Lock("x", on=here, owner=grant).acquire()
+        await Lock("x", on=memory, owner=grant).acquire()
 
 
 async def test_the_lock_delay_applies_after_a_dead_holder_but_not_after_a_release() -> None:
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    lock = Lock("x", on=here, delay=5)
+    memory = InMemoryBackend(clock=clock)
+    lock = Lock("x", on=memory, delay=5)
     await (await lock.acquire()).release()
     await lock.acquire()
-    here.expire_leases()
+    memory.expire_leases()
     following = asyncio.create_task(lock.acquire())
     for seconds, is_in in ((0, False), (4.9, False), (0.1, True)):
         clock.advance(seconds)
@@ -185,28 +185,28 @@ async def test_the_lock_delay_applies_after_a_dead_holder_but_not_after_a_releas
         assert is_in == following.done()
 
 
-async def test_locks_that_are_named_in_opposite_orders_do_not_wait_for_each_other(here: InMemoryBackend) -> None:
+async def test_locks_that_are_named_in_opposite_orders_do_not_wait_for_each_other(memory: InMemoryBackend) -> None:
     async def take(*names: str) -> list[str]:
-        async with Lock.all(*names, on=here, timeout=5) as grants:
+        async with Lock.all(*names, on=memory, timeout=5) as grants:
             return [grant.name for grant in grants]
 
     assert [["a", "b"], ["b", "a"]] == await asyncio.gather(take("a", "b"), take("b", "a"))
 
 
-async def test_a_failed_acquisition_of_several_locks_keeps_none(here: InMemoryBackend) -> None:
-    await Lock("b", on=here).acquire()
+async def test_a_failed_acquisition_of_several_locks_keeps_none(memory: InMemoryBackend) -> None:
+    await Lock("b", on=memory).acquire()
     with pytest.raises(Busy):
-        async with Lock.all("a", "b", on=here, timeout=0):
+        async with Lock.all("a", "b", on=memory, timeout=0):
             pass
 
-    assert [] == await here.contenders("lock", "a")
+    assert [] == await memory.contenders("lock", "a")
 
 
-async def test_a_timeout_error_names_the_holder(here: InMemoryBackend) -> None:
+async def test_a_timeout_error_names_the_holder(memory: InMemoryBackend) -> None:
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    async with Lock("x", on=here):
-        waiting = asyncio.create_task(Lock("x", on=here, timeout=2).acquire())
+    memory = InMemoryBackend(clock=clock)
+    async with Lock("x", on=memory):
+        waiting = asyncio.create_task(Lock("x", on=memory, timeout=2).acquire())
         await turns()
         clock.advance(1.9)
         await turns()
@@ -216,63 +216,63 @@ async def test_a_timeout_error_names_the_holder(here: InMemoryBackend) -> None:
             await waiting
 
 
-def expire_unnoticed(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+def expire_unnoticed(memory: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after blocking code: the clock has passed the ttl, and no timer has run."""
-    now_ms = here.store.timing.now_ms
-    monkeypatch.setattr(here.store.timing, "now_ms", lambda: now_ms() + 11_000)
+    now_ms = memory.store.timing.now_ms
+    monkeypatch.setattr(memory.store.timing, "now_ms", lambda: now_ms() + 11_000)
 
 
-async def test_an_error_of_an_expired_block_propagates_and_the_grant_shows_the_loss(here: InMemoryBackend, monkeypatch) -> None:
+async def test_an_error_of_an_expired_block_propagates_and_the_grant_shows_the_loss(memory: InMemoryBackend, monkeypatch) -> None:
     with pytest.raises(KeyError):
-        async with Lock("x", on=here) as grant:
-            expire_unnoticed(here, monkeypatch)
+        async with Lock("x", on=memory) as grant:
+            expire_unnoticed(memory, monkeypatch)
             raise KeyError
 
     assert grant.lost.is_set()
 
 
-async def test_in_event_mode_an_expired_block_only_sets_the_event(here: InMemoryBackend, monkeypatch) -> None:
-    async with Lock("x", on=here, on_loss="event") as grant:
-        expire_unnoticed(here, monkeypatch)
+async def test_in_event_mode_an_expired_block_only_sets_the_event(memory: InMemoryBackend, monkeypatch) -> None:
+    async with Lock("x", on=memory, on_loss="event") as grant:
+        expire_unnoticed(memory, monkeypatch)
 
     assert grant.lost.is_set()
 
 
 @pytest.mark.parametrize("is_in_time", [True, False])
-async def test_only_the_time_until_an_early_release_counts(here: InMemoryBackend, monkeypatch, is_in_time: bool) -> None:
+async def test_only_the_time_until_an_early_release_counts(memory: InMemoryBackend, monkeypatch, is_in_time: bool) -> None:
     with nullcontext() if is_in_time else pytest.raises(LockLost):
-        async with Lock("x", on=here) as grant:
+        async with Lock("x", on=memory) as grant:
             if is_in_time:
                 await grant.release()
-            expire_unnoticed(here, monkeypatch)
+            expire_unnoticed(memory, monkeypatch)
             await grant.release()
     await turns()
 
     assert is_in_time != grant.lost.is_set()
 
 
-async def test_a_block_whose_key_was_deleted_unnoticed_does_not_end_as_a_success(here: InMemoryBackend) -> None:
+async def test_a_block_whose_key_was_deleted_unnoticed_does_not_end_as_a_success(memory: InMemoryBackend) -> None:
     with pytest.raises(LockLost, match="operator"):
-        async with Lock("x", on=here):
-            await here.store.delete((await here.store.range()).items[0].key)
+        async with Lock("x", on=memory):
+            await memory.store.delete((await memory.store.range()).items[0].key)
 
 
-async def test_a_lost_lock_in_a_generator_does_not_cancel_the_consumer_between_items(here: InMemoryBackend) -> None:
+async def test_a_lost_lock_in_a_generator_does_not_cancel_the_consumer_between_items(memory: InMemoryBackend) -> None:
     async def rows():
-        async with Lock("x", on=here):
+        async with Lock("x", on=memory):
             yield 1
 
     reading = rows()
     await anext(reading)
-    here.expire_leases()
+    memory.expire_leases()
     await turns()
 
     with pytest.raises(LockLost):
         await anext(reading)
 
 
-async def test_generators_that_share_a_semaphore_release_their_own_permits(here: InMemoryBackend) -> None:
-    semaphore = Semaphore("x", permits=2, on=here)
+async def test_generators_that_share_a_semaphore_release_their_own_permits(memory: InMemoryBackend) -> None:
+    semaphore = Semaphore("x", permits=2, on=memory)
 
     async def rows():
         async with semaphore as grant:

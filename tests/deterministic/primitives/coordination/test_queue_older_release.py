@@ -23,15 +23,15 @@ PREFIX = b"_quorate/queue/mail\0"
 
 @pytest.fixture
 async def stored() -> InMemoryBackend:
-    here = InMemoryBackend(clock=ManualClock())
-    lease = await here.store.lease(ttl=10)
+    memory = InMemoryBackend(clock=ManualClock())
+    lease = await memory.store.lease(ttl=10)
     for each in KEYS:
-        await here.store.transaction([], [put(each["key"], each["value"], lease=lease.id * each["leased"])] * each["version"])
-    return here
+        await memory.store.transaction([], [put(each["key"], each["value"], lease=lease.id * each["leased"])] * each["version"])
+    return memory
 
 
-async def job_keys(here: InMemoryBackend) -> list[bytes]:
-    return [item.key for item in (await here.store.range(prefix=PREFIX + b"job/")).items]
+async def job_keys(memory: InMemoryBackend) -> list[bytes]:
+    return [item.key for item in (await memory.store.range(prefix=PREFIX + b"job/")).items]
 
 
 async def test_stored_jobs_come_out_in_order_and_before_new_ones(stored: InMemoryBackend) -> None:
@@ -60,34 +60,36 @@ async def test_stored_jobs_are_retried_and_become_dead_letters(stored: InMemoryB
 
 async def test_new_jobs_have_the_keys_that_older_workers_expect(stored: InMemoryBackend) -> None:
     [length] = {len(key) for key in await job_keys(stored) if key.count(0) == 1}
-    here = InMemoryBackend()
-    queue = Queue("mail", on=here)
+    memory = InMemoryBackend()
+    queue = Queue("mail", on=memory)
     await asyncio.gather(queue.put("later", delay=60), *(queue.put("now") for _ in range(100)))
-    keys = await job_keys(here)
+    keys = await job_keys(memory)
 
     assert [length] * 101 == [len(key) for key in keys if key != keys[0] + CLAIM]
     assert max(Counter(key[: length - 17] for key in keys).values()) <= SEGMENT
 
 
 async def test_a_job_that_an_older_worker_holds_is_skipped_until_it_is_free() -> None:
-    here = InMemoryBackend()
-    queue = Queue("mail", on=here)
+    memory = InMemoryBackend()
+    queue = Queue("mail", on=memory)
     await asyncio.gather(queue.put("1"), queue.put("2"))
-    claim = (await job_keys(here))[0] + CLAIM
-    await here.store.transaction([], [put(claim, "older")])
+    claim = (await job_keys(memory))[0] + CLAIM
+    await memory.store.transaction([], [put(claim, "older")])
 
     assert [(b"2", 1)] == await take_all(queue)
-    await here.store.delete(claim)
+    await memory.store.delete(claim)
     assert [(b"1", 1)] == await take_all(queue)
 
 
 async def test_the_index_stays_bounded_while_only_older_workers_do_the_jobs() -> None:
-    here = InMemoryBackend()
-    queue = Queue("mail", on=here)
+    memory = InMemoryBackend()
+    queue = Queue("mail", on=memory)
     for _ in range(20):
         await asyncio.gather(*(queue.put("1") for _ in range(50)))
-        await here.store.transaction([], [each for key in await job_keys(here) for each in (delete(key), put(PREFIX + b"count/done", ""))])
+        await memory.store.transaction(
+            [], [each for key in await job_keys(memory) for each in (delete(key), put(PREFIX + b"count/done", ""))]
+        )
 
-    assert (await here.store.range(prefix=PREFIX)).total < 2 * REPAIRED_MAX
+    assert (await memory.store.range(prefix=PREFIX)).total < 2 * REPAIRED_MAX
     await queue.put("2")
     assert [(b"2", 1)] == await take_all(queue)

@@ -25,22 +25,22 @@ def clock() -> ManualClock:
 
 
 @pytest.fixture
-def here(clock: ManualClock) -> InMemoryBackend:
-    here = InMemoryBackend(clock=clock)
-    here.store.rng.seed(1)
-    return here
+def memory(clock: ManualClock) -> InMemoryBackend:
+    memory = InMemoryBackend(clock=clock)
+    memory.store.rng.seed(1)
+    return memory
 
 
-async def bury(here: InMemoryBackend, *values: str | bytes) -> Queue:
-    queue = Queue("mail", on=here, max_attempts=1)
+async def bury(memory: InMemoryBackend, *values: str | bytes) -> Queue:
+    queue = Queue("mail", on=memory, max_attempts=1)
     for value in values:
         await queue.put(value)
         await fail(await queue.get())
     return queue
 
 
-async def test_delayed_jobs_become_due_in_the_order_of_their_times(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue = Queue("mail", on=here)
+async def test_delayed_jobs_become_due_in_the_order_of_their_times(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue = Queue("mail", on=memory)
     await asyncio.gather(queue.put("c", delay=3 * 86_400), queue.put("a", delay=5), queue.put("b", delay=5), queue.put("now"))
     clock.advance(4.999)
 
@@ -53,9 +53,9 @@ async def test_delayed_jobs_become_due_in_the_order_of_their_times(here: InMemor
     assert b"c" == (await waiting).value
 
 
-async def test_delayed_jobs_count_towards_the_size_and_dead_letters_do_not(here: InMemoryBackend) -> None:
-    await bury(here, "dead")
-    queue = Queue("mail", on=here, maxsize=2)
+async def test_delayed_jobs_count_towards_the_size_and_dead_letters_do_not(memory: InMemoryBackend) -> None:
+    await bury(memory, "dead")
+    queue = Queue("mail", on=memory, maxsize=2)
     await queue.put("retried")
     await fail(await queue.get())
     await queue.put("delayed", delay=60)
@@ -65,8 +65,8 @@ async def test_delayed_jobs_count_towards_the_size_and_dead_letters_do_not(here:
         await queue.put("more", timeout=0)
 
 
-async def test_the_backoff_doubles_up_to_its_bound(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue = Queue("mail", on=here, backoff=1, backoff_max=6)
+async def test_the_backoff_doubles_up_to_its_bound(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue = Queue("mail", on=memory, backoff=1, backoff_max=6)
     await queue.put("1")
     for longest_s in (1, 2, 4, 6, 6):
         await fail(await queue.get(timeout=0))
@@ -77,8 +77,8 @@ async def test_the_backoff_doubles_up_to_its_bound(here: InMemoryBackend, clock:
     assert [(b"1", 6)] == await take_all(queue)
 
 
-async def test_jobs_that_fail_together_are_retried_at_different_times(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue = Queue("mail", on=here)
+async def test_jobs_that_fail_together_are_retried_at_different_times(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue = Queue("mail", on=memory)
     for _ in range(20):
         await queue.put("1")
         await fail(await queue.get())
@@ -87,8 +87,8 @@ async def test_jobs_that_fail_together_are_retried_at_different_times(here: InMe
     assert 0 < len(await take_all(queue)) < 20
 
 
-async def test_retries_that_are_always_due_do_not_starve_other_jobs(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue, seen = Queue("mail", on=here), []
+async def test_retries_that_are_always_due_do_not_starve_other_jobs(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue, seen = Queue("mail", on=memory), []
     for value in ("bad 1", "bad 2", "good"):
         await queue.put(value)
     for _ in range(5):
@@ -100,8 +100,8 @@ async def test_retries_that_are_always_due_do_not_starve_other_jobs(here: InMemo
     assert [b"bad 1", b"bad 2", b"good", b"bad 1", b"bad 2"] == seen
 
 
-async def test_a_retry_does_not_wait_behind_jobs_that_were_put_later(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue = Queue("mail", on=here)
+async def test_a_retry_does_not_wait_behind_jobs_that_were_put_later(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue = Queue("mail", on=memory)
     await queue.put("1")
     first = await queue.get()
     await fail(first)
@@ -112,8 +112,8 @@ async def test_a_retry_does_not_wait_behind_jobs_that_were_put_later(here: InMem
     assert (b"1", True) == (second.value, second.token > first.token)
 
 
-async def test_a_cancelled_job_is_requeued_at_once_and_keeps_its_attempts(here: InMemoryBackend) -> None:
-    queue = Queue("mail", on=here, max_attempts=1)
+async def test_a_cancelled_job_is_requeued_at_once_and_keeps_its_attempts(memory: InMemoryBackend) -> None:
+    queue = Queue("mail", on=memory, max_attempts=1)
     await queue.put("1")
     await queue.put("2")
 
@@ -126,14 +126,14 @@ async def test_a_cancelled_job_is_requeued_at_once_and_keeps_its_attempts(here: 
         await spin()
         working.cancel()
         await asyncio.wait([working])
-        here.expire_leases()  # As closing the client does.
+        memory.expire_leases()  # As closing the client does.
 
     assert [(b"1", 3), (b"2", 1)] == await take_all(queue)
-    assert 2 == (await here.store.range(prefix="_quorate/")).total, "only the counts are left"
+    assert 2 == (await memory.store.range(prefix="_quorate/")).total, "only the counts are left"
 
 
-async def test_a_job_that_is_requeued_inside_its_block_is_not_completed(here: InMemoryBackend) -> None:
-    queue = Queue("mail", on=here)
+async def test_a_job_that_is_requeued_inside_its_block_is_not_completed(memory: InMemoryBackend) -> None:
+    queue = Queue("mail", on=memory)
     await queue.put("1")
     async with await queue.get() as job:
         job.requeue()
@@ -142,8 +142,8 @@ async def test_a_job_that_is_requeued_inside_its_block_is_not_completed(here: In
     assert [(b"1", 2)] == await take_all(queue)
 
 
-async def test_a_generator_that_is_closed_requeues_its_job(here: InMemoryBackend) -> None:
-    queue = Queue("mail", on=here)
+async def test_a_generator_that_is_closed_requeues_its_job(memory: InMemoryBackend) -> None:
+    queue = Queue("mail", on=memory)
     await queue.put("1")
 
     async def stream() -> AsyncIterator[Job]:
@@ -157,8 +157,8 @@ async def test_a_generator_that_is_closed_requeues_its_job(here: InMemoryBackend
     assert [(b"1", 2)] == await take_all(queue)
 
 
-async def test_a_job_becomes_a_dead_letter_with_its_last_error(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue = Queue("mail", on=here, max_attempts=2)
+async def test_a_job_becomes_a_dead_letter_with_its_last_error(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue = Queue("mail", on=memory, max_attempts=2)
     await queue.put("1")
     await fail(await queue.get(), "first")
     clock.advance(7)
@@ -170,21 +170,21 @@ async def test_a_job_becomes_a_dead_letter_with_its_last_error(here: InMemoryBac
     assert [] == await take_all(queue)
 
 
-async def test_attempts_whose_worker_crashed_count(here: InMemoryBackend) -> None:
-    queue = Queue("mail", on=here, max_attempts=2)
+async def test_attempts_whose_worker_crashed_count(memory: InMemoryBackend) -> None:
+    queue = Queue("mail", on=memory, max_attempts=2)
     await queue.put("kills its worker")
     await queue.put("2")
     for _ in range(2):
         assert b"kills its worker" == (await queue.get()).value
-        here.expire_leases()
+        memory.expire_leases()
 
     assert [(b"2", 1)] == await take_all(queue)
     [letter] = await queue.dead_letters()
     assert (2, True) == (letter.attempts, "crashed" in letter.error)
 
 
-async def test_dead_letters_are_paged_revived_and_dropped(here: InMemoryBackend) -> None:
-    queue = await bury(here, *map(str, range(150)))
+async def test_dead_letters_are_paged_revived_and_dropped(memory: InMemoryBackend) -> None:
+    queue = await bury(memory, *map(str, range(150)))
     first = await queue.dead_letters()
     second = await queue.dead_letters(after=first[-1].number, limit=70)
 
@@ -195,20 +195,22 @@ async def test_dead_letters_are_paged_revived_and_dropped(here: InMemoryBackend)
     assert 1 == await queue.revive([second[-1].number] * 2)
     assert 79 == await queue.revive()
     assert [(number, 1) for number in (-1, 149, *range(70, 149))] == [(int(value), attempt) for value, attempt in await take_all(queue)]
-    assert 2 == await (await bury(here, "1", "2")).drop()
+    assert 2 == await (await bury(memory, "1", "2")).drop()
     assert [] == await queue.dead_letters()
 
 
-async def test_a_page_of_large_dead_letters_is_complete(here: InMemoryBackend) -> None:
-    queue = await bury(here, *[bytes(JOB_BYTES_MAX)] * 3)
+async def test_a_page_of_large_dead_letters_is_complete(memory: InMemoryBackend) -> None:
+    queue = await bury(memory, *[bytes(JOB_BYTES_MAX)] * 3)
     letters = await queue.dead_letters()
 
     assert (3, 3) == (len(letters), await queue.revive(letter.number for letter in letters))
 
 
-async def test_without_room_for_a_dead_letter_a_job_stays_and_does_not_run(here: InMemoryBackend, clock: ManualClock, monkeypatch) -> None:
+async def test_without_room_for_a_dead_letter_a_job_stays_and_does_not_run(
+    memory: InMemoryBackend, clock: ManualClock, monkeypatch
+) -> None:
     monkeypatch.setattr("quorate.primitives.coordination.queue.job.DEAD_MAX", 1)
-    queue = await bury(here, "1", "2")
+    queue = await bury(memory, "1", "2")
     clock.advance(60)
 
     assert ([], 1, 1) == (await take_all(queue), await queue.size(), await queue.drop())
@@ -217,9 +219,9 @@ async def test_without_room_for_a_dead_letter_a_job_stays_and_does_not_run(here:
     assert [(b"2", 1, "ValueError: no address")] == [(each.value, each.attempts, each.error) for each in await queue.dead_letters()]
 
 
-async def test_a_block_that_outlasts_its_lease_without_an_await_raises_job_lost(here: InMemoryBackend) -> None:
+async def test_a_block_that_outlasts_its_lease_without_an_await_raises_job_lost(memory: InMemoryBackend) -> None:
     """The cluster has not noticed yet, so the job could still be removed."""
-    queue = Queue("mail", on=here)
+    queue = Queue("mail", on=memory)
     await queue.put("1")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(JobLost):
         async with await queue.get():
@@ -247,8 +249,8 @@ def test_a_paused_worker_raises_job_lost_after_another_has_done_the_job() -> Non
         cluster.run(working)
 
 
-async def test_a_due_job_is_given_to_one_of_two_racing_workers(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue = Queue("mail", on=here)
+async def test_a_due_job_is_given_to_one_of_two_racing_workers(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue = Queue("mail", on=memory)
     await queue.put("1", delay=1)
     clock.advance(1)
     racing = await asyncio.gather(queue.get(timeout=0), queue.get(timeout=0), return_exceptions=True)
@@ -269,8 +271,8 @@ def test_a_dead_letter_that_two_operators_revive_becomes_one_job() -> None:
         assert (1, 1) == cluster.run(process.spawn(revive_twice()))
 
 
-async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: InMemoryBackend) -> None:
-    queue = Queue("mail", on=here, max_attempts=1)
+async def test_a_job_cannot_be_entered_again_after_it_has_failed(memory: InMemoryBackend) -> None:
+    queue = Queue("mail", on=memory, max_attempts=1)
     await queue.put("1")
     await fail(job := await queue.get())
 
@@ -278,10 +280,10 @@ async def test_a_job_cannot_be_entered_again_after_it_has_failed(here: InMemoryB
         await job.__aenter__()
 
 
-async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(here: InMemoryBackend, clock: ManualClock) -> None:
-    queue = Queue("mail", on=here)
+async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(memory: InMemoryBackend, clock: ManualClock) -> None:
+    queue = Queue("mail", on=memory)
     await asyncio.gather(queue.put("1"), queue.put("2"))
-    await here.acquire(LockRequest("queue-get", "mail" + POLLING_SUFFIX, 60, None, is_idle=True))
+    await memory.acquire(LockRequest("queue-get", "mail" + POLLING_SUFFIX, 60, None, is_idle=True))
     racing = asyncio.gather(*(queue.get(timeout=0) for _ in range(3)), return_exceptions=True)
     for _ in range(3):
         await spin()
@@ -290,19 +292,19 @@ async def test_a_get_that_does_not_wait_passes_a_crashed_process_in_its_line(her
 
     assert racing.done()
     assert [Job, Job, Busy] == [type(each) for each in racing.result()]
-    assert 1 == (await here.store.range(prefix="_quorate/queue-get/")).total
+    assert 1 == (await memory.store.range(prefix="_quorate/queue-get/")).total
 
 
-async def test_a_client_holds_more_jobs_than_fit_on_one_lease(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_client_holds_more_jobs_than_fit_on_one_lease(memory: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LEASE_KEYS_MAX", 8)
     monkeypatch.setattr(sessions, "CROWDED_COUNT", 2)
-    queue = Queue("mail", on=here)
+    queue = Queue("mail", on=memory)
     for _ in range(7):
         await queue.put("1")
         await queue.get()
 
     assert 7 == (await queue.stats()).running
-    await here.sessions.close()
+    await memory.sessions.close()
     assert 7 == (await queue.stats()).waiting
 
 
@@ -319,9 +321,9 @@ def test_puts_do_not_wait_out_an_outage_one_batch_after_another() -> None:
         assert all(isinstance(each, Unavailable | Uncertain) for each in putting.result())
 
 
-async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
-    queue, other = Queue("mail", on=here), Queue("mail", on=KeyBackend(here.store))
-    read, replied = here.store.range, asyncio.Event()
+async def test_a_put_does_not_take_its_position_from_an_earlier_read(memory: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, other = Queue("mail", on=memory), Queue("mail", on=KeyBackend(memory.store))
+    read, replied = memory.store.range, asyncio.Event()
 
     async def slow_read(*args, **kwargs):
         monkeypatch.undo()
@@ -329,7 +331,7 @@ async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: InMem
         await replied.wait()
         return found
 
-    monkeypatch.setattr(here.store, "range", slow_read)
+    monkeypatch.setattr(memory.store, "range", slow_read)
     first = asyncio.create_task(queue.put("first"))
     await spin()
     await asyncio.gather(*(other.put("other") for _ in range(3)))
@@ -341,22 +343,22 @@ async def test_a_put_does_not_take_its_position_from_an_earlier_read(here: InMem
     assert (b"last", 1) == (await take_all(queue))[-1]
 
 
-async def test_a_cancelled_put_leaves_the_line_and_the_next_one_works(here: InMemoryBackend) -> None:
-    queue = Queue("mail", on=here, maxsize=1)
+async def test_a_cancelled_put_leaves_the_line_and_the_next_one_works(memory: InMemoryBackend) -> None:
+    queue = Queue("mail", on=memory, maxsize=1)
     await queue.put("1")
     cancelled = asyncio.create_task(queue.put("2"))
     await spin()
     cancelled.cancel()
     await spin()
 
-    assert 0 == (await here.store.range(prefix="_quorate/queue-put/")).total
+    assert 0 == (await memory.store.range(prefix="_quorate/queue-put/")).total
     assert [(b"1", 1)] == await take_all(queue)
     await queue.put("3", timeout=0)
     assert [(b"3", 1)] == await take_all(queue)
 
 
-async def test_a_put_with_a_bad_argument_does_not_fail_the_others(here: InMemoryBackend) -> None:
-    queue = Queue("mail", on=here)
+async def test_a_put_with_a_bad_argument_does_not_fail_the_others(memory: InMemoryBackend) -> None:
+    queue = Queue("mail", on=memory)
     bad = [{"id": "x" * 5_000}, {"delay": -1}, {"delay": float("nan")}, {"delay": 1.8e9}, {"timeout": -1}]
     results = await asyncio.gather(*(queue.put("1", **each) for each in bad), queue.put("2"), return_exceptions=True)
 

@@ -14,14 +14,14 @@ class Tasks:
     """Each takes one thing, and the others once all have done that. None gives anything back."""
 
     def __init__(self) -> None:
-        self.here = InMemoryBackend(clock=ManualClock())
-        self._may_go_on = asyncio.Event()
+        self.memory = InMemoryBackend(clock=ManualClock())
+        self._may_continue = asyncio.Event()
         self._running: list[asyncio.Task[None]] = []
 
     async def begin(self, name: str, first: BaseLock, *others: BaseLock) -> None:
         async def take() -> None:
             await first.acquire()
-            await self._may_go_on.wait()
+            await self._may_continue.wait()
             for each in others:
                 await each.acquire()
             await asyncio.Event().wait()
@@ -29,8 +29,8 @@ class Tasks:
         self._running.append(asyncio.create_task(take(), name=name))
         await self.rest()
 
-    async def go_on(self) -> None:
-        self._may_go_on.set()
+    async def proceed(self) -> None:
+        self._may_continue.set()
         await self.rest()
 
     async def rest(self) -> None:
@@ -38,7 +38,7 @@ class Tasks:
             await asyncio.sleep(0)
 
     async def lines(self) -> dict[str, WaitQueue]:
-        lines, has_more = await list_wait_queues(self.here.store)
+        lines, has_more = await list_wait_queues(self.memory.store)
         assert not has_more
         return {line.name: line for line in lines}
 
@@ -69,10 +69,10 @@ def names(contenders: list[object]) -> list[str]:
 
 
 async def test_holders_are_listed_before_waiters(tasks: Tasks) -> None:
-    here = tasks.here
+    memory = tasks.memory
     for name in ("a", "b", "c"):
-        await tasks.begin(name, Semaphore("gpu", permits=2, on=here))
-    shared = ReadWriteLock("config", on=here)
+        await tasks.begin(name, Semaphore("gpu", permits=2, on=memory))
+    shared = ReadWriteLock("config", on=memory)
     for name, side in (("d", shared.read()), ("e", shared.read()), ("f", shared.write()), ("g", shared.read())):
         await tasks.begin(name, side)
     lines = await tasks.lines()
@@ -83,56 +83,56 @@ async def test_holders_are_listed_before_waiters(tasks: Tasks) -> None:
 
 
 async def test_a_deadlock_cycle_excludes_the_waiters_behind_it(tasks: Tasks) -> None:
-    a, b = Lock("a", on=tasks.here), Lock("b", on=tasks.here)
+    a, b = Lock("a", on=tasks.memory), Lock("b", on=tasks.memory)
     await tasks.begin("one", a, b)
     await tasks.begin("two", b, a)
     await tasks.begin("behind one", a)
-    await tasks.begin("elsewhere", Lock("c", on=tasks.here), a)
+    await tasks.begin("elsewhere", Lock("c", on=tasks.memory), a)
     assert [] == await tasks.waits()
-    await tasks.go_on()
+    await tasks.proceed()
 
     [circle] = await tasks.waits()
     assert {("one", "b", "two"), ("two", "a", "one")} == set(circle)
 
 
 async def test_a_task_that_waits_for_itself_is_a_deadlock(tasks: Tasks) -> None:
-    lock = Lock("a", on=tasks.here)
+    lock = Lock("a", on=tasks.memory)
     await tasks.begin("forgot the owner", lock, lock)
-    await tasks.go_on()
+    await tasks.proceed()
 
     assert [[("forgot the owner", "a", "forgot the owner")]] == await tasks.waits()
 
 
 @pytest.mark.parametrize("is_third_stuck", [False, True])
 async def test_a_semaphore_waiter_is_deadlocked_only_if_all_holders_are(tasks: Tasks, is_third_stuck: bool) -> None:
-    gpu, a = Semaphore("gpu", permits=2, on=tasks.here), Lock("a", on=tasks.here)
+    gpu, a = Semaphore("gpu", permits=2, on=tasks.memory), Lock("a", on=tasks.memory)
     await tasks.begin("one", gpu, a)
     await tasks.begin("three", gpu, *([a] if is_third_stuck else []))
     await tasks.begin("two", a, gpu)
-    await tasks.go_on()
+    await tasks.proceed()
 
     found = await tasks.waits()
     assert ([{("two", "gpu", "one"), ("one", "a", "two")}] if is_third_stuck else []) == [set(circle) for circle in found]
 
 
 async def test_a_reader_behind_a_waiting_writer_is_part_of_a_deadlock(tasks: Tasks) -> None:
-    config, a = ReadWriteLock("config", on=tasks.here), Lock("a", on=tasks.here)
+    config, a = ReadWriteLock("config", on=tasks.memory), Lock("a", on=tasks.memory)
     await tasks.begin("reader", config.read(), a)
     await tasks.begin("writer", config.write())
     await tasks.begin("late reader", a, config.read())
-    await tasks.go_on()
+    await tasks.proceed()
 
     [circle] = await tasks.waits()
     assert {("reader", "a", "late reader"), ("late reader", "config", "writer"), ("writer", "config", "reader")} == set(circle)
 
 
 async def test_a_force_released_lock_goes_to_the_next_waiter_and_the_holder_is_notified(tasks: Tasks) -> None:
-    await tasks.begin("before", Lock("b", on=tasks.here))
-    lock = Lock("a", on=tasks.here)
+    await tasks.begin("before", Lock("b", on=tasks.memory))
+    lock = Lock("a", on=tasks.memory)
     grant = await lock.acquire()
     await tasks.begin("next", lock)
-    await force_release(tasks.here.store, (await tasks.lines())["a"])
-    tasks.here.store.timing.advance(0.001)
+    await force_release(tasks.memory.store, (await tasks.lines())["a"])
+    tasks.memory.store.timing.advance(0.001)
     await tasks.rest()
 
     assert grant.lost.is_set()
@@ -141,8 +141,8 @@ async def test_a_force_released_lock_goes_to_the_next_waiter_and_the_holder_is_n
 
 
 async def test_a_process_that_closes_its_sessions_leaves_nothing_behind(tasks: Tasks) -> None:
-    await tasks.begin("holder", Lock("a", on=tasks.here))
-    await tasks.begin("behind", Lock("a", on=tasks.here))
-    await tasks.here.sessions.close()
+    await tasks.begin("holder", Lock("a", on=tasks.memory))
+    await tasks.begin("behind", Lock("a", on=tasks.memory))
+    await tasks.memory.sessions.close()
 
     assert {} == await tasks.lines()

@@ -51,16 +51,16 @@ def jobs() -> Iterator[Jobs]:
 
 @pytest.mark.parametrize(("limit", "cost"), [(5, 1), (41, 1), (100, 1), (1_001, 13), (1_000_000, 10_000)])
 async def test_one_process_for_each_request_gets_exactly_the_limit(limit: int, cost: int) -> None:
-    here = InMemoryBackend(clock=ManualClock())
-    decisions = [await DistributedRateLimiter("api", rate=f"{limit}/h", on=here).take(cost=cost) for _ in range(limit // cost + 3)]
+    memory = InMemoryBackend(clock=ManualClock())
+    decisions = [await DistributedRateLimiter("api", rate=f"{limit}/h", on=memory).take(cost=cost) for _ in range(limit // cost + 3)]
 
     assert [*range(limit - cost, -1, -cost)] == [decision.remaining for decision in decisions if decision.allowed]
-    assert len(here.store.leases) <= 21 + 1, "only a chunk needs a lease, besides the backend's session"
+    assert len(memory.store.leases) <= 21 + 1, "only a chunk needs a lease, besides the backend's session"
 
 
 async def test_workers_that_are_replaced_waste_at_most_a_twentieth() -> None:
-    here, rng = InMemoryBackend(clock=ManualClock()), Random(1)
-    totals = [await admitted(DistributedRateLimiter("api", rate="2000/h", on=here), rng.choice((1, 30, 300))) for _ in range(40)]
+    memory, rng = InMemoryBackend(clock=ManualClock()), Random(1)
+    totals = [await admitted(DistributedRateLimiter("api", rate="2000/h", on=memory), rng.choice((1, 30, 300))) for _ in range(40)]
 
     assert 1_900 <= sum(totals) <= 2_000
 
@@ -103,8 +103,8 @@ async def test_a_rejected_cost_does_not_block_a_smaller_one(mode: str) -> None:
 
 
 async def test_a_chunk_that_an_older_release_records_during_a_request_is_respected(monkeypatch: pytest.MonkeyPatch) -> None:
-    here = InMemoryBackend(clock=ManualClock())
-    limiter, older = (DistributedRateLimiter("api", rate="100/h", on=here) for _ in range(2))
+    memory = InMemoryBackend(clock=ManualClock())
+    limiter, older = (DistributedRateLimiter("api", rate="100/h", on=memory) for _ in range(2))
     open_batch = limiter._uses.open_batch
 
     async def overtaken(number: int) -> object:
@@ -121,14 +121,14 @@ def test_new_processes_in_local_mode_share_one_burst(jobs: Jobs) -> None:
 
 async def test_a_new_process_in_local_mode_uses_what_has_accrued_without_the_cluster() -> None:
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    first, second = (DistributedRateLimiter("api", rate="60/min", on=here, mode="local") for _ in range(2))
+    memory = InMemoryBackend(clock=clock)
+    first, second = (DistributedRateLimiter("api", rate="60/min", on=memory, mode="local") for _ in range(2))
     assert [60, 0] == [await admitted(first, 99), await admitted(second, 99)]
-    revision = (await here.store.range()).revision
+    revision = (await memory.store.range()).revision
     clock.advance(10)
 
     assert 5 == await admitted(second, 99)
-    assert revision == (await here.store.range()).revision
+    assert revision == (await memory.store.range()).revision
 
 
 @pytest.mark.parametrize("mode", ["quota", "strict"])

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import BadRequest, DistributedRateLimiter, InMemoryBackend, ManualClock, RateLimitDecision, RateLimited
-from tests.deterministic.primitives.log_entries import CountingPlace
+from tests.deterministic.primitives.log_entries import CountingBackend
 from tests.support.clocks import spin
 
 
@@ -28,8 +28,8 @@ def most_within(times: list[int], period_ms: int) -> int:
 @pytest.mark.parametrize("mode", ["local", "quota", "strict"])
 async def test_the_combined_rate_is_close_to_the_limit_and_never_above_it(mode: str) -> None:
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    limiters = [DistributedRateLimiter("their-api", rate="60/s", on=here, mode=mode) for _ in range(3)]
+    memory = InMemoryBackend(clock=clock)
+    limiters = [DistributedRateLimiter("their-api", rate="60/s", on=memory, mode=mode) for _ in range(3)]
     await asyncio.gather(*(limiter.take("bob") for limiter in limiters))
     await spin()
     times = await flood(limiters, clock, 5)
@@ -41,14 +41,14 @@ async def test_the_combined_rate_is_close_to_the_limit_and_never_above_it(mode: 
 async def test_strict_mode_writes_an_entry_per_use_and_quota_mode_one_for_many_uses() -> None:
     entries = {}
     for mode in ("strict", "quota"):
-        place = CountingPlace()
-        limiter = DistributedRateLimiter("their-api", rate="10000/min", on=place, mode=mode)
+        backend = CountingBackend()
+        limiter = DistributedRateLimiter("their-api", rate="10000/min", on=backend, mode=mode)
         for _ in range(2):  # A process draws in advance only once it is busy.
             await limiter.take(cost=500)
-        await place.entries()
+        await backend.entries()
         for _ in range(100):
             assert (await limiter.take()).allowed
-        entries[mode] = await place.entries()
+        entries[mode] = await backend.entries()
 
     assert {"strict": 100, "quota": 2} == entries
 
@@ -138,8 +138,8 @@ async def test_incompatible_settings_are_refused(settings: dict[str, object]) ->
 async def test_shares_follow_the_process_count_and_consumed_permits_stay_consumed() -> None:
     """Seven shares of 7 a second are 1 a second each."""
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    first, *others = [DistributedRateLimiter("their-api", rate="7/s", on=here, mode="local") for _ in range(7)]
+    memory = InMemoryBackend(clock=clock)
+    first, *others = [DistributedRateLimiter("their-api", rate="7/s", on=memory, mode="local") for _ in range(7)]
     assert RateLimitDecision(True, 0, 0, 1) == await first.take(cost=7)
     for other in others:
         await other.take("somebody else")

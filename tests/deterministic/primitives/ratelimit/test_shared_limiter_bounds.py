@@ -34,8 +34,8 @@ async def allowed(limiter: DistributedRateLimiter, *keys: str) -> list[bool]:
 
 async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() -> None:
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    limiter, other = (DistributedRateLimiter("login", rate="500/h", on=here, mode="strict") for _ in range(2))
+    memory = InMemoryBackend(clock=clock)
+    limiter, other = (DistributedRateLimiter("login", rate="500/h", on=memory, mode="strict") for _ in range(2))
     users = [f"user/{number}" for number in range(21)]
 
     assert all([(await limiter.take(user, cost=500)).allowed for user in users])
@@ -44,7 +44,7 @@ async def test_more_uses_than_fit_on_one_lease_are_all_counted_and_all_expire() 
     await spin()
     clock.advance(3_600)
     await spin()
-    assert 0 == (await here.store.range(prefix="_quorate/limit/login\0use/")).total
+    assert 0 == (await memory.store.range(prefix="_quorate/limit/login\0use/")).total
 
 
 @pytest.mark.full
@@ -61,14 +61,14 @@ async def test_120_000_users_are_admitted_and_none_is_forgotten(mode: str) -> No
 @pytest.mark.parametrize("mode", ["quota", "strict"])
 async def test_a_cluster_without_room_for_a_lease_is_not_an_outage(mode: str, monkeypatch: pytest.MonkeyPatch, caplog) -> None:
     monkeypatch.setattr(keyvalue, "LEASES_MAX", 0)
-    here = InMemoryBackend(clock=ManualClock())
-    limiter = DistributedRateLimiter("login", rate="10/h", on=here, mode=mode)
+    memory = InMemoryBackend(clock=ManualClock())
+    limiter = DistributedRateLimiter("login", rate="10/h", on=memory, mode=mode)
 
     assert [False, False] == await allowed(limiter, "ada", "bob")
     assert not limiter._is_disconnected
     assert 1 == caplog.text.count("no capacity")
     with pytest.raises(LimitReached):
-        await DistributedRateLimiter("login", rate="10/h", on=here, mode=mode, fallback=False).take()
+        await DistributedRateLimiter("login", rate="10/h", on=memory, mode=mode, fallback=False).take()
 
 
 async def test_a_limit_with_too_many_uses_refuses_until_they_expire(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -200,7 +200,7 @@ async def test_a_client_timeout_without_a_fallback_raises_unavailable(monkeypatc
     async def time_out(*args: object, **options: object) -> None:
         raise Uncertain("timed out")
 
-    here = InMemoryBackend(clock=ManualClock())
-    monkeypatch.setattr(here.store, "transaction", time_out)
+    memory = InMemoryBackend(clock=ManualClock())
+    monkeypatch.setattr(memory.store, "transaction", time_out)
     with pytest.raises(Unavailable, match="timed out"):
-        await DistributedRateLimiter("login", rate="10/h", on=here, mode="strict", fallback=False).take()
+        await DistributedRateLimiter("login", rate="10/h", on=memory, mode="strict", fallback=False).take()

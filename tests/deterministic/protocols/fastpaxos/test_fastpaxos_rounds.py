@@ -32,7 +32,7 @@ def values(*origins: int, stage: int = 2, first: int = 1) -> Values:
     return Values(BALLOT, stage, first, 100, pack([value(one) for one in origins]))
 
 
-def told(core: FastPaxos) -> list[Message]:
+def sent_to_leader(core: FastPaxos) -> list[Message]:
     """What it tells n1 when its batch is durable."""
     effects = core.take()
     if effects is None:
@@ -112,42 +112,42 @@ def test_values_get_slots_in_order_of_arrival_and_each_origin_one() -> None:
     core.receive("n3", values(W))
     core.receive("n1", values(V, W))
 
-    assert [Voted(BALLOT, 2, 1, (W, V))] == told(core)
+    assert [Voted(BALLOT, 2, 1, (W, V))] == sent_to_leader(core)
 
 
 def test_a_value_beyond_the_window_gets_a_slot_when_the_window_advances() -> None:
     core = acceptor(options=replace(OPTIONS, fast_window=2))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(W, V, X))
-    first = told(core)
+    first = sent_to_leader(core)
     core.receive("n1", Voted(BALLOT, 2, 1, (W,)))
     core.receive("n3", Voted(BALLOT, 2, 1, (W,)))
 
-    assert ([Voted(BALLOT, 2, 1, (W, V))], [Voted(BALLOT, 2, 3, (X,))]) == (first, told(core))
+    assert ([Voted(BALLOT, 2, 1, (W, V))], [Voted(BALLOT, 2, 3, (X,))]) == (first, sent_to_leader(core))
 
 
 def test_an_acceptor_does_not_vote_before_the_any_message() -> None:
     core = acceptor()
     core.receive("n3", values(W))
 
-    assert [] == told(core)
+    assert [] == sent_to_leader(core)
 
 
 def test_a_proposed_value_implies_the_any_message() -> None:
     core = acceptor(FastPromised(BALLOT, 0, 2, 0))
     core.receive("n3", values(W))
 
-    assert [Voted(BALLOT, 2, 1, (W,))] == told(core)
+    assert [Voted(BALLOT, 2, 1, (W,))] == sent_to_leader(core)
 
 
 def test_a_closed_round_gets_no_more_votes_and_its_earlier_votes_are_reported() -> None:
     core = acceptor()
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(W))
-    told(core)
+    sent_to_leader(core)
     core.receive("n1", Close(BALLOT, 2, 1))
     core.receive("n3", values(V))
-    (report,) = told(core)
+    (report,) = sent_to_leader(core)
 
     assert isinstance(report, Closed)
     assert [(1, W)] == [(entry.index, entry.origin) for entry in unpack(report.votes)]
@@ -159,12 +159,12 @@ def test_after_a_restart_there_is_no_vote_in_the_same_fast_round() -> None:
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(V))
 
-    assert [] == told(core)
+    assert [] == sent_to_leader(core)
 
     core.receive("n1", Any(BALLOT, 4, 1, 100))
     core.receive("n3", values(V, stage=4))
 
-    assert [Voted(BALLOT, 4, 1, (V,))] == told(core)
+    assert [Voted(BALLOT, 4, 1, (V,))] == sent_to_leader(core)
 
 
 def test_a_classic_vote_is_not_replaced_by_one_of_a_fast_round_of_its_ballot() -> None:
@@ -173,7 +173,7 @@ def test_a_classic_vote_is_not_replaced_by_one_of_a_fast_round_of_its_ballot() -
     core.receive("n1", Accept(BALLOT, 0, 1, pack([Entry(1, BALLOT, V, Kind.COMMAND, b"x")])))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(W))
-    told(core)
+    sent_to_leader(core)
     votes = [(entry.index, entry.origin, bool(entry.kind & FAST)) for entry in core.state.log.entries]
 
     assert [(1, V, False), (2, W, True)] == votes
@@ -184,10 +184,10 @@ def test_a_value_proposed_by_the_coordinator_gets_no_additional_fast_vote() -> N
     core = acceptor()
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n1", Accept(BALLOT, 0, 1, pack([Entry(1, BALLOT, V, Kind.COMMAND, b"x")])))
-    told(core)
+    sent_to_leader(core)
     core.receive("n3", values(V, W))
 
-    assert [Voted(BALLOT, 2, 2, (W,))] == told(core)
+    assert [Voted(BALLOT, 2, 2, (W,))] == sent_to_leader(core)
 
 
 def test_a_recovery_vote_is_not_replaced_by_a_vote_of_the_preceding_fast_round() -> None:
@@ -195,14 +195,14 @@ def test_a_recovery_vote_is_not_replaced_by_a_vote_of_the_preceding_fast_round()
     core = acceptor(options=replace(OPTIONS, uncoordinated=True))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(V))
-    told(core)
+    sent_to_leader(core)
     core.receive("n1", Voted(BALLOT, 2, 1, (W, V)))
     core.receive("n3", Voted(BALLOT, 2, 1, (X, W)))
-    recovered, tail = told(core), core.voting.tail
+    recovered, tail = sent_to_leader(core), core.voting.tail
     core.receive("n3", values(X))
 
     assert ([Voted(BALLOT, 3, 2, (V,))], (2, 2)) == (recovered, tail)
-    assert [Voted(BALLOT, 2, 3, (X,))] == told(core)
+    assert [Voted(BALLOT, 2, 3, (X,))] == sent_to_leader(core)
 
 
 def test_a_lagging_acceptor_recovers_only_within_its_window() -> None:
@@ -210,14 +210,14 @@ def test_a_lagging_acceptor_recovers_only_within_its_window() -> None:
     core = acceptor(options=replace(OPTIONS, uncoordinated=True, fast_window=1))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(V))
-    told(core)
+    sent_to_leader(core)
     core.receive("n1", Voted(BALLOT, 2, 1, (W, V)))
     core.receive("n3", Voted(BALLOT, 2, 1, (X, W)))
-    behind = told(core)
+    behind = sent_to_leader(core)
     core.receive("n1", Accept(BALLOT, 1, 1, pack([Entry(1, BALLOT, W, Kind.COMMAND, b"x")])))
 
     assert [] == behind
-    assert Voted(BALLOT, 3, 2, (V,)) in told(core)
+    assert Voted(BALLOT, 3, 2, (V,)) in sent_to_leader(core)
 
 
 def test_vote_progress_is_reported_although_an_earlier_incarnation_voted_in_the_same_round() -> None:
@@ -235,7 +235,7 @@ def test_vote_progress_is_reported_although_an_earlier_incarnation_voted_in_the_
 def test_invalid_values_are_refused_and_change_nothing(values: bytes) -> None:
     core = acceptor()
     core.receive("n1", Any(BALLOT, 2, 1, 100))
-    told(core)
+    sent_to_leader(core)
     with pytest.raises(InvalidMessage):
         core.receive("n3", Values(BALLOT, 2, 1, 100, values))
 

@@ -18,7 +18,7 @@ TEN = HUNDRED[:10]
 HALF_LOST = replace(LAN, drop_ppm=500_000)
 
 
-class NeverAnswers(GossipNode):
+class WithoutRefutation(GossipNode):
     """No refutation: an accused node says nothing."""
 
     def _refute(self, claim: Claim) -> None:
@@ -32,7 +32,7 @@ class KeepsIncarnation(GossipNode):
         self._announce(self.claim)
 
 
-class AsksNobodyElse(GossipNode):
+class WithoutIndirectProbes(GossipNode):
     """No indirect probe."""
 
     def _probe_indirectly(self, probe: object) -> None:
@@ -85,11 +85,11 @@ def deaths_after_a_stall(make: MakeNode) -> set[str]:
 
 def test_only_a_refutation_with_a_higher_incarnation_saves_a_paused_node() -> None:
     assert set() == deaths_after_a_stall(GossipNode)
-    assert {"n03"} <= deaths_after_a_stall(NeverAnswers)
+    assert {"n03"} <= deaths_after_a_stall(WithoutRefutation)
     assert {"n03"} <= deaths_after_a_stall(KeepsIncarnation)
 
 
-@pytest.mark.parametrize(("make", "is_suspected"), [(GossipNode, False), (AsksNobodyElse, True)])
+@pytest.mark.parametrize(("make", "is_suspected"), [(GossipNode, False), (WithoutIndirectProbes, True)])
 def test_only_indirect_probes_prevent_suspicion_when_one_link_is_cut(make: MakeNode, is_suspected: bool) -> None:
     world = settled(TEN, make=make)
     world.cut([("n03", "n04"), ("n04", "n03")])
@@ -108,7 +108,7 @@ def write(world: GossipWorld, value: bytes) -> None:
         store.include("online", name.encode())
 
 
-def is_level(world: GossipWorld) -> bool:
+def has_converged(world: GossipWorld) -> bool:
     """All see all members, and hold the same."""
     names = set(world.running)
     return all(world.view(name) == names for name in names) and len({world[name].store.root for name in names}) == 1
@@ -116,9 +116,9 @@ def is_level(world: GossipWorld) -> bool:
 
 def level_after(world: GossipWorld, ms_max: int) -> bool:
     end_ms = world.now_ms + ms_max
-    while not is_level(world) and world.now_ms < end_ms:
+    while not has_converged(world) and world.now_ms < end_ms:
         world.advance(100)
-    return is_level(world)
+    return has_converged(world)
 
 
 SHAPES = {
@@ -193,7 +193,7 @@ def test_a_node_rejoins_after_an_undetected_restart() -> None:
         world.start(name)
     world.advance(8_000)
 
-    assert is_level(world)
+    assert has_converged(world)
     assert [] == world.events(PeerDied)
     assert set(TEN) - {"n00"} == {told.event.peer.name for told in world.events(PeerJoined) if told.by == "n00"}
 

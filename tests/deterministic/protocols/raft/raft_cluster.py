@@ -53,7 +53,7 @@ class Disk:
 
 
 @dataclass
-class Seen:
+class NodeOutput:
     """What one node's effects said, since its start."""
 
     committed: list[Entry] = field(default_factory=list)
@@ -86,7 +86,7 @@ class Cluster:
         self.bootstrap = configuration(*names)
         self.cores: dict[NodeId, Raft] = {}
         self.disks: dict[NodeId, Disk] = {}
-        self.seen: dict[NodeId, Seen] = {}
+        self.seen: dict[NodeId, NodeOutput] = {}
         self.incarnations: dict[NodeId, int] = {}
         self.wire: list[tuple[NodeId, NodeId, Message]] = []
         self.blocked: set[tuple[NodeId, NodeId]] = set()
@@ -107,7 +107,7 @@ class Cluster:
         assert promise is None or isinstance(promise, HardState)
         bootstrap = self.bootstrap if members is None else members
         self.cores[name] = self.kind(name, bootstrap, options, rng, self.incarnations[name], promise, disk.snapshot, entries)
-        self.seen[name] = Seen()
+        self.seen[name] = NodeOutput()
         return self.cores[name]
 
     def crash(self, name: NodeId) -> None:

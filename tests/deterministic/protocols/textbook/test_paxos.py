@@ -18,7 +18,7 @@ from quorate.protocols.textbook.paxos import (
     Proposer,
     Refused,
 )
-from tests.deterministic.protocols.multipaxos.paxos_room import Broken, Cast, run
+from tests.deterministic.protocols.multipaxos.paxos_harness import InvariantViolation, Roles, run
 
 ACCEPTORS = ("a1", "a2", "a3")
 ONE, TWO, THREE = Ballot(1, 1), Ballot(1, 2), Ballot(2, 1)
@@ -133,16 +133,16 @@ def test_votes_of_different_ballots_are_not_added_up_even_for_one_value() -> Non
 def test_random_runs_choose_one_value(seeds: range) -> None:
     rooms = [run(seed) for seed in seeds]
 
-    assert sum(bool(room.chosen) for room in rooms) > 0.5 * len(seeds)
-    assert sum(room.learner.chosen is not None for room in rooms) > 0.3 * len(seeds)
+    assert sum(bool(harness.chosen) for harness in rooms) > 0.5 * len(seeds)
+    assert sum(harness.learner.chosen is not None for harness in rooms) > 0.3 * len(seeds)
 
 
-class AcceptsTheOld(Acceptor):
+class AcceptsOldBallots(Acceptor):
     def _is_too_old(self, ballot: Ballot) -> bool:
         return False
 
 
-class ProposesItsOwn(Proposer):
+class ProposesOwnValue(Proposer):
     def _value_to_propose(self) -> bytes:
         return self.value
 
@@ -163,34 +163,34 @@ class AddsUpBallots(Learner):
 
 
 @dataclass(frozen=True)
-class Without:
+class Ablation:
     safeguard: str
-    cast: Cast
+    roles: Roles
     seen: str
 
 
 ABLATIONS = [
-    Without("acceptor state is durable before the answer", Cast(acceptors_persist=False), "chosen|votes twice|voted for"),
-    Without("nothing below the promise is accepted", Cast(acceptor=AcceptsTheOld), "forgets its promise|voted for|chosen"),
-    Without("the value of the highest ballot is proposed", Cast(proposer=ProposesItsOwn), "voted for|chosen"),
-    Without("of the highest, not of any", Cast(proposer=ProposesAnyAccepted), "voted for|chosen"),
-    Without("quorums intersect", Cast(proposer=HalfIsAQuorum), "voted for|taken for chosen"),
-    Without("a proposer's round is durable", Cast(rounds_persist=False), "two values in"),
-    Without("votes count by ballot", Cast(learner=AddsUpBallots), "taken for chosen"),
+    Ablation("acceptor state is durable before the answer", Roles(acceptors_persist=False), "chosen|votes twice|voted for"),
+    Ablation("nothing below the promise is accepted", Roles(acceptor=AcceptsOldBallots), "forgets its promise|voted for|chosen"),
+    Ablation("the value of the highest ballot is proposed", Roles(proposer=ProposesOwnValue), "voted for|chosen"),
+    Ablation("of the highest, not of any", Roles(proposer=ProposesAnyAccepted), "voted for|chosen"),
+    Ablation("quorums intersect", Roles(proposer=HalfIsAQuorum), "voted for|taken for chosen"),
+    Ablation("a proposer's round is durable", Roles(rounds_persist=False), "two values in"),
+    Ablation("votes count by ballot", Roles(learner=AddsUpBallots), "taken for chosen"),
 ]
 
 
 @pytest.mark.parametrize("without", ABLATIONS, ids=lambda without: without.safeguard)
-def test_without_the_safeguard_a_random_run_breaks_an_invariant(without: Without) -> None:
+def test_without_the_safeguard_a_random_run_breaks_an_invariant(without: Ablation) -> None:
     def lives() -> None:
         for seed in range(2_000):
-            run(seed, without.cast)
+            run(seed, without.roles)
 
     with pytest.raises(AssertionError, match=without.seen):
         lives()
 
 
 def test_the_harness_raises_on_an_invariant_violation() -> None:
-    with pytest.raises(Broken):
+    with pytest.raises(InvariantViolation):
         for seed in range(2_000):
-            run(seed, Cast(proposer=ProposesItsOwn))
+            run(seed, Roles(proposer=ProposesOwnValue))

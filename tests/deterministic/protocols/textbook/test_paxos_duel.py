@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 from random import Random
 
-from tests.deterministic.protocols.multipaxos.paxos_room import Frame, Room
+from tests.deterministic.protocols.multipaxos.paxos_harness import Frame, PaxosHarness
 
 FILE = Path(__file__).parent / "paxos_duel.txt"
 
@@ -19,35 +19,35 @@ class Duel:
     """
 
     def __init__(self, title: str, *, seed: int | None = None) -> None:
-        self.room = Room(3, 2, patience=lambda name: None if seed is None else Random(f"{seed}/{name}"))
+        self.harness = PaxosHarness(3, 2, patience=lambda name: None if seed is None else Random(f"{seed}/{name}"))
         self.lines = [f"# {title}"]
 
     def first(self, name: str) -> None:
-        self.room.begin(name)
+        self.harness.begin(name)
         self._speak(name)
         self._hear(name)
 
     def turn(self, name: str) -> None:
-        self.room.tick(name)
+        self.harness.tick(name)
         for _ in range(2):
             self._speak(name)
             self._hear(name)
 
     def _speak(self, name: str) -> None:
-        self._deliver([frame for frame in self.room.under_way if frame.source == name])
+        self._deliver([frame for frame in self.harness.under_way if frame.source == name])
 
     def _hear(self, name: str) -> None:
-        self._deliver([frame for frame in self.room.under_way if frame.destination in (name, "l")])
+        self._deliver([frame for frame in self.harness.under_way if frame.destination in (name, "l")])
 
     def _deliver(self, frames: list[Frame]) -> None:
         for frame in frames:
-            self.room.under_way.remove(frame)
+            self.harness.under_way.remove(frame)
             self.lines.append(str(frame))
-            self.room.deliver(frame)
+            self.harness.deliver(frame)
 
     @property
     def over(self) -> bool:
-        return self.room.learner.chosen is not None
+        return self.harness.learner.chosen is not None
 
 
 def duel(title: str, turns_max: int, *, seed: int | None = None) -> Duel:
@@ -82,8 +82,8 @@ def test_eager_proposers_livelock() -> None:
     made = eager(1_000)
 
     assert not made.over
-    assert {} == made.room.votes
-    assert [1000, 1001] == list(made.room.rounds.values())
+    assert {} == made.harness.votes
+    assert [1000, 1001] == list(made.harness.rounds.values())
 
 
 def test_a_random_backoff_ends_every_duel() -> None:
@@ -93,7 +93,7 @@ def test_a_random_backoff_ends_every_duel() -> None:
 def test_a_distinguished_proposer_needs_two_phases() -> None:
     made = distinguished()
 
-    assert made.room.learner.chosen == b"v1.0"
+    assert made.harness.learner.chosen == b"v1.0"
     # To and from each acceptor prepare, promise, accept, accepted; and accepted to the learner.
     assert 3 * 5 == len(made.lines) - 1
 

@@ -6,26 +6,26 @@ from quorate.protocols.core import AddLearner, Entry, Kind, Member, Reason
 from quorate.protocols.zab import ZabOptions
 from quorate.protocols.zab.messages import Ack, Closed, Commit, HandOver, Inform, NewLeader, Ping, Pong, Proposal, Trunc, UpToDate
 from quorate.protocols.zab.roles import Follower, Leader, Looking
-from tests.deterministic.protocols.zab.zab_lone import FIVE, OPTIONS, Lone, proposal
+from tests.deterministic.protocols.zab.zab_node import FIVE, OPTIONS, SingleNode, proposal
 
 
 def entry(index: int, term: int = 1) -> Entry:
     return Entry(index, term, 0, Kind.COMMAND, b"%d" % index)
 
 
-def leader(options: ZabOptions = OPTIONS) -> Lone:
-    node = Lone("n3", options=options)
+def leader(options: ZabOptions = OPTIONS) -> SingleNode:
+    node = SingleNode("n3", options=options)
     node.lead()
     node.said.clear()
     return node
 
 
-def propose(node: Lone, token: int = 1, data: bytes = b"x") -> None:
+def propose(node: SingleNode, token: int = 1, data: bytes = b"x") -> None:
     node.core.propose(data, token)
     node.take()
 
 
-def ack(node: Lone, sender: str, index: int) -> None:
+def ack(node: SingleNode, sender: str, index: int) -> None:
     node.hear(sender, node.frame(sender, 1, Ack, index))
 
 
@@ -61,7 +61,7 @@ def test_a_quorum_with_the_leaders_own_disk_commits() -> None:
 
 
 def test_an_acknowledgement_counts_once_however_often_it_comes() -> None:
-    node = Lone("n5", members=FIVE)
+    node = SingleNode("n5", members=FIVE)
     node.lead()
     propose(node)
     node.sync()
@@ -169,7 +169,7 @@ def test_a_read_waits_for_a_round_of_pings_sent_after_it_came() -> None:
 
 
 def test_a_member_notified_of_a_transfer_may_promise_to_another_leader() -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     node.hear("n3", Ping(link, 0, 1, 1))
     bound = node.core.promises.is_binding
@@ -183,7 +183,7 @@ def test_a_member_notified_of_a_transfer_may_promise_to_another_leader() -> None
 
 
 def test_a_proposal_is_acknowledged_once_a_turn_and_when_it_is_durable() -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     for index in (1, 2):
         node.core.receive("n3", node.frame("n3", link, Proposal, proposal(entry(index))))
@@ -198,7 +198,7 @@ def test_a_proposal_is_acknowledged_once_a_turn_and_when_it_is_durable() -> None
 
 
 def test_a_duplicate_proposal_is_logged_once() -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     message = node.frame("n3", link, Proposal, proposal(entry(1)))
     node.hear("n3", message)
@@ -208,7 +208,7 @@ def test_a_duplicate_proposal_is_logged_once() -> None:
 
 
 def test_a_commit_that_overtook_its_proposal_waits_for_it() -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     first = node.frame("n3", link, Proposal, proposal(entry(1)))
     second = node.frame("n3", link, Commit, 1)
@@ -225,7 +225,7 @@ def test_a_commit_that_overtook_its_proposal_waits_for_it() -> None:
     ids=["a gap", "a gap between them", "an epoch that is not the leader's", "malformed", "nothing"],
 )
 def test_invalid_entries_break_the_channel(blob: bytes) -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     node.hear("n3", node.frame("n3", link, Proposal, blob))
 
@@ -234,7 +234,7 @@ def test_invalid_entries_break_the_channel(blob: bytes) -> None:
 
 
 def test_a_commit_beyond_the_log_breaks_the_channel() -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     node.hear("n3", node.frame("n3", link, Commit, 4))
 
@@ -242,7 +242,7 @@ def test_a_commit_beyond_the_log_breaks_the_channel() -> None:
 
 
 def test_frames_of_another_link_are_ignored() -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     node.hear("n3", node.frame("n3", link + 1, Proposal, proposal(entry(1))))
 
@@ -251,7 +251,7 @@ def test_frames_of_another_link_are_ignored() -> None:
 
 
 def test_a_follower_abandons_a_silent_leader() -> None:
-    node = Lone()
+    node = SingleNode()
     node.serve()
     node.tick(OPTIONS.election_ticks)
 
@@ -260,7 +260,7 @@ def test_a_follower_abandons_a_silent_leader() -> None:
 
 @pytest.mark.parametrize("how", ["its link is closed", "its connection broke"])
 def test_a_follower_abandons_a_disconnected_leader_at_once(how: str) -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     if how == "its link is closed":
         node.hear("n3", Closed(link))
@@ -271,7 +271,7 @@ def test_a_follower_abandons_a_disconnected_leader_at_once(how: str) -> None:
 
 
 def test_a_ping_is_answered_at_once_and_acknowledges_only_durable_entries() -> None:
-    node = Lone()
+    node = SingleNode()
     link = node.serve()
     node.hear("n3", node.frame("n3", link, Proposal, proposal(entry(1))), sync=False)
     node.hear("n3", Ping(link, 0, 1, 7), sync=False)

@@ -3,17 +3,17 @@
 from quorate.protocols.zab import Epochs
 from quorate.protocols.zab.messages import AckEpoch, Closed, FollowerInfo, LeaderInfo, Pong
 from quorate.protocols.zab.roles import DISCOVERY, SYNC, Follower, Leader, Looking
-from tests.deterministic.protocols.zab.zab_lone import FIVE, OPTIONS, Lone, history
+from tests.deterministic.protocols.zab.zab_node import FIVE, OPTIONS, SingleNode, history
 
 
-def leader(node: Lone) -> Leader:
+def leader(node: SingleNode) -> Leader:
     role = node.core.state.role
     assert isinstance(role, Leader), role
     return role
 
 
 def test_the_new_epoch_is_later_than_all_that_a_quorum_has_accepted() -> None:
-    node = Lone("n3", accepted=4, current=1)
+    node = SingleNode("n3", accepted=4, current=1)
     node.elect()
     node.joined("n1", accepted=7)
 
@@ -21,7 +21,7 @@ def test_the_new_epoch_is_later_than_all_that_a_quorum_has_accepted() -> None:
 
 
 def test_no_epoch_is_chosen_before_a_quorum_follows() -> None:
-    node = Lone("n3", members=FIVE)
+    node = SingleNode("n3", members=FIVE)
     node.elect()
     node.joined("n1")
 
@@ -29,7 +29,7 @@ def test_no_epoch_is_chosen_before_a_quorum_follows() -> None:
 
 
 def test_the_epoch_is_durable_before_it_is_announced() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
     node.hear("n1", node.frame("n1", 1, FollowerInfo, 1, 0), sync=False)
     before = node.count(LeaderInfo)
@@ -40,7 +40,7 @@ def test_the_epoch_is_durable_before_it_is_announced() -> None:
 
 
 def test_a_late_follower_receives_the_epoch() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
     node.joined("n1")
     node.joined("n2")
@@ -49,7 +49,7 @@ def test_a_late_follower_receives_the_epoch() -> None:
 
 
 def test_a_follower_accepts_durably_and_reports_its_history() -> None:
-    node = Lone(accepted=2, current=2, entries=history(1, 2))
+    node = SingleNode(accepted=2, current=2, entries=history(1, 2))
     link = node.follow()
     node.hear("n3", node.frame("n3", link, LeaderInfo, 5), sync=False)
     before = node.count(AckEpoch)
@@ -61,7 +61,7 @@ def test_a_follower_accepts_durably_and_reports_its_history() -> None:
 
 
 def test_the_same_epoch_from_another_leader_is_acknowledged_but_does_not_count() -> None:
-    node = Lone(accepted=5, current=2)
+    node = SingleNode(accepted=5, current=2)
     link = node.follow()
     node.accept("n3", link, 5)
     answer = node.last(AckEpoch)
@@ -72,7 +72,7 @@ def test_the_same_epoch_from_another_leader_is_acknowledged_but_does_not_count()
 
 def test_the_same_epoch_from_the_same_leader_counts_again() -> None:
     """Its first acknowledgement may have been lost with the link."""
-    node = Lone()
+    node = SingleNode()
     link = node.follow()
     node.accept("n3", link, 5)
     node.core.unreachable("n3")
@@ -87,7 +87,7 @@ def test_the_same_epoch_from_the_same_leader_counts_again() -> None:
 
 
 def test_an_epoch_below_the_accepted_one_is_not_followed() -> None:
-    node = Lone(accepted=5, current=2)
+    node = SingleNode(accepted=5, current=2)
     link = node.follow()
     node.accept("n3", link, 4)
 
@@ -96,7 +96,7 @@ def test_an_epoch_below_the_accepted_one_is_not_followed() -> None:
 
 
 def test_acknowledgements_that_do_not_count_establish_no_epoch() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
     node.joined("n1")
     node.acked_epoch("n1", 1, counts=False)
@@ -105,7 +105,7 @@ def test_acknowledgements_that_do_not_count_establish_no_epoch() -> None:
 
 
 def test_a_quorum_with_the_leader_owns_the_epoch() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
     node.joined("n1")
     node.acked_epoch("n1", 1)
@@ -114,7 +114,7 @@ def test_a_quorum_with_the_leader_owns_the_epoch() -> None:
 
 
 def test_a_leader_steps_down_if_its_quorum_has_a_newer_history() -> None:
-    node = Lone("n3", accepted=2, current=2, entries=history(1, 2))
+    node = SingleNode("n3", accepted=2, current=2, entries=history(1, 2))
     node.elect()
     node.joined("n1", accepted=2)
     node.acked_epoch("n1", 3, 2, 2, 3)
@@ -123,7 +123,7 @@ def test_a_leader_steps_down_if_its_quorum_has_a_newer_history() -> None:
 
 
 def test_a_higher_current_epoch_outranks_a_longer_history() -> None:
-    node = Lone("n3", accepted=2, current=1, entries=history(1, 1, 1, 1))
+    node = SingleNode("n3", accepted=2, current=1, entries=history(1, 1, 1, 1))
     node.elect()
     node.joined("n1", accepted=2)
     node.acked_epoch("n1", 3, 2, 1, 1)
@@ -132,7 +132,7 @@ def test_a_higher_current_epoch_outranks_a_longer_history() -> None:
 
 
 def test_an_active_leader_steps_down_for_a_member_that_has_accepted_a_later_epoch() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.lead()
     node.joined("n2", accepted=9, link=2)
 
@@ -140,7 +140,7 @@ def test_an_active_leader_steps_down_for_a_member_that_has_accepted_a_later_epoc
 
 
 def test_a_nonmember_cannot_depose_a_leader() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.lead()
     node.joined("n9", accepted=9)
 
@@ -148,7 +148,7 @@ def test_a_nonmember_cannot_depose_a_leader() -> None:
 
 
 def test_a_link_opened_to_an_earlier_incarnation_is_closed() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
     node.hear("n1", FollowerInfo(1, 1, 0, 7, 0))
 
@@ -156,7 +156,7 @@ def test_a_link_opened_to_an_earlier_incarnation_is_closed() -> None:
 
 
 def test_a_late_duplicate_does_not_reopen_a_link() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.lead()
     before = len(node.said)
     node.hear("n1", FollowerInfo(1, 1, 0, 1, 0))
@@ -165,7 +165,7 @@ def test_a_late_duplicate_does_not_reopen_a_link() -> None:
 
 
 def test_a_follower_that_connects_before_the_leader_knows_it_won_is_remembered() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.joined("n1")
     before = node.count(LeaderInfo)
     node.elect()
@@ -175,7 +175,7 @@ def test_a_follower_that_connects_before_the_leader_knows_it_won_is_remembered()
 
 
 def test_the_attempt_ends_if_no_quorum_accepts_the_epoch() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
     node.tick(OPTIONS.discovery_ticks)
 
@@ -184,7 +184,7 @@ def test_the_attempt_ends_if_no_quorum_accepts_the_epoch() -> None:
 
 def test_a_restarted_voter_accepts_no_epoch_while_it_may_owe_a_promise() -> None:
     """It may have answered a leader whose lease still runs."""
-    node = Lone(accepted=1, current=1, started=False)
+    node = SingleNode(accepted=1, current=1, started=False)
     link = node.follow()
     node.accept("n3", link, 2)
     bound = node.count(AckEpoch)
@@ -198,7 +198,7 @@ def test_a_restarted_voter_accepts_no_epoch_while_it_may_owe_a_promise() -> None
 
 def test_a_link_is_closed_when_a_pong_confirms_frames_that_were_never_sent() -> None:
     """Seed 1798277378087: a late copy of FollowerInfo reopened the link of a member that had been removed and added again."""
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
     node.joined("n1")
     channel = leader(node).peers["n1"].channel

@@ -3,31 +3,31 @@
 from quorate.protocols.core import COUNTER_BITS, AddLearner, Configuration, Entry, Kind, Member, RemoveMember
 from quorate.protocols.zab.messages import FOLLOWING, LEADING, Ack, LeaderInfo, Notification
 from quorate.protocols.zab.roles import Follower, Leader, Looking
-from tests.deterministic.protocols.zab.zab_lone import FIVE, OPTIONS, THREE, Lone, history
+from tests.deterministic.protocols.zab.zab_node import FIVE, OPTIONS, THREE, SingleNode, history
 
 
-def ballot(node: Lone) -> str:
+def ballot(node: SingleNode) -> str:
     role = node.core.state.role
     assert isinstance(role, Looking), role
     return role.ballot.leader
 
 
 def test_a_node_first_votes_for_itself_and_notifies_all_voters() -> None:
-    node = Lone("n2", accepted=3, current=2, entries=history(1, 2))
+    node = SingleNode("n2", accepted=3, current=2, entries=history(1, 2))
 
     told = [(to, message.leader, message.epoch, message.last_term, message.last_index) for to, message in node.said[:2]]  # type: ignore[attr-defined]
     assert [("n1", "n2", 2, 2, 2), ("n3", "n2", 2, 2, 2)] == told
 
 
 def test_a_higher_current_epoch_beats_a_longer_history() -> None:
-    node = Lone(members=FIVE, accepted=1, current=1, entries=history(1, 1, 1))
+    node = SingleNode(members=FIVE, accepted=1, current=1, entries=history(1, 1, 1))
     node.votes("n2", epoch=2, last_term=1, last_index=1)
 
     assert "n2" == ballot(node)
 
 
 def test_in_one_epoch_the_later_zxid_wins_and_then_the_number() -> None:
-    node = Lone(members=FIVE, accepted=1, current=1, entries=history(1))
+    node = SingleNode(members=FIVE, accepted=1, current=1, entries=history(1))
     node.votes("n3", epoch=1, last_term=1, last_index=1)
     by_number = ballot(node)
     node.votes("n2", epoch=1, last_term=1, last_index=2)
@@ -36,7 +36,7 @@ def test_in_one_epoch_the_later_zxid_wins_and_then_the_number() -> None:
 
 
 def test_a_better_vote_is_adopted_and_rebroadcast() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     before = len(node.said)
     node.votes("n5")
 
@@ -45,7 +45,7 @@ def test_a_better_vote_is_adopted_and_rebroadcast() -> None:
 
 
 def test_a_worse_vote_changes_nothing() -> None:
-    node = Lone("n4", members=FIVE)
+    node = SingleNode("n4", members=FIVE)
     before = len(node.said)
     node.votes("n2")
 
@@ -53,7 +53,7 @@ def test_a_worse_vote_changes_nothing() -> None:
 
 
 def test_a_node_enters_a_later_round_with_its_own_vote_and_discards_earlier_votes() -> None:
-    node = Lone("n4", members=FIVE)
+    node = SingleNode("n4", members=FIVE)
     node.votes("n5")
     node.votes("n2", round=7)
     role = node.core.state.role
@@ -63,7 +63,7 @@ def test_a_node_enters_a_later_round_with_its_own_vote_and_discards_earlier_vote
 
 
 def test_a_vote_of_an_earlier_round_is_answered_and_not_counted() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     node.votes("n2", round=7)
     before = len(node.said)
     node.votes("n5", round=6)
@@ -75,7 +75,7 @@ def test_a_vote_of_an_earlier_round_is_answered_and_not_counted() -> None:
 
 
 def test_a_quorum_waits_a_while_for_a_better_vote() -> None:
-    node = Lone("n2")
+    node = SingleNode("n2")
     node.votes("n1", leader="n2", number=2)
     node.tick(OPTIONS.settle_ticks - 1)
     waiting = type(node.core.state.role)
@@ -85,14 +85,14 @@ def test_a_quorum_waits_a_while_for_a_better_vote() -> None:
 
 
 def test_the_election_ends_at_once_when_all_nodes_have_voted() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.elect()
 
     assert isinstance(node.core.state.role, Leader)
 
 
 def test_a_better_vote_within_the_wait_is_followed() -> None:
-    node = Lone("n2")
+    node = SingleNode("n2")
     node.votes("n1", leader="n2", number=2)
     node.tick()
     node.votes("n3")
@@ -102,7 +102,7 @@ def test_a_better_vote_within_the_wait_is_followed() -> None:
 
 
 def test_a_candidate_without_a_two_way_link_gets_no_vote() -> None:
-    node = Lone()
+    node = SingleNode()
     node.votes("n3", echo=0)
     deaf = ballot(node)
     node.votes("n3")
@@ -111,14 +111,14 @@ def test_a_candidate_without_a_two_way_link_gets_no_vote() -> None:
 
 
 def test_an_echo_of_an_earlier_incarnation_proves_no_link() -> None:
-    node = Lone()
+    node = SingleNode()
     node.votes("n3", echo=(7 << COUNTER_BITS) | 1)
 
     assert "n1" == ballot(node)
 
 
 def test_a_silent_candidate_loses_the_vote() -> None:
-    node = Lone("n4", members=FIVE)
+    node = SingleNode("n4", members=FIVE)
     node.votes("n5")
     node.tick(OPTIONS.election_ticks + 1)
     node.votes("n2")
@@ -129,7 +129,7 @@ def test_a_silent_candidate_loses_the_vote() -> None:
 
 def test_a_node_that_sees_no_quorum_for_a_timeout_withdraws_until_it_sees_one() -> None:
     """At the end of a lone link the highest number would keep the one that sees everybody from standing itself."""
-    node = Lone("n5", members=FIVE)
+    node = SingleNode("n5", members=FIVE)
     node.votes("n1", leader="n4", number=4)
     node.tick(OPTIONS.election_ticks)
     node.votes("n1", leader="n4", number=4)
@@ -142,7 +142,7 @@ def test_a_node_that_sees_no_quorum_for_a_timeout_withdraws_until_it_sees_one() 
 
 
 def test_a_node_that_sees_no_quorum_for_a_timeout_trusts_the_leaders_claim() -> None:
-    node = Lone("n5", members=FIVE)
+    node = SingleNode("n5", members=FIVE)
     node.votes("n1", state=LEADING, number=0)
     early = type(node.core.state.role)
     node.tick(OPTIONS.election_ticks)
@@ -152,7 +152,7 @@ def test_a_node_that_sees_no_quorum_for_a_timeout_trusts_the_leaders_claim() -> 
 
 
 def test_a_node_that_votes_for_another_is_not_a_candidate() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     node.votes("n4")
     node.votes("n4", leader="n5", number=5)
 
@@ -160,7 +160,7 @@ def test_a_node_that_votes_for_another_is_not_a_candidate() -> None:
 
 
 def test_a_candidate_without_a_quorum_is_dropped_until_it_has_one() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     for _ in range(2 * OPTIONS.election_ticks + 1):
         node.votes("n5")
         node.votes("n2", leader="n4", number=4)
@@ -173,7 +173,7 @@ def test_a_candidate_without_a_quorum_is_dropped_until_it_has_one() -> None:
 
 
 def test_leaders_and_followers_answer_a_looking_node() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.lead()
     before = len(node.said)
     node.votes("n1", round=9)
@@ -183,7 +183,7 @@ def test_leaders_and_followers_answer_a_looking_node() -> None:
 
 
 def test_a_nonmember_is_not_answered() -> None:
-    node = Lone("n3")
+    node = SingleNode("n3")
     node.lead()
     before = len(node.said)
     node.votes("n9", round=9)
@@ -192,7 +192,7 @@ def test_a_nonmember_is_not_answered() -> None:
 
 
 def test_an_active_leader_is_joined_if_it_claims_leadership_and_a_quorum_follows_it() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     node.votes("n5", state=LEADING, number=0)
     alone = type(node.core.state.role)
     node.votes("n4", state=FOLLOWING, leader="n5", number=0)
@@ -201,7 +201,7 @@ def test_an_active_leader_is_joined_if_it_claims_leadership_and_a_quorum_follows
 
 
 def test_reports_from_followers_alone_do_not_establish_a_leader() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     for name in ("n2", "n3", "n4"):
         node.votes(name, state=FOLLOWING, leader="n5", number=0)
 
@@ -209,7 +209,7 @@ def test_reports_from_followers_alone_do_not_establish_a_leader() -> None:
 
 
 def test_a_joiner_that_knows_no_members_trusts_the_leaders_claim() -> None:
-    node = Lone("n4", members=Configuration())
+    node = SingleNode("n4", members=Configuration())
     node.votes("n3", state=LEADING, number=0, configuration=5)
 
     assert isinstance(node.core.state.role, Follower)
@@ -218,7 +218,7 @@ def test_a_joiner_that_knows_no_members_trusts_the_leaders_claim() -> None:
 def test_a_node_with_an_uncommitted_change_trusts_a_leader_that_overwrote_it() -> None:
     """Seed 7000403: n3 wrote its own removal at 1, and by that n1, whose disk is lost, and n2 were needed. n2 led by another 1."""
     removal = Entry(1, 1, 0, Kind.CONFIGURATION, THREE.without("n3").encode())
-    node = Lone("n3", accepted=1, current=1, entries=[removal])
+    node = SingleNode("n3", accepted=1, current=1, entries=[removal])
     node.votes("n2", state=LEADING, number=0, epoch=2, last_term=2, last_index=1, configuration=1, configuration_term=2)
 
     assert "n2" == node.core.state.role.leader  # type: ignore[union-attr]
@@ -227,7 +227,7 @@ def test_a_node_with_an_uncommitted_change_trusts_a_leader_that_overwrote_it() -
 def test_a_node_with_the_leaders_configuration_recognizes_a_quorum_before_it_is_committed() -> None:
     """After a restart nothing above the snapshot is known to be committed."""
     change = Entry(1, 1, 0, Kind.CONFIGURATION, FIVE.encode())
-    node = Lone(accepted=1, current=1, entries=[change])
+    node = SingleNode(accepted=1, current=1, entries=[change])
     same = {"epoch": 1, "last_term": 1, "last_index": 1, "configuration": 1, "configuration_term": 1}
     node.votes("n5", state=LEADING, number=0, **same)
     alone = type(node.core.state.role)
@@ -237,7 +237,7 @@ def test_a_node_with_the_leaders_configuration_recognizes_a_quorum_before_it_is_
 
 
 def test_a_vote_still_counts_when_its_voter_has_decided_first() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     node.votes("n5")
     node.votes("n4", leader="n5", number=5)
     node.votes("n5", state=LEADING, number=0)
@@ -247,7 +247,7 @@ def test_a_vote_still_counts_when_its_voter_has_decided_first() -> None:
 
 def test_a_learner_does_not_vote_but_follows_the_elected_leader() -> None:
     members = Configuration((*FIVE.members[:3], Member("n4", 4, voter=False)))
-    node = Lone("n4", members=members)
+    node = SingleNode("n4", members=members)
     first = ballot(node)
     node.votes("n3")
     node.votes("n2", leader="n3", number=3)
@@ -257,7 +257,7 @@ def test_a_learner_does_not_vote_but_follows_the_elected_leader() -> None:
 
 
 def test_notifications_are_resent_with_backoff() -> None:
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     told = []
     for _ in range(16):
         before = node.count(Notification)
@@ -268,7 +268,7 @@ def test_notifications_are_resent_with_backoff() -> None:
 
 
 def test_a_leader_that_never_responded_is_not_elected_again_soon() -> None:
-    node = Lone()
+    node = SingleNode()
     node.follow("n3")
     node.tick(OPTIONS.election_ticks)
     node.votes("n3", round=node.core.state.election_round)
@@ -278,7 +278,7 @@ def test_a_leader_that_never_responded_is_not_elected_again_soon() -> None:
 
 def test_votes_are_sent_to_a_looking_node_that_the_local_configuration_lacks() -> None:
     """The candidate may be a voter by a later configuration, and need our vote."""
-    node = Lone("n2")
+    node = SingleNode("n2")
     node.votes("n7", epoch=1)
     told = [(to, message.leader) for to, message in node.said if isinstance(message, Notification)]
 
@@ -287,7 +287,7 @@ def test_votes_are_sent_to_a_looking_node_that_the_local_configuration_lacks() -
 
 def test_a_noncandidate_does_not_vote_for_a_shorter_history() -> None:
     members = Configuration((*FIVE.members[:3], Member("n4", 4, voter=False)))
-    node = Lone("n4", members=members, accepted=5, current=5, entries=history(1, 5))
+    node = SingleNode("n4", members=members, accepted=5, current=5, entries=history(1, 5))
     node.votes("n3", epoch=4, last_term=4, last_index=9)
 
     assert "" == ballot(node)
@@ -295,7 +295,7 @@ def test_a_noncandidate_does_not_vote_for_a_shorter_history() -> None:
 
 def test_a_new_disk_under_an_old_name_can_follow_although_its_incarnations_restart_at_1() -> None:
     """The lost disk had come to its seventh life, and followed us in it: neither its stamp nor its link may stand above the new one's."""
-    node = Lone(members=Configuration(tuple(Member(f"n{number}", number, "disk") for number in (1, 2, 3))))
+    node = SingleNode(members=Configuration(tuple(Member(f"n{number}", number, "disk") for number in (1, 2, 3))))
     node.votes("n3", stamp=(7 << COUNTER_BITS) | 9)
     node.core.state.last_links["n3"] = (7 << COUNTER_BITS) | 1
     replaced = Configuration((Member("n1", 1, "disk"), Member("n2", 2, "disk"), Member("n3", 4, "another")))
@@ -311,7 +311,7 @@ def test_a_new_disk_under_an_old_name_can_follow_although_its_incarnations_resta
 def test_a_node_seen_before_it_joined_is_accepted_with_its_new_disk() -> None:
     """Seed 200237: n3 spoke to n1 in its fourth life, lost its disk, and was then added, on another one."""
     disks = tuple(Member(f"n{number}", number, "disk") for number in (1, 2))
-    node = Lone(members=Configuration(disks))
+    node = SingleNode(members=Configuration(disks))
     node.votes("n3", stamp=(4 << COUNTER_BITS) | 130)
     joined = Configuration((*disks, Member("n3", 4, "another")))
     node.core.state.adopt_configurations([Entry(1, 1, 0, Kind.CONFIGURATION, joined.encode())])
@@ -325,7 +325,7 @@ def test_a_node_seen_before_it_joined_is_accepted_with_its_new_disk() -> None:
 def test_a_new_disk_can_follow_although_the_lost_disk_never_sent_a_vote() -> None:
     """Seed 30004680: 1. A hand-over tells n3, in its second life, to follow n1, which never heard a vote of it. 2. n3 loses its disk, is
     removed, and added on another. 3. It follows n1 in its first life there, which n1 took for a late copy, again and again."""
-    node = Lone(members=Configuration((Member("n1", 1, "disk"), Member("n2", 2, "disk"), Member("n3", 3, "disk", voter=False))))
+    node = SingleNode(members=Configuration((Member("n1", 1, "disk"), Member("n2", 2, "disk"), Member("n3", 3, "disk", voter=False))))
     node.lead()
     node.joined("n3", link=(2 << COUNTER_BITS) | 1)
     for index, change in enumerate((RemoveMember("n3"), AddLearner(Member("n3", 4, "another", voter=False))), 1):
@@ -340,7 +340,7 @@ def test_a_new_disk_can_follow_although_the_lost_disk_never_sent_a_vote() -> Non
 
 def test_a_peer_that_receives_nothing_is_answered_once_per_tick() -> None:
     """It answers each of our answers: without a bound that goes on for ever, and grows with every copy that the network makes."""
-    node = Lone("n4", members=FIVE)
+    node = SingleNode("n4", members=FIVE)
     node.tick()
     before = node.count(Notification)
     for _ in range(10):
@@ -355,7 +355,7 @@ def test_a_peer_that_receives_nothing_is_answered_once_per_tick() -> None:
 
 def test_an_unknown_disk_is_accepted_once_the_lost_disk_has_been_silent_for_a_timeout() -> None:
     """Seed 7010918: n1 came back on a new disk and led; n2, which lagged, followed n1's third life for ever."""
-    node = Lone(members=FIVE)
+    node = SingleNode(members=FIVE)
     node.votes("n5", stamp=(3 << COUNTER_BITS) | 130)
     node.votes("n5", stamp=(1 << COUNTER_BITS) | 1)
     late = node.core.elections.incarnation_of("n5")

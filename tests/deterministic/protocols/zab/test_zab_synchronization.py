@@ -13,19 +13,19 @@ from quorate.protocols.zab.messages import (
     UpToDate,
 )
 from quorate.protocols.zab.roles import BROADCAST, SYNC, Follower, Leader, Looking
-from tests.deterministic.protocols.zab.zab_lone import OPTIONS, THREE, Lone, history, proposal
+from tests.deterministic.protocols.zab.zab_node import OPTIONS, THREE, SingleNode, history, proposal
 
 A_SNAPSHOT = Snapshot("s", 4, 2, THREE)
 
 
-def leading(*terms: int, snapshot: Snapshot | None = None, options: ZabOptions = OPTIONS) -> Lone:
+def leading(*terms: int, snapshot: Snapshot | None = None, options: ZabOptions = OPTIONS) -> SingleNode:
     """n3 owns epoch 9 with this history and has n2 in its quorum."""
     last = terms[-1] if terms else snapshot.term if snapshot else 0
     entries = history(*terms)
     if snapshot is not None:
         for entry in entries:
             entry.index += snapshot.index
-    node = Lone("n3", accepted=8, current=last, entries=entries, snapshot=snapshot, options=options)
+    node = SingleNode("n3", accepted=8, current=last, entries=entries, snapshot=snapshot, options=options)
     node.elect()
     node.joined("n2", accepted=8)
     node.acked_epoch("n2", 9, last, *node.core.state.zxid)
@@ -34,7 +34,7 @@ def leading(*terms: int, snapshot: Snapshot | None = None, options: ZabOptions =
     return node
 
 
-def plan(node: Lone, term: int, index: int) -> list[str]:
+def plan(node: SingleNode, term: int, index: int) -> list[str]:
     """What n1, whose history ends there, is sent."""
     node.said.clear()
     node.joined("n1", accepted=8)
@@ -46,10 +46,10 @@ def plan(node: Lone, term: int, index: int) -> list[str]:
     ]
 
 
-def following(*terms: int, snapshot: Snapshot | None = None) -> tuple[Lone, int]:
+def following(*terms: int, snapshot: Snapshot | None = None) -> tuple[SingleNode, int]:
     """n1 has accepted epoch 9 of n3, with this history."""
     last = terms[-1] if terms else 0
-    node = Lone(accepted=8, current=last, entries=history(*terms), snapshot=snapshot)
+    node = SingleNode(accepted=8, current=last, entries=history(*terms), snapshot=snapshot)
     link = node.follow()
     node.accept("n3", link, 9)
     return node, link

@@ -30,7 +30,7 @@ def easy(key: str, *, wrong: bool = False) -> list[Operation]:
     return [at(did(200, "add", key, 1), 30_000, 30_001), at(did(200, "read", key, None, 2 if wrong else 1), 30_002, 30_003)]
 
 
-class Turns:
+class SteppingClock:
     """A clock that moves by a second with every look at it: one look a turn."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class Turns:
 
 
 def test_a_timeout_gives_unknown_and_lists_the_undecided_keys() -> None:
-    verdict = check_linearizable(History((*hard("h"), *easy("e"))), MODEL, Budget(seconds=10), now_ms=Turns())
+    verdict = check_linearizable(History((*hard("h"), *easy("e"))), MODEL, Budget(seconds=10), now_ms=SteppingClock())
 
     assert Validity.UNKNOWN is verdict.answer
     assert "27 operations in 2 partitions: undecided for key 'h', because a budget ran out" in verdict.reason
@@ -51,7 +51,9 @@ def test_a_timeout_gives_unknown_and_lists_the_undecided_keys() -> None:
 
 
 def test_a_hard_key_does_not_hide_an_easy_violation() -> None:
-    verdict = check_linearizable(History((*hard("g"), *hard("h"), *easy("e", wrong=True))), MODEL, Budget(seconds=1000), now_ms=Turns())
+    verdict = check_linearizable(
+        History((*hard("g"), *hard("h"), *easy("e", wrong=True))), MODEL, Budget(seconds=1000), now_ms=SteppingClock()
+    )
 
     assert (Validity.INVALID, "e") == (verdict.answer, verdict.findings[0].key)
     assert isinstance(verdict.facts["steps"], int) and verdict.facts["steps"] < 4 * STEPS_PER_TURN
@@ -61,7 +63,7 @@ def test_a_violation_counts_even_if_another_key_ran_out_of_memory() -> None:
     """The hard key is given up after its first turn; the violation takes several."""
     slow = [*hard("s", 13), at(did(150, "read", "s", None, 5), 40_000, 40_001)]
     budget = Budget(seconds=1000, states_max=3 * STEPS_PER_TURN)
-    verdict = check_linearizable(History((*hard("h"), *slow)), MODEL, budget, now_ms=Turns())
+    verdict = check_linearizable(History((*hard("h"), *slow)), MODEL, budget, now_ms=SteppingClock())
 
     assert (Validity.INVALID, "s") == (verdict.answer, verdict.findings[0].key)
     assert 1 == verdict.facts["partitions_open"]
@@ -69,7 +71,7 @@ def test_a_violation_counts_even_if_another_key_ran_out_of_memory() -> None:
 
 def test_reaching_the_memory_limit_gives_unknown_without_exceeding_the_limit() -> None:
     budget = Budget(seconds=1000, states_max=20_000)
-    verdict = check_linearizable(History((*hard("g"), *hard("h"), *easy("e"))), MODEL, budget, now_ms=Turns())
+    verdict = check_linearizable(History((*hard("g"), *hard("h"), *easy("e"))), MODEL, budget, now_ms=SteppingClock())
 
     assert Validity.UNKNOWN is verdict.answer
     assert "memory: more than 20,000 states at once" in verdict.reason
@@ -79,7 +81,7 @@ def test_reaching_the_memory_limit_gives_unknown_without_exceeding_the_limit() -
 
 
 def test_a_hard_history_is_decided_if_the_budget_allows() -> None:
-    verdict = check_linearizable(History(tuple(hard("h", 12))), MODEL, now_ms=Turns())
+    verdict = check_linearizable(History(tuple(hard("h", 12))), MODEL, now_ms=SteppingClock())
 
     assert Validity.INVALID is verdict.answer
 
@@ -107,7 +109,7 @@ def test_a_state_costs_the_same_in_a_long_history() -> None:
 
 def test_no_budget_makes_an_invalid_history_valid() -> None:
     for seconds in range(1, 8):
-        verdict = check_linearizable(History(tuple(hard("h", 13))), MODEL, Budget(seconds=seconds), now_ms=Turns())
+        verdict = check_linearizable(History(tuple(hard("h", 13))), MODEL, Budget(seconds=seconds), now_ms=SteppingClock())
         assert Validity.VALID is not verdict.answer, seconds
 
 

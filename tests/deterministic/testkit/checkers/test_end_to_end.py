@@ -27,7 +27,7 @@ BUDGET = Budget(seconds=20, states_max=500_000)
 APPLICATIONS: dict[str, Callable[[], Application]] = {"register": lambda: Registers(cas=0), "cas": Registers, "list-append": Lists}
 
 
-class BlindToClients(InvariantChecker):
+class IgnoresClientResults(InvariantChecker):
     """Looks at the nodes' logs, and not at what clients are told."""
 
     def answers(self, node: Node, operation: Operation) -> None:
@@ -46,7 +46,7 @@ def judged(model: str, seed: int, without: str | None = None) -> Verdict:
         sessions=Sessions if row is None else row.sessions,
         application=APPLICATIONS[model](),
         observer=recording,
-        checker_class=InvariantChecker if row is None else BlindToClients,
+        checker_class=InvariantChecker if row is None else IgnoresClientResults,
     )
     result = campaign.run(4_000, liveness=False)
     assert result.violation is None, result.violation

@@ -109,7 +109,7 @@ def test_the_service_on_a_correct_engine_gives_histories_that_are_accepted(seed:
     assert Validity.VALID is judged(seed, KeyValues()).answer
 
 
-class AnswersFromBefore(Service):
+class ServesStaleReads(Service):
     """Queries see the state without the last write: what a cache in front of the machine would do."""
 
     def __init__(self) -> None:
@@ -142,7 +142,7 @@ class SwapsWithoutComparing(Service):
         return None if found is None else found.value
 
 
-@pytest.mark.parametrize("machine", [AnswersFromBefore, SwapsWithoutComparing])
+@pytest.mark.parametrize("machine", [ServesStaleReads, SwapsWithoutComparing])
 def test_a_service_that_lacks_a_safeguard_gives_histories_that_are_refused(machine: type[Service]) -> None:
     """The engine is whole and the nodes agree: only the clients' words can tell."""
     assert Validity.INVALID in [judged(seed, KeyValues(machine)).answer for seed in range(4)]

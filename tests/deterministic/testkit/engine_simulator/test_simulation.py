@@ -107,13 +107,13 @@ def found(seeds: range, disk_class: type[SimulatedDisk]) -> set[str]:
 
 
 def test_a_disk_that_lies_about_fsync_is_found() -> None:
-    class Lies(SimulatedDisk):
+    class LyingDisk(SimulatedDisk):
         def crash(self) -> None:
             super().crash()
             last = max(self.durable.entries, default=0)
             self.durable.entries.pop(last, None)
 
-    assert {QUORUM_DURABLE, LEADER_COMPLETE} & found(range(40), Lies)
+    assert {QUORUM_DURABLE, LEADER_COMPLETE} & found(range(40), LyingDisk)
 
 
 def test_a_healed_quorum_without_progress_is_detected() -> None:

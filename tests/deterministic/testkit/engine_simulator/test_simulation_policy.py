@@ -228,7 +228,7 @@ def test_an_ordered_link_never_lets_one_frame_overtake_another() -> None:
     assert list(range(200)) == sorted(arrivals(rule))
 
 
-class Heard:
+class RecordingNetwork:
     """A network of numbered frames and broken connections, and what came of them."""
 
     def __init__(self, rule: Rule) -> None:
@@ -253,7 +253,7 @@ class Heard:
 
 def test_a_corrupt_frame_drops_the_frames_in_flight() -> None:
     """Frame 2 is damaged; 3 is under way behind it; 4 is sent on the next connection."""
-    heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
+    heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True))
     heard.send(1)
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, corrupt_ppm=PPM))
     heard.send(2)
@@ -269,7 +269,7 @@ def test_a_corrupt_frame_drops_the_frames_in_flight() -> None:
 
 
 def test_a_stream_that_was_cut_delivers_its_held_frames_in_order_once_it_is_healed() -> None:
-    heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
+    heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.cut([("n1", "n2")])
     heard.send(1, 2, 3)
     heard.settle()
@@ -284,7 +284,7 @@ def test_a_stream_that_was_cut_delivers_its_held_frames_in_order_once_it_is_heal
 
 def test_an_expired_rule_does_not_delay_stream_frames_in_flight() -> None:
     """Raft's seed 5000167. 1. Frame 1 is under way. 2. All that follows is lost again and again, for 12.6 s. 3. The link is healed."""
-    heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
+    heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True))
     heard.send(1)
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, drop_ppm=PPM, stream=True))
     heard.send(2, 3)
@@ -297,7 +297,7 @@ def test_an_expired_rule_does_not_delay_stream_frames_in_flight() -> None:
 
 
 def test_raising_the_bandwidth_also_speeds_up_queued_frames() -> None:
-    heard = Heard(Rule(delay_ns=MILLISECOND, stream=True, bytes_per_s=1_000_000))
+    heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True, bytes_per_s=1_000_000))
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, stream=True, bytes_per_s=10))
     heard.send(1, 2)
     heard.network.heal([("n1", "n2")])
@@ -309,7 +309,7 @@ def test_raising_the_bandwidth_also_speeds_up_queued_frames() -> None:
 
 def test_a_corrupt_stream_frame_drops_the_frames_in_flight_even_after_healing() -> None:
     """1 is damaged and held up; 2 is behind it; both are hurried by the heal, and so is the end of their connection."""
-    heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
+    heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, drop_ppm=PPM, corrupt_ppm=PPM, stream=True))
     heard.send(1, 2)
     heard.network.heal([("n1", "n2")])
@@ -324,7 +324,7 @@ def test_a_corrupt_stream_frame_drops_the_frames_in_flight_even_after_healing() 
 
 
 def test_a_new_connection_does_not_inherit_the_delay_of_the_previous_one() -> None:
-    heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
+    heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, stream=True, bytes_per_s=10))
     heard.send(1)
     heard.network.close("n2")
@@ -336,7 +336,7 @@ def test_a_new_connection_does_not_inherit_the_delay_of_the_previous_one() -> No
 
 
 def test_closing_a_connection_drops_the_frames_held_by_a_cut() -> None:
-    heard = Heard(Rule(delay_ns=MILLISECOND, stream=True))
+    heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.cut([("n1", "n2")])
     heard.send(1, 2)
     heard.network.close("n2")

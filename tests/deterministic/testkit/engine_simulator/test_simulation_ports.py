@@ -97,23 +97,23 @@ def test_a_crash_leaves_a_prefix_of_the_batches_that_were_not_synced() -> None:
 
 def test_a_failed_disk_answers_nothing_any_more() -> None:
     schedule = Schedule(Random(1))
-    told: list[int] = []
+    acknowledged: list[int] = []
     disk = SimulatedDisk(schedule, Random(1), lambda: MILLISECOND)
-    disk.write(batch(1, entry(1)), told.append)
+    disk.write(batch(1, entry(1)), acknowledged.append)
     disk.fail()
     while schedule.step():
         pass
 
-    assert [] == told
+    assert [] == acknowledged
 
 
 def test_one_fsync_covers_all_batches_queued_during_the_previous_fsync() -> None:
     schedule = Schedule(Random(1))
-    told: list[tuple[int, int]] = []
+    acknowledged: list[tuple[int, int]] = []
     disk = SimulatedDisk(schedule, Random(1), lambda: MILLISECOND)
     for serial in range(1, 5):
-        disk.write(batch(serial, entry(serial)), lambda serial: told.append((serial, schedule.now // MILLISECOND)))
+        disk.write(batch(serial, entry(serial)), lambda serial: acknowledged.append((serial, schedule.now // MILLISECOND)))
     while schedule.step():
         pass
 
-    assert [(1, 1), (2, 2), (3, 2), (4, 2)] == told
+    assert [(1, 1), (2, 2), (3, 2), (4, 2)] == acknowledged

@@ -80,14 +80,14 @@ def test_coverage_names_fault_role_and_phase() -> None:
 
 
 def test_a_safety_violation_recurs_when_the_run_is_truncated_at_its_step() -> None:
-    class Trips(Node):
+    class FailingNode(Node):
         def execute(self, effects: Effects) -> None:
             if self.host.checker.committed_log.end > 10:
                 raise Violation("planted", "more than ten entries are committed")
             super().execute(effects)
 
     def trip(steps: int) -> Result:
-        return Campaign(RAFT, 5, node_class=Trips).run(steps, liveness=False)
+        return Campaign(RAFT, 5, node_class=FailingNode).run(steps, liveness=False)
 
     whole = trip(5_000)
     assert whole.violation is not None
@@ -100,10 +100,10 @@ def test_a_safety_violation_recurs_when_the_run_is_truncated_at_its_step() -> No
 
 
 def test_a_violation_of_a_later_phase_names_the_phase() -> None:
-    class Deaf(Node):
+    class UnresponsiveNode(Node):
         def request(self, operation: Operation) -> None: ...
 
-    result = Campaign(RAFT, 2, node_class=Deaf).run(200)
+    result = Campaign(RAFT, 2, node_class=UnresponsiveNode).run(200)
 
     assert result.violation is not None
     assert (PROGRESS, LIVENESS, 200) == (result.violation.invariant, result.phase, result.steps)

@@ -54,24 +54,24 @@ class TestJournalOnASimulatedDisk(StorageContract):
 
 def test_a_write_is_durable_one_latency_later_and_queued_writes_share_the_sync() -> None:
     world = DiskWorld()
-    told: list[tuple[int, int]] = []
+    acknowledged: list[tuple[int, int]] = []
     log = world.storage("g")
     for serial in (1, 2):
-        log.write(batch(serial, entry(serial)), lambda serial: told.append((serial, world.loop.now_ns)))
+        log.write(batch(serial, entry(serial)), lambda serial: acknowledged.append((serial, world.loop.now_ns)))
     world.settle()
 
-    assert [(2, MILLISECOND)] == told
+    assert [(2, MILLISECOND)] == acknowledged
     assert 1 == world.journal.counters.sync_count
 
 
 def test_a_crash_during_the_latency_loses_the_write() -> None:
     world = DiskWorld()
-    told: list[int] = []
-    world.storage("g").write(batch(1, entry(1)), told.append)
+    acknowledged: list[int] = []
+    world.storage("g").write(batch(1, entry(1)), acknowledged.append)
     world.loop.step()
     world.crash()
 
-    assert ([], []) == (told, indexes(world.storage("g").load()))
+    assert ([], []) == (acknowledged, indexes(world.storage("g").load()))
 
 
 def test_a_write_interrupted_by_a_crash_is_atomic() -> None:

@@ -170,7 +170,7 @@ def test_the_real_log_recovers_from_a_write_that_a_power_cut_has_torn() -> None:
     pytest.fail("no seed has torn a write")
 
 
-class Repeats(Client):
+class UnsafeRetryingClient(Client):
     """Without a session it puts again what had an uncertain end, as if that could do no harm."""
 
     def __init__(self, client: Client) -> None:
@@ -271,7 +271,9 @@ def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
 
 @pytest.mark.full
 def test_a_write_retried_without_a_session_is_found_in_the_history() -> None:
-    assert rejected(lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(client=Repeats, exactly_once=False)))
+    assert rejected(
+        lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(client=UnsafeRetryingClient, exactly_once=False))
+    )
 
 
 def test_a_single_node_cluster_works() -> None:

@@ -17,7 +17,7 @@ QUIET = Rule(delay_ns=MILLISECOND)
 BOTH = [("a", "b"), ("b", "a")]
 
 
-class Told(asyncio.Protocol):
+class RecordingProtocol(asyncio.Protocol):
     """Remembers what it was told."""
 
     def __init__(self) -> None:
@@ -50,12 +50,12 @@ class World:
         self.streams = SimulatedStreams(seed, self.loop, rule, lambda source, destination, segment: None)
         self.loop.streams = self.streams
         self.a, self.b = self.loop.process("a"), self.loop.process("b")
-        self.accepted: list[Told] = []
+        self.accepted: list[RecordingProtocol] = []
         self.listen()
 
     def listen(self) -> None:
-        def accept() -> Told:
-            self.accepted.append(Told())
+        def accept() -> RecordingProtocol:
+            self.accepted.append(RecordingProtocol())
             return self.accepted[-1]
 
         async def listen() -> SimulatedServer:
@@ -66,15 +66,15 @@ class World:
         self.b.spawn(listen())
         self.wait(0)
 
-    def dial(self, process: Process | None = None, port: int = 1) -> "asyncio.Task[Told]":
-        async def dial() -> Told:
-            _, protocol = await self.loop.create_connection(Told, "b", port)
-            assert isinstance(protocol, Told)
+    def dial(self, process: Process | None = None, port: int = 1) -> "asyncio.Task[RecordingProtocol]":
+        async def dial() -> RecordingProtocol:
+            _, protocol = await self.loop.create_connection(RecordingProtocol, "b", port)
+            assert isinstance(protocol, RecordingProtocol)
             return protocol
 
         return (process or self.a).spawn(dial())
 
-    def connected(self) -> tuple[Told, Told]:
+    def connected(self) -> tuple[RecordingProtocol, RecordingProtocol]:
         task = self.dial()
         self.wait(10)
         return task.result(), self.accepted[-1]

@@ -17,7 +17,7 @@ from tests.deterministic.transactions.coordinator.driven_coordinator import GID,
 from tests.support.transactions.memory_database import MemoryDatabase, Server
 
 
-def told(world: World, at_ms: int) -> StatusReport:
+def client_report(world: World, at_ms: int) -> StatusReport:
     """As it arrives at a client."""
     found = build_report(world.machine, world.driver, limit=10, now_ms=at_ms, unix_ms=NOW_MS + at_ms)
     return StatusReport.from_row(unpackb(packb(found.row)))
@@ -28,13 +28,13 @@ def test_a_pending_branch_is_reported_with_its_attempts_next_retry_and_last_erro
     world.write(0, Command.DECIDE, GID, True, ["a"], [], "")
     world.scan(100)
     world.driver.on_failed(GID, "a", "the disk is full")
-    [found] = told(world, 200).shown
+    [found] = client_report(world, 200).shown
     [awaited] = found.awaited
 
     assert ("database a", 1, 1, "the disk is full") == (awaited.participant, awaited.worker_count, awaited.attempt_count, awaited.reason)
     assert NOW_MS + 100 < awaited.next_ms
     assert 1 == run_at_once(world.driver.retry(200, database="a"))
-    assert NOW_MS + 200 == told(world, 200).shown[0].awaited[0].next_ms
+    assert NOW_MS + 200 == client_report(world, 200).shown[0].awaited[0].next_ms
 
 
 def test_transactions_that_need_an_operator_come_first_and_undecided_ones_last() -> None:
@@ -44,7 +44,7 @@ def test_transactions_that_need_an_operator_come_first_and_undecided_ones_last()
         world.write(0, Command.BEGIN, gid, "", 60_000, 2, [branch("a")])
         world.write(1, Command.DECIDE, gid, True, ["a"], [], "")
     world.write(2, Command.FINISH, [(heuristic, "a", BranchState.ROLLED_BACK, "")])
-    found = told(world, 10)
+    found = client_report(world, 10)
 
     assert [heuristic, awaited, GID] == [each.transaction.gid for each in found.shown]
     assert ["heuristic: rolled back, against the decision", "no connected process can finish it", ""] == [
@@ -73,7 +73,7 @@ def test_the_survey_covers_the_oldest_transactions_and_long_undecided_ones_hide_
         world.machine.unfinished[gid] = made._replace(gid=gid)
     counts = {name: value for name, _, _, _, value in samples(world.machine, None, NOW_MS)}
 
-    assert {State.COMMITTED} == {each.transaction.state for each in told(world, 10).shown}
+    assert {State.COMMITTED} == {each.transaction.state for each in client_report(world, 10).shown}
     assert EXAMINED_MAX == counts["quorate_transactions_awaited_branches"]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contracts.places import name
+from tests.contracts.backends import name
 from tests.support.lock_servers import redis_server, zookeeper_server
 from tests.support.older_release import LATEST_RELEASE, RELEASE_0_2, install_older_release
 from tests.support.primitives import turn_taker

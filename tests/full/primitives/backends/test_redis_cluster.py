@@ -11,7 +11,7 @@ from redis.crc import key_slot
 
 from quorate import Busy, Forbidden, Lock, RedisBackend, Refused, Unavailable
 from quorate.primitives.backends.redis.scripts import keys_of
-from tests.contracts.places import LONG_S, PlaceContract, line_up, lock, name
+from tests.contracts.backends import LONG_S, BackendContract, lock, name, start_waiter
 from tests.support.databases import Server
 from tests.support.ports import reserved_port
 from tests.support.primitives.backends import RedisClusterWorld, entered
@@ -42,14 +42,14 @@ def name_on(primary_index: int, name: str) -> str:
 
 
 async def hand_over(world: RedisClusterWorld, name: str, **options: object) -> None:
-    place, other = await world.place(**options), await world.place(**options)
-    hold = await place.acquire(lock(name))
-    waiting = await line_up(other, lock(name))
+    backend, other = await world.backend(**options), await world.backend(**options)
+    hold = await backend.acquire(lock(name))
+    waiting = await start_waiter(other, lock(name))
     await hold.release()
     await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
 
 
-class TestRedisCluster(PlaceContract):
+class TestRedisCluster(BackendContract):
     pass
 
 
@@ -59,26 +59,26 @@ async def test_a_release_on_any_primary_wakes_the_waiter(world: RedisClusterWorl
 
 
 async def test_names_with_braces_are_locks_of_their_own(world: RedisClusterWorld) -> None:
-    place = await world.place()
+    backend = await world.backend()
     names = ["{", "}", "{}", "}{", "{a}", "{a}b", "a}", "a", "{{a}}"]
-    holds = [await place.acquire(lock(each, timeout=0)) for each in names]
+    holds = [await backend.acquire(lock(each, timeout=0)) for each in names]
     for each, hold in zip(names, holds):
         with pytest.raises(Busy):
-            await place.acquire(lock(each, timeout=0))
+            await backend.acquire(lock(each, timeout=0))
         await hold.release()
 
 
 async def test_many_waiters_need_one_connection_for_each_primary_and_one_more(world: RedisClusterWorld, name: str, monkeypatch) -> None:
     # The relays count every connection ever made, and on a busy machine one can be idle for long enough to be closed.
     monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.IDLE_MS_MIN", 10_000)
-    place = await world.place(max_connections=1)
+    backend = await world.backend(max_connections=1)
 
     async def turn(number: int) -> None:
-        await (await place.acquire(lock(f"{name}/{number % 30}"))).release()
+        await (await backend.acquire(lock(f"{name}/{number % 30}"))).release()
 
     await asyncio.gather(*(turn(number) for number in range(600)))
 
-    assert sum(len(each.connections) for each in world.relays[place]) <= 4
+    assert sum(len(each.connections) for each in world.relays[backend]) <= 4
 
 
 async def test_a_user_without_channels_is_served_by_polling(world: RedisClusterWorld, servers: list[Server], name: str) -> None:
@@ -86,28 +86,28 @@ async def test_a_user_without_channels_is_served_by_polling(world: RedisClusterW
         command(server, "ACL", "SETUSER", "plain", "on", ">secret", "~quorate:*", "resetchannels", "+@all")
     await hand_over(world, name, username="plain", password="secret")
     with pytest.raises(Forbidden, match="password"):
-        await (await world.place(username="plain", password="wrong")).acquire(lock(name))
+        await (await world.backend(username="plain", password="wrong")).acquire(lock(name))
 
 
 async def test_a_single_server_client_gets_advice_to_use_the_cluster_client(servers: list[Server], name: str) -> None:
-    async with RedisBackend(Redis(port=servers[0].port)) as place:
+    async with RedisBackend(Redis(port=servers[0].port)) as backend:
         with pytest.raises(Refused, match="RedisCluster"):
-            await place.acquire(lock(name))
+            await backend.acquire(lock(name))
 
 
 async def test_a_cluster_that_cannot_be_reached_is_reported(name: str) -> None:
-    async with RedisBackend(RedisCluster("127.0.0.1", reserved_port())) as place:
+    async with RedisBackend(RedisCluster("127.0.0.1", reserved_port())) as backend:
         with pytest.raises(Unavailable, match="Redis Cluster at"):
-            await place.acquire(lock(name))
+            await backend.acquire(lock(name))
 
 
 @pytest.mark.parametrize("moved_count", [0, 2, 4])
 async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitStack, name: str, moved_count: int) -> None:
     servers = entered.enter_context(redis_cluster())
-    place, name = await RedisClusterWorld(entered, servers).place(), name_on(0, name)
+    backend, name = await RedisClusterWorld(entered, servers).backend(), name_on(0, name)
     (source, target, _), slot = servers, slot_of(name)
-    holds = [await place.acquire(lock(name))]
-    waiting = await line_up(place, lock(name))
+    holds = [await backend.acquire(lock(name))]
+    waiting = await start_waiter(backend, lock(name))
 
     def move(key_count: int) -> None:
         if keys := command(source, "CLUSTER", "GETKEYSINSLOT", slot, key_count):
@@ -117,7 +117,7 @@ async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitS
         await holds[-1].release()
         holds.append(await waiting)
         await holds[-1].release()
-        holds.append(await place.acquire(lock(name)))
+        holds.append(await backend.acquire(lock(name)))
 
     command(target, "CLUSTER", "SETSLOT", slot, "IMPORTING", node_id(source))
     command(source, "CLUSTER", "SETSLOT", slot, "MIGRATING", node_id(target))
@@ -132,17 +132,17 @@ async def test_a_lock_is_handed_over_while_its_slot_migrates(entered: AsyncExitS
     await asyncio.wait_for(turns, PATIENCE_S)
 
     assert [1, 2, 3] == [hold.token for hold in holds]
-    assert [3] == [contender.token for contender in await place.contenders("lock", name)]
+    assert [3] == [contender.token for contender in await backend.contenders("lock", name)]
 
 
 async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name: str) -> None:
     primary, *_, replica = entered.enter_context(redis_cluster(has_replica=True))
-    place, name = await entered.enter_async_context(RedisBackend(RedisCluster("127.0.0.1", primary.port))), name_on(0, name)
-    hold = await place.acquire(lock(name))
-    waiting = await line_up(place, lock(name))
+    backend, name = await entered.enter_async_context(RedisBackend(RedisCluster("127.0.0.1", primary.port))), name_on(0, name)
+    hold = await backend.acquire(lock(name))
+    waiting = await start_waiter(backend, lock(name))
     wait_for_replication(replica, primary)
     primary.kill()
-    trying = asyncio.create_task(place.contenders("lock", name))
+    trying = asyncio.create_task(backend.contenders("lock", name))
     await asyncio.sleep(0)
     command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
 
@@ -153,9 +153,9 @@ async def test_holder_and_waiter_follow_a_failover(entered: AsyncExitStack, name
 
 async def test_holder_and_waiter_follow_a_failover_by_a_sentinel(entered: AsyncExitStack, name: str) -> None:
     sentinel, primary, replica = entered.enter_context(redis_sentinel())
-    place = await entered.enter_async_context(RedisBackend(Sentinel([("127.0.0.1", sentinel.port)]).master_for(SERVICE)))
-    grant = await Lock(name, on=place, ttl=LONG_S).acquire()
-    waiting = await line_up(place, lock(name))
+    backend = await entered.enter_async_context(RedisBackend(Sentinel([("127.0.0.1", sentinel.port)]).master_for(SERVICE)))
+    grant = await Lock(name, on=backend, ttl=LONG_S).acquire()
+    waiting = await start_waiter(backend, lock(name))
     wait_for_replication(replica, primary)
     command(sentinel, "SENTINEL", "FAILOVER", SERVICE)
     await until(lambda: str(replica.port) in command(sentinel, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", SERVICE))
@@ -163,4 +163,4 @@ async def test_holder_and_waiter_follow_a_failover_by_a_sentinel(entered: AsyncE
     await grant.release()
 
     assert 2 == (await asyncio.wait_for(waiting, PATIENCE_S)).token
-    assert SERVICE in repr(place)
+    assert SERVICE in repr(backend)

@@ -10,7 +10,7 @@ from kazoo.security import make_acl
 from quorate import Busy, LockLost
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest
 from quorate.primitives.backends.zookeeper.queue import SHORT_COUNT, folder_of
-from tests.contracts.places import LONG_S, PlaceContract, line_up, lock, name
+from tests.contracts.backends import LONG_S, BackendContract, lock, name, start_waiter
 from tests.contracts.scaling import WAITERS_PER_PROCESS, Crowd, ScalingContract, semaphore
 from tests.contracts.scaling import lock as crowded_lock
 from tests.support.databases import Server
@@ -35,9 +35,9 @@ def never_short(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.backends.zookeeper.queue.SHORT_COUNT", -1)
 
 
-async def operate(place: Backend, operation):
+async def operate(backend: Backend, operation):
     """Makes a request as an operator would."""
-    return await (await place._pool.get(LONG_S)).request(operation)
+    return await (await backend._pool.get(LONG_S)).request(operation)
 
 
 async def pass_through(waiting: "list[asyncio.Task[LockHandle]]") -> None:
@@ -55,18 +55,18 @@ class TestScaling(ScalingContract):
         """A waiter watches one node for each permit, so here the permits do not grow with the crowd. Neighbours in one process share
         their watches, so the processes line up one after another, which gives both crowds the same share of such neighbours."""
 
-        async def take_turn(place: Backend, wanted: LockRequest) -> None:
-            await (await place.acquire(wanted)).release()
+        async def take_turn(backend: Backend, wanted: LockRequest) -> None:
+            await (await backend.acquire(wanted)).release()
 
         async def measure(count: int) -> Cost:
             wanted = LockRequest("semaphore", f"{name}/{count}", LONG_S, None, permits=50)
             share = WAITERS_PER_PROCESS if is_spread else count
-            holder, *places = [await world.place() for _ in range(1 + count // share)]
-            sessions = [await place._pool.get(LONG_S) for place in places]
+            holder, *backends = [await world.backend() for _ in range(1 + count // share)]
+            sessions = [await backend._pool.get(LONG_S) for backend in backends]
             holds = [await holder.acquire(wanted) for _ in range(wanted.permits)]
             began, turns = await world.cost(), []
-            for place, session in zip(places, sessions):
-                turns += [asyncio.create_task(take_turn(place, wanted)) for _ in range(share)]
+            for backend, session in zip(backends, sessions):
+                turns += [asyncio.create_task(take_turn(backend, wanted)) for _ in range(share)]
                 await until(lambda session=session: len(session.own_paths) == share)
             for hold in holds:
                 await hold.release()
@@ -77,7 +77,7 @@ class TestScaling(ScalingContract):
 
 
 @pytest.mark.usefixtures("never_short")
-class TestProbing(PlaceContract):
+class TestProbing(BackendContract):
     pass
 
 
@@ -88,11 +88,11 @@ async def test_the_cost_of_a_timeout_does_not_grow_with_the_waiters(
 ) -> None:
     async def measure(count: int) -> Cost:
         crowd = Crowd(world, want, name, count)
-        await crowd.line_up(is_spread=is_spread)
+        await crowd.start_waiter(is_spread=is_spread)
         for waiter in crowd.waiters if order == "oldest first" else random.Random(1).sample(crowd.waiters, count):
             waiter.cancel()
             for _ in range(4):  # Its successor has time to react.
-                await operate(crowd.place, lambda client: client.exists_async("/"))
+                await operate(crowd.backend, lambda client: client.exists_async("/"))
         await crowd.give_up()
         return (await world.cost() - crowd.began).per(count)
 
@@ -101,27 +101,27 @@ async def test_the_cost_of_a_timeout_does_not_grow_with_the_waiters(
 
 @pytest.mark.parametrize(("permits", "seed"), [(1, 1), (1, 2), (3, 3), (8, 4)])
 async def test_many_waiters_with_cancellations_never_exceed_the_permits(world: ZooKeeperWorld, name: str, permits: int, seed: int) -> None:
-    places, rng = [await world.place() for _ in range(4)], random.Random(seed)
+    backends, rng = [await world.backend() for _ in range(4)], random.Random(seed)
     wanted, holds, tokens = LockRequest("semaphore", name, LONG_S, None, permits=permits), set(), []
 
-    async def turn(place: Backend, length: int) -> None:
-        hold = await place.acquire(wanted)
+    async def turn(backend: Backend, length: int) -> None:
+        hold = await backend.acquire(wanted)
         holds.add(hold)
         tokens.append(hold.token)
         try:
             assert len(holds) <= permits
             for _ in range(length):
-                await operate(place, lambda client: client.exists_async("/"))
+                await operate(backend, lambda client: client.exists_async("/"))
         finally:
             holds.remove(hold)
             await hold.release()
 
     turns = []
     for _ in range(400):
-        turns.append(asyncio.create_task(turn(rng.choice(places), rng.choice([0, 1, 5, 10 * permits]))))
+        turns.append(asyncio.create_task(turn(rng.choice(backends), rng.choice([0, 1, 5, 10 * permits]))))
         if rng.random() < 0.4:
             rng.choice(turns).cancel()
-            await operate(places[0], lambda client: client.exists_async("/"))
+            await operate(backends[0], lambda client: client.exists_async("/"))
     await asyncio.wait_for(asyncio.wait(turns), PATIENCE_S)
 
     assert [] == [each.exception() for each in turns if not each.cancelled() and each.exception()]
@@ -129,30 +129,30 @@ async def test_many_waiters_with_cancellations_never_exceed_the_permits(world: Z
 
 
 async def test_a_foreign_node_deep_in_a_long_queue_is_waited_for(world: ZooKeeperWorld, name: str) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
-    before = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
-    foreign = await operate(place, lambda client: client.create_async(f"{folder_of('lock', name)}/{'f' * 32}-", sequence=True))
-    behind = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
+    before = [await start_waiter(backend, lock(name)) for _ in range(LONG_COUNT)]
+    foreign = await operate(backend, lambda client: client.create_async(f"{folder_of('lock', name)}/{'f' * 32}-", sequence=True))
+    behind = [await start_waiter(backend, lock(name)) for _ in range(LONG_COUNT)]
     await hold.release()
     await pass_through(before)
     with pytest.raises(Busy):
-        await place.acquire(lock(name, timeout=0))
+        await backend.acquire(lock(name, timeout=0))
 
     assert not any(each.done() for each in behind)
-    await operate(place, lambda client: client.delete_async(foreign))
+    await operate(backend, lambda client: client.delete_async(foreign))
     await pass_through(behind)
 
 
 async def test_the_waiters_of_a_dead_process_are_skipped(world: ZooKeeperWorld, name: str) -> None:
-    place, dying = await world.place(), await world.place()
-    hold = await place.acquire(lock(name))
-    dead = [await line_up(dying, lock(name)) for _ in range(LONG_COUNT)]
-    waiting = [await line_up(place, lock(name)) for _ in range(3)]
+    backend, dying = await world.backend(), await world.backend()
+    hold = await backend.acquire(lock(name))
+    dead = [await start_waiter(dying, lock(name)) for _ in range(LONG_COUNT)]
+    waiting = [await start_waiter(backend, lock(name)) for _ in range(3)]
     await dying.close()
 
     assert {LockLost} == {type(error) for error in await asyncio.gather(*dead, return_exceptions=True)}
-    assert 4 == len(await place.contenders("lock", name))
+    assert 4 == len(await backend.contenders("lock", name))
     assert not any(each.done() for each in waiting)
     await hold.release()
     await pass_through(waiting)
@@ -160,11 +160,11 @@ async def test_the_waiters_of_a_dead_process_are_skipped(world: ZooKeeperWorld, 
 
 @pytest.mark.usefixtures("never_short")
 async def test_a_waiter_whose_node_was_deleted_does_not_acquire(world: ZooKeeperWorld, name: str) -> None:
-    place, folder = await world.place(), folder_of("lock", name)
-    hold = await place.acquire(lock(name))
-    removed, last = [await line_up(place, lock(name)) for _ in range(2)]
-    node = sorted(await operate(place, lambda client: client.get_children_async(folder)))[1]
-    await operate(place, lambda client: client.delete_async(f"{folder}/{node}"))
+    backend, folder = await world.backend(), folder_of("lock", name)
+    hold = await backend.acquire(lock(name))
+    removed, last = [await start_waiter(backend, lock(name)) for _ in range(2)]
+    node = sorted(await operate(backend, lambda client: client.get_children_async(folder)))[1]
+    await operate(backend, lambda client: client.delete_async(f"{folder}/{node}"))
     await hold.release()
 
     with pytest.raises(LockLost, match="removed"):
@@ -174,20 +174,20 @@ async def test_a_waiter_whose_node_was_deleted_does_not_acquire(world: ZooKeeper
 
 @pytest.mark.usefixtures("never_short")
 async def test_nothing_of_a_deleted_folder_affects_its_successor(world: ZooKeeperWorld, name: str) -> None:
-    place, folder = await world.place(), folder_of("lock", name)
-    stale = await place.acquire(lock(name))
+    backend, folder = await world.backend(), folder_of("lock", name)
+    stale = await backend.acquire(lock(name))
     for _ in range(3):  # The cache notes that the first numbers are gone.
-        (await line_up(place, lock(name))).cancel()
-    waiting = await line_up(place, lock(name))
-    for node in sorted(await operate(place, lambda client: client.get_children_async(folder)))[:-1]:
-        await asyncio.gather(operate(place, lambda client, node=node: client.delete_async(f"{folder}/{node}")), return_exceptions=True)
+        (await start_waiter(backend, lock(name))).cancel()
+    waiting = await start_waiter(backend, lock(name))
+    for node in sorted(await operate(backend, lambda client: client.get_children_async(folder)))[:-1]:
+        await asyncio.gather(operate(backend, lambda client, node=node: client.delete_async(f"{folder}/{node}")), return_exceptions=True)
     await pass_through([waiting])
-    await operate(place, lambda client: client.delete_async(folder))
+    await operate(backend, lambda client: client.delete_async(folder))
 
-    hold = await place.acquire(lock(name))
+    hold = await backend.acquire(lock(name))
     await stale.release()  # Its node had the same sequence number.
-    waiting = await line_up(place, lock(name))
-    assert 2 == len(await place.contenders("lock", name))
+    waiting = await start_waiter(backend, lock(name))
+    assert 2 == len(await backend.contenders("lock", name))
     assert not waiting.done()
     await hold.release()
     await pass_through([waiting])
@@ -195,29 +195,29 @@ async def test_nothing_of_a_deleted_folder_affects_its_successor(world: ZooKeepe
 
 @pytest.mark.parametrize("lost", Lost)
 async def test_a_connection_lost_in_a_burst_leaves_one_node_for_each_waiter(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
-    world.relays[place][0].lose(lost, '"who"')
-    waiting = [asyncio.create_task(place.acquire(lock(name))) for _ in range(100)]
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
+    world.relays[backend][0].lose(lost, '"who"')
+    waiting = [asyncio.create_task(backend.acquire(lock(name))) for _ in range(100)]
 
     async def have_joined() -> bool:
-        return len(await place.contenders("lock", name)) > 100
+        return len(await backend.contenders("lock", name)) > 100
 
     await until(have_joined)
     await hold.release()
     for each in asyncio.as_completed(waiting, timeout=PATIENCE_S):
         await (await each).release()
 
-    assert world.relays[place][0].has_lost
-    assert [] == await place.contenders("lock", name)
+    assert world.relays[backend][0].has_lost
+    assert [] == await backend.contenders("lock", name)
 
 
 async def test_a_folder_without_write_permission_still_works(world: ZooKeeperWorld, name: str) -> None:
-    place = await world.place()
-    await (await place.acquire(lock(name))).release()
+    backend = await world.backend()
+    await (await backend.acquire(lock(name))).release()
     acl = make_acl("world", "anyone", read=True, create=True, delete=True)
-    await operate(place, lambda client: client.set_acls_async(folder_of("lock", name), [acl]))
-    hold = await place.acquire(lock(name))
-    waiting = [await line_up(place, lock(name)) for _ in range(LONG_COUNT)]
+    await operate(backend, lambda client: client.set_acls_async(folder_of("lock", name), [acl]))
+    hold = await backend.acquire(lock(name))
+    waiting = [await start_waiter(backend, lock(name)) for _ in range(LONG_COUNT)]
     await hold.release()
     await pass_through(waiting)

@@ -12,7 +12,7 @@ from kazoo.security import make_digest_acl
 from quorate import Busy, Election, Forbidden, Lock, Unavailable, ZooKeeperBackend
 from quorate.primitives.backends.interface import Backend
 from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX
-from tests.contracts.places import LONG_S, line_up, lock, name
+from tests.contracts.backends import LONG_S, lock, name, start_waiter
 from tests.support.databases import Server
 from tests.support.lock_servers import own_zookeeper
 from tests.support.primitives.backends import ZooKeeperWorld, entered
@@ -30,9 +30,9 @@ def world(entered: AsyncExitStack, own_zookeeper: Server) -> ZooKeeperWorld:
     return ZooKeeperWorld(entered, own_zookeeper)
 
 
-async def hand_over(place: Backend, name: str) -> None:
-    hold = await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)
-    waiting = await line_up(place, lock(name))
+async def hand_over(backend: Backend, name: str) -> None:
+    hold = await asyncio.wait_for(backend.acquire(lock(name)), PATIENCE_S)
+    waiting = await start_waiter(backend, lock(name))
     await hold.proclaim("a note")
     await hold.release()
     await (await waiting).release()
@@ -47,9 +47,9 @@ async def test_no_function_of_kazoo_runs_on_the_event_loop(own_zookeeper: Server
 
     sys.setprofile(note)  # It applies to this thread only.
     try:
-        async with ZooKeeperBackend(f"localhost:{own_zookeeper.port}") as place:
-            await hand_over(place, name)
-            await anext(Election(name, on=place).observe())
+        async with ZooKeeperBackend(f"localhost:{own_zookeeper.port}") as backend:
+            await hand_over(backend, name)
+            await anext(Election(name, on=backend).observe())
     finally:
         sys.setprofile(None)
 
@@ -58,10 +58,10 @@ async def test_no_function_of_kazoo_runs_on_the_event_loop(own_zookeeper: Server
 
 @pytest.mark.parametrize("options", [{}, {"handler": SequentialThreadingHandler()}])
 async def test_a_holder_relies_only_on_the_session_timeout_that_the_server_grants(world: ZooKeeperWorld, name: str, options: dict) -> None:
-    place = await world.place(**options)
-    hold = await place.acquire(lock(name, ttl=LONG_S))
+    backend = await world.backend(**options)
+    hold = await backend.acquire(lock(name, ttl=LONG_S))
     assert hold.is_valid
-    timing = (await place._pool.get(LONG_S)).timing
+    timing = (await backend._pool.get(LONG_S)).timing
     awake_ms = timing.now_ms
     timing.now_ms = lambda: awake_ms() + SESSION_MS_MAX
 
@@ -71,12 +71,12 @@ async def test_a_holder_relies_only_on_the_session_timeout_that_the_server_grant
 @pytest.mark.parametrize("outage", ["down", "silent"])
 async def test_attempts_end_during_an_outage_and_succeed_after_it(own_zookeeper: Server, name: str, outage: str) -> None:
     begin, end = (own_zookeeper.kill, own_zookeeper.start) if outage == "down" else (own_zookeeper.pause, own_zookeeper.resume)
-    async with ZooKeeperBackend(own_zookeeper.url()) as place:
-        hold = await place.acquire(lock(name))
-        session, thread_count = await place._pool.get(LONG_S), threading.active_count()
+    async with ZooKeeperBackend(own_zookeeper.url()) as backend:
+        hold = await backend.acquire(lock(name))
+        session, thread_count = await backend._pool.get(LONG_S), threading.active_count()
         begin()
         try:
-            attempts = [place.acquire(lock(f"{name}/{number}", timeout=0.1 * (number % 2))) for number in range(1_000)]
+            attempts = [backend.acquire(lock(f"{name}/{number}", timeout=0.1 * (number % 2))) for number in range(1_000)]
             released, *errors = await asyncio.wait_for(asyncio.gather(hold.release(), *attempts, return_exceptions=True), PATIENCE_S)
 
             assert (None, {Unavailable}, {Busy}) == (released, set(map(type, errors[::2])), set(map(type, errors[1::2])))
@@ -84,28 +84,28 @@ async def test_attempts_end_during_an_outage_and_succeed_after_it(own_zookeeper:
             assert len(session._backlog) + len(session._urgent) + len(session._in_flight) <= IN_FLIGHT_MAX + 2
         finally:
             await asyncio.to_thread(end)
-        await hand_over(place, name)
+        await hand_over(backend, name)
 
 
 async def test_a_session_with_a_silent_server_leaves_no_thread(world: ZooKeeperWorld, name: str) -> None:
-    place, before = await world.place(), set(threading.enumerate())
-    with world.cut_off(place):
+    backend, before = await world.backend(), set(threading.enumerate())
+    with world.cut_off(backend):
         for _ in range(20):
             with pytest.raises(Busy):
-                await place.acquire(lock(name, timeout=0.01))
+                await backend.acquire(lock(name, timeout=0.01))
         assert len(set(threading.enumerate()) - before) <= THREADS_PER_SESSION
-        await place.close()
+        await backend.close()
         await until(lambda: set(threading.enumerate()) <= before, "the threads have ended")
 
 
 async def test_computed_ttls_leave_one_session(world: ZooKeeperWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.backends.session_pool.SWEEP_MS", 200)
-    place, before = await world.place(), set(threading.enumerate())
+    backend, before = await world.backend(), set(threading.enumerate())
     # All are held until the end, so that on a slow machine no sweep makes room for further exact ttls.
-    holds = [await place.acquire(lock(f"{name}/{number}", ttl=40 + number / 10)) for number in range(100)]
+    holds = [await backend.acquire(lock(f"{name}/{number}", ttl=40 + number / 10)) for number in range(100)]
     for hold in holds:
         await hold.release()
-    [through] = world.relays[place]
+    [through] = world.relays[backend]
 
     await until(lambda: len(set(threading.enumerate()) - before) <= THREADS_PER_SESSION, "the threads have ended")
     await until(lambda: sum(not connection.done() for connection in through.connections) == 1, "the connections are closed")
@@ -123,13 +123,13 @@ def test_a_declared_backend_serves_one_event_loop_after_another(own_zookeeper: S
 
 
 async def test_refusals_are_reported_as_such(world: ZooKeeperWorld, name: str) -> None:
-    await hand_over(await world.place(), f"{name}/creates the parents")
-    owner = await world.place(auth_data=[("digest", "app:secret")], default_acl=[make_digest_acl("app", "secret", all=True)])
+    await hand_over(await world.backend(), f"{name}/creates the parents")
+    owner = await world.backend(auth_data=[("digest", "app:secret")], default_acl=[make_digest_acl("app", "secret", all=True)])
     await hand_over(owner, name)
 
     with pytest.raises(Forbidden, match="NoAuthError"):
-        await (await world.place()).acquire(lock(name))
+        await (await world.backend()).acquire(lock(name))
     with pytest.raises(Forbidden, match="AuthFailedError"):
-        await (await world.place(auth_data=[("unknown", "scheme")])).acquire(lock(name))
+        await (await world.backend(auth_data=[("unknown", "scheme")])).acquire(lock(name))
     with pytest.raises(TypeError, match="unexpected keyword"):
-        await (await world.place(misspelled=True)).acquire(lock(name))
+        await (await world.backend(misspelled=True)).acquire(lock(name))

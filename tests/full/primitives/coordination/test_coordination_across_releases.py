@@ -11,7 +11,7 @@ import pytest
 
 from quorate import Barrier, Client, Latch, Queue, connect
 from quorate.cluster.local import LocalCluster
-from tests.contracts.places import LONG_S
+from tests.contracts.backends import LONG_S
 from tests.support.older_release import RELEASE_0_2, install_older_release
 from tests.support.primitives.jobs import fail, take_all
 from tests.support.waiting import PATIENCE_S, until

@@ -24,7 +24,7 @@ from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
 from tests.support.paths import ROOT
-from tests.support.paused_holders import IN_BLOCK, IN_RELEASE, place_at
+from tests.support.paused_holders import IN_BLOCK, IN_RELEASE, backend_at
 from tests.support.waiting import PATIENCE_S, until
 
 __all__ = ["redis_server", "zookeeper_server"]
@@ -71,7 +71,7 @@ class FencedCell:
         return token == self.highest
 
 
-Told = dict[int, list[Event]]
+Events = dict[int, list[Event]]
 
 
 @asynccontextmanager
@@ -86,10 +86,10 @@ async def holders(kind: str, address: str, name: str, turns: tuple[int, ...]) ->
         await process.wait()
 
 
-async def told(process: asyncio.subprocess.Process, turns: tuple[int, ...]) -> Told:
+async def read_events(process: asyncio.subprocess.Process, turns: tuple[int, ...]) -> Events:
     """What happens until all stand still or have ended."""
     assert process.stdout is not None
-    found: Told = {turn: [] for turn in turns}
+    found: Events = {turn: [] for turn in turns}
     while words := (await process.stdout.readline()).split():
         found[int(words[0])].append(Event(words[1].decode(), int(words[2])))
     return found
@@ -99,14 +99,14 @@ async def pause(kind: str, address: str, turns: tuple[int, ...], meanwhile: Call
     """Stop a holder in each of these turns, let another in, and the first one go on. Gives what they were doing. `meanwhile` comes between
     the two grants."""
     name = f"paused/{secrets.token_hex(4)}"  # what a test that fails leaves behind is in nobody's way
-    async with place_at(kind, address) as on, holders(kind, address, name, turns) as process:
-        before = await told(process, turns)
+    async with backend_at(kind, address) as on, holders(kind, address, name, turns) as process:
+        before = await read_events(process, turns)
         if meanwhile is not None:
             await meanwhile()
         grants = await asyncio.gather(*(Lock(f"{name}/{turn}", on=on, ttl=30).acquire() for turn in turns))
         assert process.stdin is not None
         process.stdin.write(b"\n")
-        after = await told(process, turns)
+        after = await read_events(process, turns)
 
         phases = set()
         for turn, grant in zip(turns, grants, strict=True):
@@ -155,8 +155,8 @@ def judge(before: list[Event], after: list[Event], next_token: int) -> str:
 
 async def test_a_paused_holder_does_not_affect_its_successor(node: LocalCluster, redis_server: Server, zookeeper_server: Server) -> None:
     await asyncio.to_thread(node.wait_ready)
-    places = {"cluster": node.endpoints, "redis": redis_server.url(), "zookeeper": zookeeper_server.url()}
-    await asyncio.gather(*(pause_in({WAITS, WORKS}, kind, address, SOME) for kind, address in places.items()))
+    backends = {"cluster": node.endpoints, "redis": redis_server.url(), "zookeeper": zookeeper_server.url()}
+    await asyncio.gather(*(pause_in({WAITS, WORKS}, kind, address, SOME) for kind, address in backends.items()))
 
 
 async def test_a_holder_paused_in_any_turn_is_harmless_on_a_cluster(cluster: LocalCluster) -> None:

@@ -67,7 +67,7 @@ async def test_a_silent_connection_is_replaced_after_a_timeout_and_a_request_bef
     async with relay(split_address(etcd.address)[1]) as between:
         with closing(EtcdClient("127.0.0.1", between.port)) as client:
             await values(client, b"key")
-            with between.standing_still(new=True):
+            with between.stalled(new=True):
                 errors = []
                 for _ in range(3):  # A ping that was already under way can make the connection survive the first timeout.
                     with pytest.raises(RpcError) as raised:

@@ -20,7 +20,7 @@ from quorate.errors import BadRequest, QuorateError, Unavailable
 from tests.support.waiting import PATIENCE_S, until
 
 
-class Asked:
+class ScriptedAdminServer:
     """An admin server whose node says what the test wants."""
 
     def __init__(self) -> None:
@@ -44,8 +44,8 @@ class Asked:
 
 
 @pytest.fixture
-async def asked() -> AsyncIterator[Asked]:
-    made = Asked()
+async def asked() -> AsyncIterator[ScriptedAdminServer]:
+    made = ScriptedAdminServer()
     await made.server.listen("127.0.0.1:0")
     yield made
     await made.server.close()
@@ -53,7 +53,7 @@ async def asked() -> AsyncIterator[Asked]:
 
 async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.http.server.IDLE_S_MAX", 1.0)
-    server = Asked().server
+    server = ScriptedAdminServer().server
     await server.listen("127.0.0.1:0")
     await server.start_application()
     reader, writer = await asyncio.open_connection(*server.address.split(":"))
@@ -65,7 +65,7 @@ async def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> 
     await server.close()
 
 
-async def test_health_returns_a_status_code_and_a_reason_for_failures(asked: Asked) -> None:
+async def test_health_returns_a_status_code_and_a_reason_for_failures(asked: ScriptedAdminServer) -> None:
     assert (200, '{"alive": true}') == await asked.get("/health")
 
     asked.health = (False, "the log failed")
@@ -73,7 +73,7 @@ async def test_health_returns_a_status_code_and_a_reason_for_failures(asked: Ask
     assert (503, '{"alive": false, "detail": "the log failed"}') == await asked.get("/health")
 
 
-async def test_readiness_is_a_status_code_and_a_reason(asked: Asked) -> None:
+async def test_readiness_is_a_status_code_and_a_reason(asked: ScriptedAdminServer) -> None:
     assert (503, '{"ready": false, "detail": "no leader is known"}') == await asked.get("/ready")
 
     asked.readiness = (True, "")
@@ -81,7 +81,7 @@ async def test_readiness_is_a_status_code_and_a_reason(asked: Asked) -> None:
     assert (200, '{"ready": true, "detail": ""}') == await asked.get("/ready")
 
 
-async def test_samples_of_one_name_become_one_family_of_their_kind(asked: Asked) -> None:
+async def test_samples_of_one_name_become_one_family_of_their_kind(asked: ScriptedAdminServer) -> None:
     asked.values = [
         ("quorate_peer_up", "gauge", "whether", {"peer": "n2"}, 1),
         ("quorate_turns", "counter", "how many", {"group": "default"}, 42),
@@ -98,7 +98,9 @@ async def test_samples_of_one_name_become_one_family_of_their_kind(asked: Asked)
     assert [("quorate_turns_total", 42.0)] == [(sample.name, sample.value) for sample in families["quorate_turns"].samples]
 
 
-async def test_metrics_are_read_in_the_event_loop_and_rendered_outside_it(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_are_read_in_the_event_loop_and_rendered_outside_it(
+    asked: ScriptedAdminServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     threads: list[threading.Thread] = []
 
     def render(samples: Iterable[Sample]) -> bytes:
@@ -113,7 +115,7 @@ async def test_metrics_are_read_in_the_event_loop_and_rendered_outside_it(asked:
     assert threading.current_thread() not in threads
 
 
-async def test_a_histogram_counts_all_values_up_to_each_bound(asked: Asked) -> None:
+async def test_a_histogram_counts_all_values_up_to_each_bound(asked: ScriptedAdminServer) -> None:
     asked.values = [("quorate_wait_seconds", "histogram", "how long", {}, Distribution([0.1, 2.5], [3, 0, 2], 9.5))]
     [family] = text_string_to_metric_families((await asked.get("/metrics"))[1])
 
@@ -122,20 +124,20 @@ async def test_a_histogram_counts_all_values_up_to_each_bound(asked: Asked) -> N
 
 
 @pytest.mark.parametrize(("error", "status"), [(BadRequest("no such order"), 400), (Unavailable("no leader"), 503)])
-async def test_an_error_in_an_additional_route_is_returned_as_json(asked: Asked, error: QuorateError, status: int) -> None:
+async def test_an_error_in_an_additional_route_is_returned_as_json(asked: ScriptedAdminServer, error: QuorateError, status: int) -> None:
     asked.error = error
     told = {"error": {"code": error.code, "message": error.message, "definite": True}}
 
     assert (status, json.dumps(told)) == await asked.get("/order")
 
 
-async def test_an_unknown_path_is_not_found(asked: Asked) -> None:
+async def test_an_unknown_path_is_not_found(asked: ScriptedAdminServer) -> None:
     status, _ = await asked.get("/")
 
     assert 404 == status
 
 
-async def test_a_port_in_use_is_an_error_at_once(asked: Asked) -> None:
+async def test_a_port_in_use_is_an_error_at_once(asked: ScriptedAdminServer) -> None:
     other = AdminServer(lambda: (True, ""), lambda: (True, ""), list)
     with pytest.raises(OSError, match="address already in use"):
         await other.listen(asked.server.address)
@@ -161,7 +163,7 @@ async def exchange(server: AdminServer, *pieces: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("path", ["/health", "/ready"])
-async def test_a_probe_gets_the_same_answer_before_and_after_the_application_is_loaded(asked: Asked, path: str) -> None:
+async def test_a_probe_gets_the_same_answer_before_and_after_the_application_is_loaded(asked: ScriptedAdminServer, path: str) -> None:
     async def probe() -> tuple[int, str, bytes]:
         async with aiohttp.ClientSession() as session, session.get(f"http://{asked.server.address}{path}") as answer:
             return answer.status, answer.headers["Content-Type"], await answer.read()
@@ -174,7 +176,7 @@ async def test_a_probe_gets_the_same_answer_before_and_after_the_application_is_
     assert before == await probe()
 
 
-async def test_a_probe_that_arrives_line_by_line_does_not_load_the_application(asked: Asked) -> None:
+async def test_a_probe_that_arrives_line_by_line_does_not_load_the_application(asked: ScriptedAdminServer) -> None:
     answer = await exchange(asked.server, b"GET /health HTTP/1.0\r\n", b"Host: localhost\r\n", b"\r\n")
 
     assert answer.startswith(b"HTTP/1.1 200 OK\r\n")
@@ -192,12 +194,16 @@ async def test_a_probe_that_arrives_line_by_line_does_not_load_the_application(a
     ],
     ids=["HEAD", "query", "long", "other path", "malformed"],
 )
-async def test_any_other_request_reaches_the_application_whole(asked: Asked, pieces: tuple[bytes, ...], status: bytes) -> None:
+async def test_any_other_request_reaches_the_application_whole(
+    asked: ScriptedAdminServer, pieces: tuple[bytes, ...], status: bytes
+) -> None:
     assert status == (await exchange(asked.server, *pieces)).split()[1]
     assert asked.server._runner is not None
 
 
-async def test_a_silent_connection_is_closed_before_the_application_is_loaded(asked: Asked, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_silent_connection_is_closed_before_the_application_is_loaded(
+    asked: ScriptedAdminServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("quorate.cluster.http.server.IDLE_S_MAX", 0.01)
 
     assert b"" == await exchange(asked.server, b"")
@@ -242,7 +248,7 @@ async def test_closing_during_the_imports_closes_the_waiting_connections(slow: t
     assert b"" == await scrape
 
 
-async def test_a_failure_to_load_the_routes_is_reported_and_the_next_request_tries_again(asked: Asked) -> None:
+async def test_a_failure_to_load_the_routes_is_reported_and_the_next_request_tries_again(asked: ScriptedAdminServer) -> None:
     def fail() -> list[web.RouteDef]:
         raise OSError("too many open files")
 

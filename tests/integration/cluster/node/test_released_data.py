@@ -26,7 +26,7 @@ from quorate.transactions.errors import Outcome
 from quorate.transactions.records import began_ms
 from tests.contracts.machine import image, restore
 from tests.support.cluster.node.single_node import alone, running
-from tests.support.cluster.storage.world import HandLoop
+from tests.support.cluster.storage.world import ManualLoop
 from tests.support.waiting import PATIENCE_S, until
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -40,7 +40,7 @@ def replayed(tmp_path: Path, fixture: str, group: str, last_index: int | None = 
     engines.load("raft")  # The log cannot be decoded without the records of its engine.
     machine = GroupMachine(make_machine(groups_of_services().get(group, KEYVALUE.name)))
     with DataDirectory.open(tmp_path / group, cluster="released", node="n1", engine="raft") as directory:
-        journal = directory.open_journal(HandLoop(), JournalOptions(threads=False))
+        journal = directory.open_journal(ManualLoop(), JournalOptions(threads=False))
         recovered = journal.group(group).load()
         if (snapshot := recovered.snapshot) is not None:
             restore(machine, list(SnapshotStore(directory.snapshots_path(group)).read(snapshot)))

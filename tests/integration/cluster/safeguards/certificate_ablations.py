@@ -89,7 +89,7 @@ def named_n1(*both_contexts):
     return [own._replace(nodes=("n1",)), *issuers]
 
 
-async def keep_the_place(listener, shaking, place):
+async def keep_the_slot(listener, shaking, place):
     await asyncio.Event().wait()
 
 
@@ -128,7 +128,7 @@ ABLATIONS = {
     },
     a_crowd_is_paced: {
         "AllShakeHandsAtOnce": Ablation([listening], "HANDSHAKES_MAX", 1_000, 0, "too many handshakes"),
-        "SlowCallersKeepPlaces": Ablation([TlsListener], "_pace", keep_the_place, 0, "blocked by slow callers"),
+        "SlowCallersKeepPlaces": Ablation([TlsListener], "_pace", keep_the_slot, 0, "blocked by slow callers"),
         "SlowCallersWithoutTurns": Ablation([TlsListener], "_pace", pace_without_turns, 0, "too many finish at once"),
         "SilentCallersStay": Ablation([listening], "HANDSHAKE_TIMEOUT_S", 3_600, 0, "silent caller kept"),
     },

@@ -22,9 +22,9 @@ from tests.integration.cluster.security.manual_loop import ManualLoop
 from tests.support.cluster.safeguards.campaign import Violation
 from tests.support.waiting import PATIENCE_S, wait_until
 
-AT_ONCE, PLACE_MS, SILENT_MS = 4, 50, 2_000
+AT_ONCE, SLOT_MS, SILENT_MS = 4, 50, 2_000
 """The promises, stated apart from the product's constants."""
-SERVED_MS_MAX = 2 * PLACE_MS
+SERVED_MS_MAX = 2 * SLOT_MS
 """After a caller's answer."""
 CALLER_COUNT = 28
 KINDS = {"prompt": 2, "slow": 6, "stalled": 1, "silent": 1}
@@ -51,7 +51,7 @@ async def _run(rng: Random, files: TlsFiles) -> None:
             await crowd.settle()
             crowd.judge()
             is_busy = len(crowd.callers) < CALLER_COUNT or any(each.kind in ("prompt", "slow") for each in crowd.unfinished())
-            await crowd.advance(1 if is_busy and not is_wave else PLACE_MS)  # after a wave the loop is late: its timers are due together
+            await crowd.advance(1 if is_busy and not is_wave else SLOT_MS)  # after a wave the loop is late: its timers are due together
 
 
 @dataclass
@@ -126,7 +126,7 @@ class _Crowd:
             quiet_count = quiet_count + 1 if (served_count, queued_count) == (self._served_count, len(self._queued)) else 0
 
     def judge(self) -> None:
-        placed = [caller for caller in self.unfinished() if caller.begun_ms is not None and self.now_ms < caller.begun_ms + PLACE_MS]
+        placed = [caller for caller in self.unfinished() if caller.begun_ms is not None and self.now_ms < caller.begun_ms + SLOT_MS]
         if len(placed) > AT_ONCE:
             raise Violation(f"too many handshakes: {len(placed)} at {self.now_ms} ms")
         if len(placed) < AT_ONCE and self._queued:

@@ -135,7 +135,7 @@ TABLE = [
 """Who is let in, beside administrators."""
 
 
-async def is_let_in(call, request):
+async def is_admitted(call, request):
     try:
         await call(*request)
     except QuorateError as error:
@@ -155,7 +155,7 @@ async def test_each_method_admits_only_users_with_its_permissions(tmp_path, monk
 
         assert set(unknown.value.message.partition("the available methods are ")[2].split(", ")) == {request[0] for _, request in TABLE}
         for allowed, request in TABLE:
-            assert allowed | {"ada"} == {name for name, call in lines.items() if await is_let_in(call, request)}, request
+            assert allowed | {"ada"} == {name for name, call in lines.items() if await is_admitted(call, request)}, request
 
 
 def changed(value, rng):

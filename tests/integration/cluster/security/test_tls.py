@@ -322,7 +322,7 @@ async def test_nothing_is_sent_to_a_node_other_than_the_expected_one(server):
         await n2.connect("n3", pytest.fail, await resolve(*server.address))
 
 
-class Showing:
+class CertificateDialer:
     """Dials a peer with any certificate."""
 
     def __init__(self, files):
@@ -338,7 +338,7 @@ async def test_a_hello_requires_the_certificate_of_that_node(tmp_path):
 
         async def hello_as_n2(name):
             identity = PeerIdentity("one", "n2", "disk", 1, n1.node.config.peer_address, Configuration, engine="raft")
-            identity.tls = name and Showing(TlsFiles.in_directory(n1.directory, name))
+            identity.tls = name and CertificateDialer(TlsFiles.in_directory(n1.directory, name))
             (await say_hello(identity, "n1", n1.node.config.peer_address))[0].abort("done")
 
         await hello_as_n2("n2")

@@ -11,7 +11,7 @@ from redis.asyncio import BlockingConnectionPool, ConnectionPool, Redis
 from quorate import Busy, Forbidden, Lock, LockLost, RedisBackend, Refused, Unavailable
 from quorate.primitives.backends.interface import Backend, LockRequest
 from quorate.primitives.backends.redis.pipeline import BATCH_COUNT_MAX
-from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
+from tests.contracts.backends import LONG_S, SHORT_S, lock, name, start_waiter
 from tests.contracts.scaling import ScalingContract
 from tests.support.databases import Server
 from tests.support.lock_servers import own_redis, redis_server
@@ -39,16 +39,16 @@ def never_idle(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"quorate.primitives.backends.redis.pipeline.IDLE_MS_{bound}", round(LONG_S * 1000))
 
 
-async def place_of_user(world: RedisWorld, user: str, rules: str) -> Backend:
+async def backend_of_user(world: RedisWorld, user: str, rules: str) -> Backend:
     command(world.server, "ACL", "SETUSER", user, "on", ">secret", "resetchannels", *rules.split())
-    return await world.place(username=user, password="secret")
+    return await world.backend(username=user, password="secret")
 
 
-async def take_turns(place: Backend, name: str, count: int) -> list[int]:
+async def take_turns(backend: Backend, name: str, count: int) -> list[int]:
     """With this ttl, a waiter that is not notified outlasts the patience of the test."""
 
     async def turn() -> int:
-        async with Lock(name, on=place, ttl=LONG_S) as grant:
+        async with Lock(name, on=backend, ttl=LONG_S) as grant:
             return grant.token
 
     return await asyncio.wait_for(asyncio.gather(*(turn() for _ in range(count))), PATIENCE_S)
@@ -63,25 +63,25 @@ class TestScaling(ScalingContract):
 
 @pytest.mark.usefixtures("never_idle")
 async def test_many_waiters_acquire_in_order_over_two_connections(world: RedisWorld, name: str) -> None:
-    place = await world.place()
+    backend = await world.backend()
 
-    assert list(range(1, 301)) == await take_turns(place, name, 300)
-    assert 2 == len(world.relays[place][0].connections)
+    assert list(range(1, 301)) == await take_turns(backend, name, 300)
+    assert 2 == len(world.relays[backend][0].connections)
 
 
 @pytest.mark.parametrize("kind", [ConnectionPool, BlockingConnectionPool])
 async def test_locks_work_while_the_application_uses_up_its_pool(redis_server: Server, name: str, kind: type[ConnectionPool]) -> None:
     pool = kind(port=redis_server.port, max_connections=1)
     await pool.get_connection()
-    async with RedisBackend(Redis(connection_pool=pool)) as place:
-        await take_turns(place, name, 5)
+    async with RedisBackend(Redis(connection_pool=pool)) as backend:
+        await take_turns(backend, name, 5)
     await pool.aclose()
 
 
 async def test_a_renewal_overtakes_a_burst_of_newcomers(world: RedisWorld, name: str) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
-    burst = [asyncio.create_task(place.acquire(lock(name, timeout=0))) for _ in range(6 * BATCH_COUNT_MAX)]
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
+    burst = [asyncio.create_task(backend.acquire(lock(name, timeout=0))) for _ in range(6 * BATCH_COUNT_MAX)]
     await asyncio.sleep(0)
     await hold.proclaim("this is a renewal")
 
@@ -92,46 +92,46 @@ async def test_a_renewal_overtakes_a_burst_of_newcomers(world: RedisWorld, name:
 async def test_a_dead_connection_is_replaced(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for index, answer_s in enumerate(doubling(0.1, "the new connection answers in time")):
         monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.SOCKET_TIMEOUT_S", answer_s)
-        place = await world.place(socket_timeout=None)
+        backend = await world.backend(socket_timeout=None)
         with suppress(Unavailable):
-            await take_turns(place, f"{name}/{index}", 1)
-            with world.relays[place][0].standing_still():
-                await take_turns(place, f"{name}/{index}", 1)
+            await take_turns(backend, f"{name}/{index}", 1)
+            with world.relays[backend][0].stalled():
+                await take_turns(backend, f"{name}/{index}", 1)
             break
 
 
 async def test_neither_a_try_nor_a_release_waits_for_a_silent_server(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    place = await world.place(socket_timeout=LONG_S)
-    hold = await place.acquire(lock(name))
-    with world.cut_off(place), monkeypatch.context() as patch:
+    backend = await world.backend(socket_timeout=LONG_S)
+    hold = await backend.acquire(lock(name))
+    with world.cut_off(backend), monkeypatch.context() as patch:
         patch.setattr("quorate.primitives.backends.inactivity.INACTIVITY_S", 0.02)
         await asyncio.wait_for(hold.release(), PATIENCE_S)
         with pytest.raises(Unavailable, match=r"did not respond|is not responding"):
-            await asyncio.wait_for(place.acquire(lock(name, timeout=0)), PATIENCE_S)
-    await take_turns(place, name, 1)
+            await asyncio.wait_for(backend.acquire(lock(name, timeout=0)), PATIENCE_S)
+    await take_turns(backend, name, 1)
 
 
 async def test_an_idle_backend_closes_its_connections(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.IDLE_MS_MAX", 10)
     monkeypatch.setattr("quorate.primitives.backends.redis.notifications.IDLE_MS", 10)
-    place = await world.place()
+    backend = await world.backend()
     for _ in range(2):
-        await take_turns(place, name, 3)
-        await until(lambda: all(connection.done() for connection in world.relays[place][0].connections))
+        await take_turns(backend, name, 3)
+        await until(lambda: all(connection.done() for connection in world.relays[backend][0].connections))
 
 
 @pytest.mark.usefixtures("never_idle")
 async def test_backends_of_one_client_share_a_connection_until_the_last_is_closed(world: RedisWorld, name: str) -> None:
-    place = await world.place()
-    await take_turns(place, name, 1)
+    backend = await world.backend()
+    await take_turns(backend, name, 1)
     for _ in range(3):
-        await take_turns(RedisBackend(place.redis), name, 1)
-        async with RedisBackend(place.redis) as other:
+        await take_turns(RedisBackend(backend.redis), name, 1)
+        async with RedisBackend(backend.redis) as other:
             await take_turns(other, name, 1)
-    [connection] = world.relays[place][0].connections
+    [connection] = world.relays[backend][0].connections
 
     gc.collect()
-    await place.close()
+    await backend.close()
     await until(connection.done)
 
 
@@ -139,9 +139,9 @@ async def test_the_connection_of_a_client_that_was_used_once_closes_early(
     world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.primitives.backends.redis.pipeline.IDLE_MS_MAX", round(LONG_S * 1000))
-    place = await world.place()
-    await take_turns(place, name, 1)
-    await until(lambda: all(connection.done() for connection in world.relays[place][0].connections))
+    backend = await world.backend()
+    await take_turns(backend, name, 1)
+    await until(lambda: all(connection.done() for connection in world.relays[backend][0].connections))
 
 
 @pytest.mark.usefixtures("never_idle")
@@ -157,17 +157,17 @@ def test_an_idle_connection_has_no_task_and_closes_with_its_event_loop(redis_ser
 
 
 def test_a_declared_backend_serves_one_event_loop_after_another(redis_server: Server, name: str) -> None:
-    place = RedisBackend(Redis(port=redis_server.port))
+    backend = RedisBackend(Redis(port=redis_server.port))
 
-    assert [[1, 2, 3], [4, 5, 6]] == [asyncio.run(take_turns(place, name, 3)) for _ in range(2)]
+    assert [[1, 2, 3], [4, 5, 6]] == [asyncio.run(take_turns(backend, name, 3)) for _ in range(2)]
 
 
 def test_a_holder_that_ends_with_its_event_loop_releases_and_leaves_no_task(redis_server: Server, name: str) -> None:
-    place = RedisBackend(Redis(port=redis_server.port))
+    backend = RedisBackend(Redis(port=redis_server.port))
 
     async def end_while_it_is_held() -> asyncio.AbstractEventLoop:
         async def hold() -> None:
-            async with Lock(name, on=place, ttl=LONG_S):
+            async with Lock(name, on=backend, ttl=LONG_S):
                 is_held.set()
                 await asyncio.Event().wait()
 
@@ -179,18 +179,18 @@ def test_a_holder_that_ends_with_its_event_loop_releases_and_leaves_no_task(redi
     holding: list[asyncio.Task[None]] = []
 
     assert set() == asyncio.all_tasks(asyncio.run(end_while_it_is_held()))
-    assert [] == asyncio.run(place.contenders("lock", name))
+    assert [] == asyncio.run(backend.contenders("lock", name))
 
 
 async def test_the_first_waiter_notices_a_dead_holder_with_a_shorter_ttl(world: RedisWorld, name: str) -> None:
-    place, dying = await world.place(), await world.place()
+    backend, dying = await world.backend(), await world.backend()
     wanted = LockRequest("semaphore", name, LONG_S, None, permits=2)
     for ttl in doubling(SHORT_S, "the permit is acquired"):
         with suppress(LockLost):
             await dying.acquire(LockRequest("semaphore", name, ttl, None, permits=2))
             break
-    hold = await place.acquire(wanted)
-    waiting = [await line_up(place, wanted) for _ in range(2)]
+    hold = await backend.acquire(wanted)
+    waiting = [await start_waiter(backend, wanted) for _ in range(2)]
     with world.cut_off(dying):
         await hold.release()
         await asyncio.wait_for(asyncio.gather(*waiting), PATIENCE_S)
@@ -198,9 +198,9 @@ async def test_the_first_waiter_notices_a_dead_holder_with_a_shorter_ttl(world: 
 
 @pytest.mark.parametrize("rules", ["~quorate:* +@all", "~quorate:* +@all -blpop", "~quorate:* &* +@all -@pubsub"])
 async def test_a_user_without_channels_acquires_locks_and_gets_one_warning(world: RedisWorld, name: str, rules: str, caplog) -> None:
-    place = await place_of_user(world, name, rules)
+    backend = await backend_of_user(world, name, rules)
     with caplog.at_level(logging.WARNING, "quorate"):
-        await take_turns(place, name, 5)
+        await take_turns(backend, name, 5)
 
     [warning] = caplog.messages
     assert "&quorate:* +publish +subscribe" in warning
@@ -208,14 +208,14 @@ async def test_a_user_without_channels_acquires_locks_and_gets_one_warning(world
 
 async def test_a_user_without_channels_does_not_have_to_poll(world: RedisWorld, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.backends.redis.backend.POLL_MS", LONG_S * 1000)
-    await take_turns(await place_of_user(world, name, "~quorate:* +@all"), name, 50)
+    await take_turns(await backend_of_user(world, name, "~quorate:* +@all"), name, 50)
 
 
 async def test_the_documented_permissions_are_enough(world: RedisWorld, name: str, caplog) -> None:
-    place = await place_of_user(world, name, DOCUMENTED_RULES)
-    await take_turns(place, name, 3)
+    backend = await backend_of_user(world, name, DOCUMENTED_RULES)
+    await take_turns(backend, name, 3)
 
-    assert ([], []) == (await place.contenders("lock", name), caplog.messages)
+    assert ([], []) == (await backend.contenders("lock", name), caplog.messages)
 
 
 @pytest.mark.parametrize(
@@ -223,27 +223,27 @@ async def test_the_documented_permissions_are_enough(world: RedisWorld, name: st
     [("~* +@all -@scripting", "evalsha"), ("~other:* +@all", "keys"), ("~* +@all -hset", "can't run this command|hset")],
 )
 async def test_a_missing_permission_is_reported(world: RedisWorld, name: str, rules: str, missing: str) -> None:
-    place = await place_of_user(world, name, rules)
+    backend = await backend_of_user(world, name, rules)
     with pytest.raises(Forbidden, match=f"denied a permission.*({missing})"):
-        await place.acquire(lock(name))
+        await backend.acquire(lock(name))
 
 
 async def test_a_wrong_password_is_reported(world: RedisWorld, name: str) -> None:
-    place = await world.place(username=name, password="wrong")
+    backend = await world.backend(username=name, password="wrong")
     with pytest.raises(Forbidden, match="user name or password"):
-        await place.acquire(lock(name))
+        await backend.acquire(lock(name))
 
 
 @pytest.mark.full
 async def test_a_full_server_and_a_replica_say_why_they_refuse(entered: AsyncExitStack, own_redis: Server, name: str) -> None:
-    place = await RedisWorld(entered, own_redis).place()
-    hold = await place.acquire(lock(name))
+    backend = await RedisWorld(entered, own_redis).backend()
+    hold = await backend.acquire(lock(name))
     command(own_redis, "CONFIG", "SET", "maxmemory", 1)
     with pytest.raises(Refused, match="out of memory"):
-        await place.acquire(lock(name))
+        await backend.acquire(lock(name))
     await hold.proclaim("a holder can still renew")
 
     command(own_redis, "CONFIG", "SET", "maxmemory", 0)
     command(own_redis, "REPLICAOF", "127.0.0.1", reserved_port())
     with pytest.raises(Refused, match="read-only replica"):
-        await place.acquire(lock(name))
+        await backend.acquire(lock(name))

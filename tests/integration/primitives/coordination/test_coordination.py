@@ -8,9 +8,9 @@ import pytest
 
 from quorate import Barrier, Counter, InMemoryBackend, Latch, Queue, connect
 from quorate.primitives.backends.keys.backend import KeyBackend, backend_of
+from tests.contracts.backends import LONG_S, name
 from tests.contracts.coordination import CoordinationContract
 from tests.contracts.coordination_scaling import CoordinationScalingContract, do_job, meet
-from tests.contracts.places import LONG_S, name
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.primitives.backends import ClusterWorld
 from tests.support.primitives.costs import counting_in_memory, counting_on_nodes, meter_of
@@ -19,21 +19,21 @@ from tests.support.waiting import PATIENCE_S
 __all__ = ["name"]
 
 
-class TestHere(CoordinationContract, CoordinationScalingContract):
+class TestInMemory(CoordinationContract, CoordinationScalingContract):
     @pytest.fixture
     def world(self):
-        here = InMemoryBackend()
+        memory = InMemoryBackend()
 
-        async def place():
-            return KeyBackend(here.store)
+        async def backend():
+            return KeyBackend(memory.store)
 
         @contextmanager
-        def cut_off(place):
-            here.expire_leases()
+        def cut_off(backend):
+            memory.expire_leases()
             yield
 
         with counting_in_memory() as total:
-            yield SimpleNamespace(place=place, cut_off=cut_off, cost=meter_of(total))
+            yield SimpleNamespace(backend=backend, cut_off=cut_off, cost=meter_of(total))
 
 
 class TestNode(CoordinationContract):
@@ -51,11 +51,11 @@ class TestNodeScaling(CoordinationScalingContract):
             async with running(config := alone(tmp_path)):
                 clients = []
 
-                async def place():
+                async def backend():
                     clients.append(await connect(config.client_address, timeout=PATIENCE_S))
                     return backend_of(clients[-1])
 
-                yield SimpleNamespace(place=place, cost=meter_of(total))
+                yield SimpleNamespace(backend=backend, cost=meter_of(total))
                 await asyncio.gather(*(client.close() for client in clients))
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from quorate import InMemoryBackend, connect
 from quorate.primitives.backends.keys.backend import backend_of
-from tests.contracts.places import name
+from tests.contracts.backends import name
 from tests.contracts.scaling import KeyScalingContract
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.primitives.costs import counting_in_memory, counting_on_nodes, meter_of
@@ -16,16 +16,16 @@ from tests.support.waiting import PATIENCE_S
 __all__ = ["name"]
 
 
-class TestHere(KeyScalingContract):
+class TestInMemory(KeyScalingContract):
     @pytest.fixture
     def world(self):
-        here = InMemoryBackend()
+        memory = InMemoryBackend()
 
-        async def place():
-            return here
+        async def backend():
+            return memory
 
         with counting_in_memory() as total:
-            yield SimpleNamespace(place=place, cost=meter_of(total))
+            yield SimpleNamespace(backend=backend, cost=meter_of(total))
 
 
 class TestNode(KeyScalingContract):
@@ -34,10 +34,10 @@ class TestNode(KeyScalingContract):
         with counting_on_nodes() as total:
             async with running(config := alone(tmp_path)), AsyncExitStack() as clients:
 
-                async def place():
+                async def backend():
                     made = backend_of(await clients.enter_async_context(connect(config.client_address, timeout=PATIENCE_S)))
                     # A long hold costs two more requests, and on a busy machine only the large crowd would hold for that long.
                     made.settled_ms = int(PATIENCE_S * 1000)
                     return made
 
-                yield SimpleNamespace(place=place, cost=meter_of(total))
+                yield SimpleNamespace(backend=backend, cost=meter_of(total))

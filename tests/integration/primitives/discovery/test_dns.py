@@ -28,8 +28,8 @@ async def ill() -> bool:
 
 
 @pytest.fixture
-async def here() -> AsyncIterator[InMemoryBackend]:
-    place = InMemoryBackend(clock=ManualClock())
+async def memory() -> AsyncIterator[InMemoryBackend]:
+    backend = InMemoryBackend(clock=ManualClock())
     async with AsyncExitStack() as entered:
         for name, address, tags, check in (
             ("billing", "10.0.0.7:8080", ["v1"], None),
@@ -38,9 +38,9 @@ async def here() -> AsyncIterator[InMemoryBackend]:
             ("billing", "10.0.0.66:80", ["v3"], ill),
             ("mail", "10.0.0.67:25", [], ill),
         ):
-            await entered.enter_async_context(Registration(name, address=address, tags=tags, check=check, on=place))
+            await entered.enter_async_context(Registration(name, address=address, tags=tags, check=check, on=backend))
         await spin()
-        yield place
+        yield backend
 
 
 async def ask(server: DnsServer, name: str, kind: str = "A", **options: object) -> dns.message.Message:
@@ -52,8 +52,8 @@ def answers(message: dns.message.Message) -> list[str]:
     return sorted(str(record) for answer in message.answer for record in answer)
 
 
-async def test_each_kind_of_name_has_its_records(here: InMemoryBackend) -> None:
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here, ttls={"billing": 30}) as server:
+async def test_each_kind_of_name_has_its_records(memory: InMemoryBackend) -> None:
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory, ttls={"billing": 30}) as server:
         found = {
             (name, kind): answers(await ask(server, name, kind))
             for name, kind in (
@@ -90,8 +90,8 @@ async def test_each_kind_of_name_has_its_records(here: InMemoryBackend) -> None:
     assert ["10.0.0.7", "10.0.0.8", "fd00::9"] == sorted(str(record) for each in located.additional for record in each)
 
 
-async def test_only_unknown_names_get_nxdomain(here: InMemoryBackend) -> None:
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
+async def test_only_unknown_names_get_nxdomain(memory: InMemoryBackend) -> None:
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory) as server:
         empty = [await ask(server, name) for name in ("mail.internal", "v3.billing.internal", "node.internal", "_mail._tcp.internal")]
         unknown = [await ask(server, name) for name in ("nobody.internal", "v4.billing.internal", "10-0-0-66.node.internal")]
         elsewhere = await ask(server, "example.com")
@@ -102,19 +102,19 @@ async def test_only_unknown_names_get_nxdomain(here: InMemoryBackend) -> None:
     assert dns.rcode.REFUSED == elsewhere.rcode()
 
 
-async def test_the_case_of_a_queried_name_is_preserved(here: InMemoryBackend) -> None:
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
+async def test_the_case_of_a_queried_name_is_preserved(memory: InMemoryBackend) -> None:
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory) as server:
         answer = await ask(server, "bIlLiNg.InTeRnAl")
 
     assert ["bIlLiNg.InTeRnAl."] * 2 == [str(answer.question[0].name), str(answer.answer[0].name)]
 
 
-async def test_an_oversized_response_is_truncated_and_flagged(here: InMemoryBackend) -> None:
+async def test_an_oversized_response_is_truncated_and_flagged(memory: InMemoryBackend) -> None:
     records = [Record("large", Instance(f"10.1.{number >> 8}.{number & 255}:80")) for number in range(6_000)]
     puts = [put(SERVICES + b"large\0%d" % number, record.encode()) for number, record in enumerate(records)]
     for begin in range(0, len(puts), 500):
-        await here.store.transaction([], puts[begin : begin + 500])
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
+        await memory.store.transaction([], puts[begin : begin + 500])
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory) as server:
         question = dns.message.make_query("large.internal", "SRV", use_edns=False)
         small = server.answer(question.to_wire(), is_datagram=True)
         question.use_edns(payload=4096)
@@ -131,18 +131,18 @@ async def test_an_oversized_response_is_truncated_and_flagged(here: InMemoryBack
         assert NXDOMAIN == addresses.rcode()
 
 
-async def test_unconfirmed_records_are_marked_stale_and_later_not_served(here: InMemoryBackend) -> None:
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here, stale_max=30) as server:
+async def test_unconfirmed_records_are_marked_stale_and_later_not_served(memory: InMemoryBackend) -> None:
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory, stale_max=30) as server:
 
         async def away() -> None:
             raise Unavailable
 
         server._directory.confirm = away  # the place in this process cannot be away
-        here.store.timing.advance(4)
+        memory.store.timing.advance(4)
         fresh = await ask(server, "billing.internal", use_edns=0)
-        here.store.timing.advance(8)
+        memory.store.timing.advance(8)
         stale = await ask(server, "billing.internal", use_edns=0)
-        here.store.timing.advance(20)
+        memory.store.timing.advance(20)
         over = await ask(server, "billing.internal", use_edns=0)
 
     assert ([], 2) == (list(fresh.options), len(answers(fresh)))
@@ -151,8 +151,8 @@ async def test_unconfirmed_records_are_marked_stale_and_later_not_served(here: I
     assert (dns.rcode.SERVFAIL, []) == (over.rcode(), answers(over))
 
 
-async def test_an_invalid_query_gets_an_error_or_no_response(here: InMemoryBackend) -> None:
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
+async def test_an_invalid_query_gets_an_error_or_no_response(memory: InMemoryBackend) -> None:
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory) as server:
         question = dns.message.make_query("billing.internal", "A").to_wire()
         answer = server.answer(question, is_datagram=True)
         assert answer is not None
@@ -169,8 +169,8 @@ async def test_an_invalid_query_gets_an_error_or_no_response(here: InMemoryBacke
 
 @pytest.mark.skipif(shutil.which("dig") is None, reason="needs dig (Debian: bind9-dnsutils)")
 @pytest.mark.parametrize("how", ["+notcp", "+tcp"])
-async def test_dig_finds_the_instances(here: InMemoryBackend, how: str) -> None:
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here, rng=Random(1)) as server:
+async def test_dig_finds_the_instances(memory: InMemoryBackend, how: str) -> None:
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory, rng=Random(1)) as server:
         host, port = server.address.split(":")
         words = ["-p", port, f"@{host}", how, "+short", "billing.internal", "SRV"]
         dig = await asyncio.create_subprocess_exec("dig", *words, stdout=asyncio.subprocess.PIPE)
@@ -191,23 +191,23 @@ async def test_gossip_members_are_found_by_their_tags_without_a_cluster() -> Non
     assert [Instance("10.0.0.7:8080", zone="a")] == instances
 
 
-async def test_an_instance_that_dns_cannot_name_does_not_hide_the_others(here: InMemoryBackend) -> None:
+async def test_an_instance_that_dns_cannot_name_does_not_hide_the_others(memory: InMemoryBackend) -> None:
     async with AsyncExitStack() as entered:
         for address in ("a..b:80", f"{'x' * 64}.de:80", "[fe80::1%eth0]:80"):
-            await entered.enter_async_context(Registration("web", address=address, on=here))
-        await entered.enter_async_context(Registration("web", address="10.0.0.9:80", on=here))
-        await here.store.transaction([], [put(SERVICES + b"web\0x", '{"address": "no port"}')])
+            await entered.enter_async_context(Registration("web", address=address, on=memory))
+        await entered.enter_async_context(Registration("web", address="10.0.0.9:80", on=memory))
+        await memory.store.transaction([], [put(SERVICES + b"web\0x", '{"address": "no port"}')])
         await spin()
-        server = await entered.enter_async_context(DnsServer("internal", listen="127.0.0.1:0", on=here))
+        server = await entered.enter_async_context(DnsServer("internal", listen="127.0.0.1:0", on=memory))
         found = [answers(await ask(server, "web.internal", kind)) for kind in ("A", "AAAA", "SRV")]
 
     targets = ["0 100 80 10-0-0-9.node.internal.", "0 100 80 fe80-0000-0000-0000-0000-0000-0000-0001.node.internal."]
     assert [["10.0.0.9"], ["fe80::1"], targets] == found
 
 
-async def test_connections_end_with_the_server(here: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_end_with_the_server(memory: InMemoryBackend, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.primitives.discovery.dns.server.IDLE_S_MAX", 10 * PATIENCE_S)
-    async with DnsServer("internal", listen="127.0.0.1:0", on=here) as server:
+    async with DnsServer("internal", listen="127.0.0.1:0", on=memory) as server:
         host, port = server.address.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         query = dns.message.make_query("ns.internal", "A").to_wire()

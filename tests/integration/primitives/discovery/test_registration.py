@@ -15,11 +15,11 @@ async def addresses(service: ServiceClient) -> list[str]:
 
 
 async def test_a_registration_whose_lease_was_lost_is_recreated() -> None:
-    here = InMemoryBackend()
-    billing = ServiceClient("billing", on=here)
-    async with Registration("billing", address="10.0.0.1:80", on=here):
+    memory = InMemoryBackend()
+    billing = ServiceClient("billing", on=memory)
+    async with Registration("billing", address="10.0.0.1:80", on=memory):
         assert ["10.0.0.1:80"] == await addresses(billing)
-        here.expire_leases()
+        memory.expire_leases()
         assert ["10.0.0.1:80"] == await addresses(billing)
 
     assert [] == await addresses(billing)
@@ -27,8 +27,8 @@ async def test_a_registration_whose_lease_was_lost_is_recreated() -> None:
 
 async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
     clock = ManualClock()
-    here = InMemoryBackend(clock=clock)
-    billing = ServiceClient("billing", on=here)
+    memory = InMemoryBackend(clock=clock)
+    billing = ServiceClient("billing", on=memory)
     works = False
 
     async def check() -> bool:
@@ -36,7 +36,7 @@ async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
             raise ConnectionError
         return works
 
-    async with Registration("billing", address="10.0.0.1:80", check=check, check_every=5, on=here):
+    async with Registration("billing", address="10.0.0.1:80", check=check, check_every=5, on=memory):
         found = [await addresses(billing)]
         works = True
         clock.advance(1)
@@ -55,14 +55,14 @@ async def test_an_instance_is_found_only_while_its_checks_succeed() -> None:
 
 
 async def test_a_plain_function_can_be_a_health_check() -> None:
-    here = InMemoryBackend()
-    async with Registration("billing", address="10.0.0.1:80", check=lambda: True, on=here):
-        assert ["10.0.0.1:80"] == await addresses(ServiceClient("billing", on=here))
+    memory = InMemoryBackend()
+    async with Registration("billing", address="10.0.0.1:80", check=lambda: True, on=memory):
+        assert ["10.0.0.1:80"] == await addresses(ServiceClient("billing", on=memory))
 
 
 async def test_a_url_can_be_a_health_check() -> None:
-    here = InMemoryBackend()
-    billing = ServiceClient("billing", on=here)
+    memory = InMemoryBackend()
+    billing = ServiceClient("billing", on=memory)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         works = b"/health " in await reader.readuntil(b"\r\n\r\n")
@@ -71,8 +71,8 @@ async def test_a_url_can_be_a_health_check() -> None:
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        well = Registration("billing", address=address, check=f"http://{address}/health", on=here)
-        ill = Registration("billing", address="127.0.0.1:1", check=f"http://{address}/", on=here)
+        well = Registration("billing", address=address, check=f"http://{address}/health", on=memory)
+        ill = Registration("billing", address="127.0.0.1:1", check=f"http://{address}/", on=memory)
         async with well, ill:
             found = await anext(found async for found in billing.watch() if found)
 
@@ -80,11 +80,11 @@ async def test_a_url_can_be_a_health_check() -> None:
 
 
 async def test_a_process_that_restarts_at_the_same_address_is_one_instance() -> None:
-    here = InMemoryBackend()
-    billing = ServiceClient("billing", on=here)
-    before = Registration("billing", address="10.0.0.1:80", on=here)
+    memory = InMemoryBackend()
+    billing = ServiceClient("billing", on=memory)
+    before = Registration("billing", address="10.0.0.1:80", on=memory)
     await before.__aenter__()
-    async with Registration("billing", address="10.0.0.1:80", tags=["v2"], on=here):
+    async with Registration("billing", address="10.0.0.1:80", tags=["v2"], on=memory):
         both = await billing.instances()
         await before.__aexit__(None, None, None)
 

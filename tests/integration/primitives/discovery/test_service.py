@@ -44,15 +44,15 @@ async def servers() -> AsyncIterator[dict[str, Process]]:
             await process.wait()
 
 
-async def register(entered: AsyncExitStack, here: InMemoryBackend, addresses: list[str]) -> None:
+async def register(entered: AsyncExitStack, memory: InMemoryBackend, addresses: list[str]) -> None:
     for address in addresses:
-        await entered.enter_async_context(Registration("billing", address=address, on=here))
+        await entered.enter_async_context(Registration("billing", address=address, on=memory))
 
 
 async def test_a_killed_instance_and_a_slow_instance_do_not_affect_callers(servers: dict[str, Process]) -> None:
-    here = InMemoryBackend()
+    memory = InMemoryBackend()
     dead, slow, fast = servers
-    billing = ServiceClient("billing", on=here, rng=Random(1))
+    billing = ServiceClient("billing", on=memory, rng=Random(1))
     may_answer, held = asyncio.Event(), []
 
     class Network(httpx.AsyncHTTPTransport):
@@ -63,7 +63,7 @@ async def test_a_killed_instance_and_a_slow_instance_do_not_affect_callers(serve
             return await super().handle_async_request(request)
 
     async with AsyncExitStack() as entered:
-        await register(entered, here, [*servers])
+        await register(entered, memory, [*servers])
         http = await entered.enter_async_context(httpx.AsyncClient(transport=billing.httpx(Network()), timeout=PATIENCE_S))
 
         async def ask() -> str:
@@ -92,11 +92,11 @@ async def test_a_killed_instance_and_a_slow_instance_do_not_affect_callers(serve
 
 
 async def test_aiohttp_reaches_the_live_instances_with_a_connection_for_each(servers: dict[str, Process]) -> None:
-    here = InMemoryBackend()
+    memory = InMemoryBackend()
     dead, *others = servers
-    billing = ServiceClient("billing", on=here, rng=Random(1))
+    billing = ServiceClient("billing", on=memory, rng=Random(1))
     async with AsyncExitStack() as entered:
-        await register(entered, here, [*servers])
+        await register(entered, memory, [*servers])
         servers[dead].kill()
         await servers[dead].wait()
         http = await entered.enter_async_context(aiohttp.ClientSession(connector=billing.aiohttp()))
@@ -107,13 +107,13 @@ async def test_aiohttp_reaches_the_live_instances_with_a_connection_for_each(ser
 
 
 async def test_instances_receive_calls_only_while_they_are_registered() -> None:
-    here = InMemoryBackend()
-    billing, canary = ServiceClient("billing", on=here), ServiceClient("billing", on=here, tag="v2")
+    memory = InMemoryBackend()
+    billing, canary = ServiceClient("billing", on=memory), ServiceClient("billing", on=memory, tag="v2")
     second = Instance("10.0.0.2:80", weight=2, zone="a", tags=("v2",))
-    async with Registration("billing", address="10.0.0.1:80", on=here):
+    async with Registration("billing", address="10.0.0.1:80", on=memory):
         assert ["10.0.0.1:80"] == [str(each) for each in await billing.instances()]
         assert [] == await canary.instances()
-        async with Registration("billing", address="10.0.0.2:80", tags=["v2"], zone="a", weight=2, on=here):
+        async with Registration("billing", address="10.0.0.2:80", tags=["v2"], zone="a", weight=2, on=memory):
             await spin()
             assert [Instance("10.0.0.1:80"), second] == await billing.instances()
             assert [second] == await canary.instances()

@@ -34,7 +34,7 @@ class Cable(Sockets):
             super().on_datagram(sender, data)
 
 
-async def until_told(events: AsyncIterator[Event], kind: type[Event]) -> str:
+async def until_event(events: AsyncIterator[Event], kind: type[Event]) -> str:
     """Of whom."""
     async with asyncio.timeout(PATIENCE_S):
         async for event in events:
@@ -60,29 +60,29 @@ async def test_applications_are_notified_when_members_join_change_and_leave() ->
     async with gossip("watcher") as watcher:
         events = watcher.events()
         async with gossip("short", watcher) as short:
-            assert "short" == await until_told(events, PeerJoined)
+            assert "short" == await until_event(events, PeerJoined)
             short.retag({"zone": "b"})
-            assert "short" == await until_told(events, PeerChanged)
+            assert "short" == await until_event(events, PeerChanged)
             assert {"zone": "b"} == watcher.members["short"].tags
-        assert "short" == await until_told(events, PeerLeft)
+        assert "short" == await until_event(events, PeerLeft)
 
 
 async def test_applications_are_notified_when_members_die_and_return() -> None:
     cable = Cable()
     async with gossip("watcher", options=FAST) as watcher, gossip("cut", watcher, options=FAST, network=cable):
         events = watcher.events()
-        assert "cut" == await until_told(events, PeerJoined)
+        assert "cut" == await until_event(events, PeerJoined)
         cable.is_out = True
-        assert "cut" == await until_told(events, PeerDied)
+        assert "cut" == await until_event(events, PeerDied)
         cable.is_out = False
-        assert "cut" == await until_told(events, PeerJoined)
+        assert "cut" == await until_event(events, PeerJoined)
 
 
 async def test_a_late_event_reader_first_receives_the_current_members() -> None:
     async with gossip("one") as one, gossip("two", one):
         await until(lambda: len(one.members) == 2)
 
-        assert "two" == await until_told(one.events(), PeerJoined)
+        assert "two" == await until_event(one.events(), PeerJoined)
 
 
 async def test_a_value_larger_than_a_datagram_is_delivered() -> None:
@@ -136,7 +136,7 @@ async def test_two_nodes_with_one_name_are_both_notified() -> None:
         events = two.events()
         await until(lambda: "two" in one.members)
         async with gossip("two", one) as other:
-            told = await asyncio.gather(until_told(events, NameTaken), until_told(other.events(), NameTaken))
+            told = await asyncio.gather(until_event(events, NameTaken), until_event(other.events(), NameTaken))
 
     assert ["two", "two"] == told
 

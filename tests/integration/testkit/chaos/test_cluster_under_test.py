@@ -63,7 +63,7 @@ async def test_after_a_run_an_existing_cluster_stops_capturing_frames_and_a_temp
     ] == asked
 
 
-class Sick(LocalCluster):
+class FaultyCluster(LocalCluster):
     """No process runs; n2 says what it is made to say of its disk and its clock."""
 
     said: Mapping[str, object] = {}
@@ -95,8 +95,8 @@ async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_act
         healed.extend(["heal"] * (request.path == "/heal"))
         return web.json_response(answers[request.path])
 
-    cluster = Sick.create(tmp_path / "c", settings=FAULTS_ON, proxied=True)
-    assert isinstance(cluster, Sick)
+    cluster = FaultyCluster.create(tmp_path / "c", settings=FAULTS_ON, proxied=True)
+    assert isinstance(cluster, FaultyCluster)
     cluster.said = said
     stand = ClusterUnderTest(cluster, scenario_files.named("one-way"), is_ours=False)
     application = web.Application()

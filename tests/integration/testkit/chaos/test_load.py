@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE_S, until
 LOAD = Load(clients=6, rate=6_000, keys=8, timeout_s=PATIENCE_S)
 
 
-class Watch:
+class Stopwatch:
     """Time since the start, moved on by the test beside its own passing."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Watch:
 
 
 async def test_client_operations_are_recorded_and_the_history_is_valid() -> None:
-    watch = Watch()
+    watch = Stopwatch()
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
     async with FakeCluster("n1", "n2", "n3") as cluster:
         addresses = {name: node.address for name, node in cluster.nodes.items()}
@@ -71,7 +71,7 @@ async def test_two_runs_on_one_cluster_with_one_seed_share_no_key_and_touch_no_o
     async with FakeCluster("n1") as cluster:
         await mine(cluster)
         for _ in range(2):
-            watch = Watch()
+            watch = Stopwatch()
             recorder = Recorder(now_ns=watch.now_ns, model="kv")
             async with KeysWorkload(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
                 workers.start()
@@ -90,7 +90,7 @@ async def mine(cluster: FakeCluster) -> None:
 
 
 async def test_a_client_that_was_never_answered_leaves_its_operation_unknown_and_stops_in_time() -> None:
-    watch = Watch()
+    watch = Stopwatch()
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
     load = Load(clients=2, rate=1_000, keys=1, reads=0.0, swaps=0.0, timeout_s=0.2)
     async with FakeCluster("n1") as cluster, KeysWorkload(load, {"n1": cluster["n1"].address}, recorder, watch, seed=1) as workers:
@@ -106,7 +106,7 @@ async def test_a_client_that_was_never_answered_leaves_its_operation_unknown_and
 
 
 async def test_the_clients_wait_longer_for_their_first_connection_than_for_any_operation() -> None:
-    watch = Watch()
+    watch = Stopwatch()
     load = Load(clients=2, timeout_s=READ_S)
     async with FakeCluster("n1", "n2") as cluster:
         cluster["n2"].holds |= {"status", "status_of"}
@@ -123,7 +123,7 @@ async def test_the_clients_wait_longer_for_their_first_connection_than_for_any_o
 
 
 async def test_a_worker_that_fails_ends_the_run() -> None:
-    watch = Watch()
+    watch = Stopwatch()
     recorder = Recorder(now_ns=watch.now_ns, model="kv")
 
     def looks(workers: KeysWorkload) -> bool:

@@ -15,7 +15,7 @@ from quorate.testkit.chaos.faults.vocabulary import parse
 NAMES = ("n1", "n2", "n3")
 
 
-class Powered(LocalCluster):
+class FakeCluster(LocalCluster):
     """No process runs; its nodes live until they are killed, or their switches are asked to crash them."""
 
     dead: frozenset[str] = frozenset()
@@ -27,10 +27,10 @@ class Powered(LocalCluster):
         self.dead |= set(names)
 
 
-class Watched(NodeFaults):
+class RecordingFaults(NodeFaults):
     """What was asked of whom, in order; each answer takes a turn of the loop."""
 
-    def __init__(self, cluster: Powered, silent: str) -> None:
+    def __init__(self, cluster: FakeCluster, silent: str) -> None:
         super().__init__(cluster)
         self.cluster = cluster
         self.silent = silent
@@ -53,10 +53,10 @@ class Watched(NodeFaults):
         return 100
 
 
-async def cut_power(directory: Path, silent: str = "") -> tuple[Injection, Watched]:
-    cluster = Powered.create(directory / "cluster")
-    assert isinstance(cluster, Powered)
-    switches = Watched(cluster, silent)
+async def cut_power(directory: Path, silent: str = "") -> tuple[Injection, RecordingFaults]:
+    cluster = FakeCluster.create(directory / "cluster")
+    assert isinstance(cluster, FakeCluster)
+    switches = RecordingFaults(cluster, silent)
     fault = parse("kill all --lose-unsynced")
     assert isinstance(fault, ProcessFault)
     injection = Injection("kill", fault, 1, 30.0, NAMES, 0)

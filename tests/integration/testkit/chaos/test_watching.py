@@ -49,7 +49,7 @@ def test_the_reason_for_missing_convergence_is_reported(change: dict[str, GroupS
     assert why == unconverged({**WHOLE, **change})
 
 
-class Told(ClusterMonitor):
+class ScriptedMonitor(ClusterMonitor):
     """n1 leads at 100; n2 has just come back and says another thing each time."""
 
     applied = [0, 7, 7, 60, 100, 200]
@@ -61,7 +61,7 @@ class Told(ClusterMonitor):
 
 async def test_a_node_is_ready_only_when_it_has_caught_up_with_the_others(tmp_path: Path) -> None:
     """Found by a run in which a follower lost its disk while a leader still sent it the snapshot that it lacked since the fault before."""
-    observer = Told(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
+    observer = ScriptedMonitor(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
     await observer.wait_ready("n2", 30.0)
 
     assert [200] == observer.applied
@@ -70,7 +70,7 @@ async def test_a_node_is_ready_only_when_it_has_caught_up_with_the_others(tmp_pa
 async def test_a_node_does_not_wait_for_what_only_a_replaced_primary_has(tmp_path: Path) -> None:
     """Log shipping: n1 was cut off at 100 and n2 made primary by hand at 7. That tail will never be anybody else's."""
 
-    class Replaced(Told):
+    class ReplacedPrimaryMonitor(ScriptedMonitor):
         applied = [7, 7, 8]
 
         async def status(self, name: str) -> NodeStatus | None:
@@ -78,7 +78,7 @@ async def test_a_node_does_not_wait_for_what_only_a_replaced_primary_has(tmp_pat
             assert said is not None
             return replace(said, groups={"default": replace(said.groups["default"], term=2 if name == "n2" else 1)})
 
-    observer = Replaced(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
+    observer = ReplacedPrimaryMonitor(LocalCluster.create(tmp_path / "c", nodes=2), lambda: 0.0)
     await observer.wait_ready("n2", 30.0)
 
     assert [8] == observer.applied
@@ -115,10 +115,10 @@ def test_the_link_state_comes_from_the_proxys_fault(fault: dict[str, object], st
 
 
 def test_a_long_curve_is_downsampled_with_a_note() -> None:
-    class Seen:  # as an Observer
+    class FakeObserver:  # as an Observer
         timelines = {"n1": NodeTimeline(progress=[Progress(at, at, at) for at in range(3 * PROGRESS_MAX)])}
 
-    curves, said = progress(Seen())  # type: ignore[arg-type]
+    curves, said = progress(FakeObserver())  # type: ignore[arg-type]
 
     assert PROGRESS_MAX == len(curves["n1"])
     assert ("Node progress was downsampled to one point in 3.",) == said

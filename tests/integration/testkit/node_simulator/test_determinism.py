@@ -37,7 +37,7 @@ BY_THE_WALL_CLOCK = 'value = f"{value} {time.time_ns()}"'
 BY_ADDRESS = 'held.append(object()); value = f"{value} {id(held[-1]) // 16}"'
 
 
-def told(program: str) -> set[str]:
+def outputs(program: str) -> set[str]:
     """What processes with different string hashing print."""
     found = set()
     for hash_seed in ("0", "4242"):
@@ -50,13 +50,13 @@ def told(program: str) -> set[str]:
 
 @pytest.mark.parametrize("seed", first_in_gate([0, 4]))
 def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
-    assert 1 == len(told(RUNS.format(seed=seed)))
+    assert 1 == len(outputs(RUNS.format(seed=seed)))
 
 
 @pytest.mark.parametrize("leak", [OVER_A_SET, *(pytest.param(leak, marks=pytest.mark.full) for leak in (BY_THE_WALL_CLOCK, BY_ADDRESS))])
 def test_the_trace_hash_reveals_nondeterminism(leak: str) -> None:
     """The control: someone goes through a set, reads the clock, or uses an address."""
-    assert 1 < len(told(LEAKS.format(leak=leak)))
+    assert 1 < len(outputs(LEAKS.format(leak=leak)))
 
 
 def test_tracing_produces_output_without_changing_the_run() -> None:

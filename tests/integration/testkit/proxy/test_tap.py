@@ -23,7 +23,7 @@ def tapped(fault: Fault | None = None, *, mode: Mode = Mode.MESSAGE, keep: int =
     return line
 
 
-def told(line: Line) -> list[tuple[int, str, float, float | None]]:
+def records(line: Line) -> list[tuple[int, str, float, float | None]]:
     """(number, fate, sent, arrived), in ms since the beginning."""
     assert line.link.tap is not None
 
@@ -63,11 +63,11 @@ def test_delays_and_losses_are_recorded() -> None:
         line.beats(1)
         line.timing.pass_ms(5)
         line.beats(1)
-    assert [(1, "under way", 0.0, None), (2, "under way", 5.0, None)] == told(slow)
+    assert [(1, "under way", 0.0, None), (2, "under way", 5.0, None)] == records(slow)
     slow.timing.pass_ms(100)
 
-    assert [(1, "delivered", 0.0, 20.0), (2, "delivered", 5.0, 25.0)] == told(slow)
-    assert [(1, "dropped", 0.0, None), (2, "dropped", 5.0, None)] == told(lossy)
+    assert [(1, "delivered", 0.0, 20.0), (2, "delivered", 5.0, 25.0)] == records(slow)
+    assert [(1, "dropped", 0.0, None), (2, "dropped", 5.0, None)] == records(lossy)
 
 
 def test_a_duplicate_is_recorded_under_the_same_number() -> None:
@@ -75,33 +75,33 @@ def test_a_duplicate_is_recorded_under_the_same_number() -> None:
     line.beats(1)
     line.timing.pass_ms(100)
 
-    assert [(1, "delivered"), (1, "duplicated")] == [(number, fate) for number, fate, _, _ in told(line)]
-    assert all(arrived is not None for _, _, _, arrived in told(line))
+    assert [(1, "delivered"), (1, "duplicated")] == [(number, fate) for number, fate, _, _ in records(line)]
+    assert all(arrived is not None for _, _, _, arrived in records(line))
 
 
 def test_corruption_is_recorded() -> None:
     line = tapped(Fault(Rule(corrupt_ppm=PPM)))
     line.beats(1)
 
-    assert [(1, "corrupted", 0.0, 0.0)] == told(line)
+    assert [(1, "corrupted", 0.0, 0.0)] == records(line)
 
 
 def test_a_frame_behind_a_cut_is_held_and_arrives_later() -> None:
     line = tapped(Fault(Rule(cut=True, stream=True)), mode=Mode.STREAM)
     line.beats(2)
-    assert [(1, "held", 0.0, None), (2, "held", 0.0, None)] == told(line)
+    assert [(1, "held", 0.0, None), (2, "held", 0.0, None)] == records(line)
     line.timing.pass_ms(40)
     line.link.open()
     line.timing.pass_ms(1)
 
-    assert [(1, "held", 0.0, 40.0), (2, "held", 0.0, 40.0)] == told(line)
+    assert [(1, "held", 0.0, 40.0), (2, "held", 0.0, 40.0)] == records(line)
 
 
 def test_a_frame_that_is_torn_never_arrives() -> None:
     line = tapped(Fault(tear_ppm=PPM))
     line.beats(1)
 
-    assert [(1, "dropped", 0.0, None)] == told(line)
+    assert [(1, "dropped", 0.0, None)] == records(line)
 
 
 def test_a_message_in_flight_at_a_disconnect_arrives_on_the_next_connection_or_never() -> None:
@@ -113,8 +113,8 @@ def test_a_message_in_flight_at_a_disconnect_arrives_on_the_next_connection_or_n
         line.connect(identity)
         line.timing.pass_ms(50)
 
-    assert [(1, "delivered", 0.0, 20.0)] == told(carried)
-    assert [(1, "dropped", 0.0, None)] == told(strange)
+    assert [(1, "delivered", 0.0, 20.0)] == records(carried)
+    assert [(1, "dropped", 0.0, None)] == records(strange)
 
 
 def test_stream_frames_in_flight_at_a_disconnect_are_lost() -> None:
@@ -123,7 +123,7 @@ def test_stream_frames_in_flight_at_a_disconnect_are_lost() -> None:
     line.sink.end = "closed"
     line.pipe.sink_ended()
 
-    assert [(1, "dropped", 0.0, None)] == told(line)
+    assert [(1, "dropped", 0.0, None)] == records(line)
 
 
 def test_the_ring_buffer_keeps_the_newest_frames_and_counts_the_dropped_ones() -> None:
@@ -134,7 +134,7 @@ def test_the_ring_buffer_keeps_the_newest_frames_and_counts_the_dropped_ones() -
 
     assert line.link.tap is not None
     assert 15 == line.link.tap.missed
-    assert list(range(16, 26)) == [number for number, _, _, _ in told(line)]
+    assert list(range(16, 26)) == [number for number, _, _, _ in records(line)]
     between = line.link.tap.records(1_020 * MS, 1_022 * MS)
     assert [21, 22, 23] == [record.number for record in between]
 
@@ -147,7 +147,7 @@ def test_a_duplicate_of_an_evicted_frame_is_not_attributed_to_another_frame() ->
     line.beats(2)
     line.timing.pass_ms(100)
 
-    assert [(2, "delivered", 0.0, 0.0), (3, "delivered", 0.0, 0.0)] == told(line)
+    assert [(2, "delivered", 0.0, 0.0), (3, "delivered", 0.0, 0.0)] == records(line)
 
 
 def test_a_ring_buffer_does_not_grow_while_it_fills() -> None:

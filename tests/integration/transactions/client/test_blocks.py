@@ -24,7 +24,7 @@ class Shop:
         self.tx._participants.add_resource(self.database)
         self.calls: list[str] = []
         self.interruptible = asyncio.Event()
-        self.may_go_on = asyncio.Event()
+        self.may_continue = asyncio.Event()
         self.book = self.tx.action(self.book_seat)
         self.book.cancel(self._give_back)
         self.charge = self.tx.action(self.charge_card)
@@ -33,7 +33,7 @@ class Shop:
         self.calls.append(f"book {seat}")
         self.interruptible.set()
         if seat == "slow":
-            await self.may_go_on.wait()
+            await self.may_continue.wait()
 
     async def _give_back(self, seat: str) -> None:
         self.calls.append(f"give back {seat}")
@@ -80,7 +80,7 @@ async def test_a_cancellation_is_not_lost_when_the_transaction_fails_at_its_end(
     class Refusing(MemoryWork):
         async def prepare(self) -> None:
             preparing.set()
-            await shop.may_go_on.wait()
+            await shop.may_continue.wait()
             raise Refused("no")
 
     async def work() -> None:
@@ -91,7 +91,7 @@ async def test_a_cancellation_is_not_lost_when_the_transaction_fails_at_its_end(
     await preparing.wait()
     task.cancel()
     await asyncio.sleep(0)
-    shop.may_go_on.set()
+    shop.may_continue.set()
     with pytest.raises(asyncio.CancelledError) as cancelled:
         await task
 
@@ -154,7 +154,7 @@ async def test_the_end_of_the_block_waits_for_a_step_in_another_task(shop: Shop)
     async with shop.tx.begin() as deal:
         booking = asyncio.create_task(shop.book("slow"))
         await shop.interruptible.wait()
-        asyncio.get_running_loop().call_later(0.01, shop.may_go_on.set)
+        asyncio.get_running_loop().call_later(0.01, shop.may_continue.set)
 
     assert (True, Outcome.COMMITTED) == (booking.done(), deal.outcome)
 
@@ -190,7 +190,7 @@ async def test_a_generator_that_still_has_the_session_does_not_block_the_exit(sh
 
 async def test_after_the_block_its_tasks_may_begin_transactions_of_their_own(shop: Shop) -> None:
     async def later() -> Outcome:
-        await shop.may_go_on.wait()
+        await shop.may_continue.wait()
         async with shop.tx.begin() as own:
             await shop.add("b", 1)
         return own.outcome
@@ -198,7 +198,7 @@ async def test_after_the_block_its_tasks_may_begin_transactions_of_their_own(sho
     async with shop.tx.begin():
         task = asyncio.create_task(later())
         await shop.add("a", 1)
-    shop.may_go_on.set()
+    shop.may_continue.set()
 
     assert Outcome.COMMITTED == await task
     assert {"a": 11, "b": 11} == shop.server.values

@@ -168,7 +168,7 @@ async def test_a_branch_can_be_abandoned_although_its_server_is_unresponsive(los
     manager = await account.manager()
     work = await manager.begin(new_branch(), timeout=60)
     await account.add(work, 5)
-    with between.standing_still():
+    with between.stalled():
         async with asyncio.timeout(PATIENCE_S):
             await work.abandon()
 
@@ -182,7 +182,7 @@ async def test_an_unanswered_vote_is_looked_up_on_the_server_that_took_over(loss
     account, between = lossy
     manager, branch = await account.manager(), new_branch()
     work = await manager.begin(branch, timeout=1)
-    with between.standing_still():
+    with between.stalled():
         async with asyncio.timeout(PATIENCE_S):
             with pytest.raises(Refused, match="the connection was lost"):
                 await work.prepare()

@@ -10,7 +10,7 @@ from quorate.testkit.node_faults.faulty_files import FaultyFiles
 OPTIONS = JournalOptions(segment_bytes=4096, segments_max=3, threads=False)
 
 
-class HandLoop:
+class ManualLoop:
     """Runs what was posted when told to."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class JournalWorld:
         self.start()
 
     def start(self) -> None:
-        self.loop = HandLoop()
+        self.loop = ManualLoop()
         self.journal = Journal.open(self.directory, self.loop, fresh=self.fresh, files=self.files, options=self.options)
         self.fresh = False
 

@@ -10,7 +10,7 @@ from kazoo.client import KazooClient
 from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, ZooKeeperBackend
 from quorate.cluster.local.ports import free_ports
 from quorate.primitives.backends.interface import LockRequest
-from tests.contracts.places import LONG_S, lock, name
+from tests.contracts.backends import LONG_S, lock, name
 from tests.support.databases import Server
 from tests.support.lock_servers import zookeeper_server
 from tests.support.primitives.backends import ZooKeeperWorld, entered
@@ -27,36 +27,36 @@ def world(entered: AsyncExitStack, zookeeper_server: Server) -> ZooKeeperWorld:
 
 @pytest.mark.parametrize("lost", Lost)
 async def test_a_retried_create_makes_only_one_znode(world: ZooKeeperWorld, name: str, lost: Lost) -> None:
-    place = await world.place()
-    await (await place.acquire(lock(name))).release()
-    [through] = world.relays[place]
+    backend = await world.backend()
+    await (await backend.acquire(lock(name))).release()
+    [through] = world.relays[backend]
     through.lose(lost, f"{quote(name, safe='')}/")
-    hold = await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)
+    hold = await asyncio.wait_for(backend.acquire(lock(name)), PATIENCE_S)
 
     assert through.has_lost
-    assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
+    assert [hold.token] == [contender.token for contender in await backend.contenders("lock", name)]
     through.lose(lost, f"{quote(name, safe='')}/")
     await hold.release()
     assert not hold.lost.is_set()
-    await (await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)).release()
+    await (await asyncio.wait_for(backend.acquire(lock(name)), PATIENCE_S)).release()
 
 
 async def test_a_short_block_whose_node_was_deleted_does_not_end_as_a_success(
     world: ZooKeeperWorld, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.primitives.backends.zookeeper.backend.SETTLED_MS", round(LONG_S * 1000))
-    place = await world.place()
-    session = await place._pool.get(LONG_S)
+    backend = await world.backend()
+    session = await backend._pool.get(LONG_S)
     with pytest.raises(LockLost, match="operator"):
-        async with Lock(name, on=place, ttl=LONG_S):
+        async with Lock(name, on=backend, ttl=LONG_S):
             [path] = session.own_paths
             await session.request(lambda client: client.delete_async(path))
 
 
 async def test_a_lock_is_invalid_after_a_system_suspend_before_any_timer_runs(world: ZooKeeperWorld, name: str) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
-    timing = (await place._pool.get(LONG_S)).timing
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
+    timing = (await backend._pool.get(LONG_S)).timing
     awake_ms = timing.now_ms
     timing.now_ms = lambda: awake_ms() + round(LONG_S * 1000)
 
@@ -64,8 +64,8 @@ async def test_a_lock_is_invalid_after_a_system_suspend_before_any_timer_runs(wo
 
 
 async def test_a_holder_learns_that_its_node_was_deleted(world: ZooKeeperWorld, name: str) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
     operator = KazooClient(world.server.url())
     await asyncio.to_thread(operator.start)
     await asyncio.to_thread(operator.delete, f"/quorate/lock/{quote(name, safe='')}", recursive=True)
@@ -77,14 +77,14 @@ async def test_a_holder_learns_that_its_node_was_deleted(world: ZooKeeperWorld, 
 
 async def test_the_timeout_bounds_the_wait_for_an_unresponsive_ensemble(name: str, tmp_path) -> None:
     [port] = free_ports(1, tmp_path)
-    async with ZooKeeperBackend(f"127.0.0.1:{port}") as place:
+    async with ZooKeeperBackend(f"127.0.0.1:{port}") as backend:
         with pytest.raises(Busy, match="without a response"):
-            await place.acquire(lock(name, timeout=0.1))
+            await backend.acquire(lock(name, timeout=0.1))
 
 
 async def test_unsupported_requests_are_refused_with_a_reason(world: ZooKeeperWorld, name: str) -> None:
-    place = await world.place()
+    backend = await world.backend()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await ReadWriteLock(name, on=place).read().acquire()
+        await ReadWriteLock(name, on=backend).read().acquire()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await place.acquire(LockRequest("lock", name, 10, None, delay=1))
+        await backend.acquire(LockRequest("lock", name, 10, None, delay=1))

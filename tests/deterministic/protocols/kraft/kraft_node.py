@@ -20,7 +20,7 @@ def history(*epochs: int) -> list[Entry]:
     return [Entry(index, epoch, 0, Kind.COMMAND, b"%d" % index) for index, epoch in enumerate(epochs, 1)]
 
 
-class Lone:
+class SingleNode:
     """`said` is all that left, in order; what must wait for the disk leaves with `sync`."""
 
     def __init__(
@@ -34,12 +34,12 @@ class Lone:
         rules: Rules | None = None,
         incarnation: int = 1,
     ) -> None:
-        class Ruled(KRaft):
+        class KRaftWithRules(KRaft):
             pass
 
-        Ruled.rules = rules or Rules()
+        KRaftWithRules.rules = rules or Rules()
         promise = HardState(epoch, "") if epoch else None
-        self.core = Ruled("n1", members, options, Random(1), incarnation, promise, snapshot, list(entries or []))
+        self.core = KRaftWithRules("n1", members, options, Random(1), incarnation, promise, snapshot, list(entries or []))
         self.said: list[tuple[NodeId, Message]] = []
         self.held: list[Effects] = []
         self.notes: list[Note] = []
@@ -89,7 +89,7 @@ class Lone:
         self.hear(leader, BeginQuorumEpoch(epoch))
         return self.last(Fetch)
 
-    def lead(self) -> "Lone":
+    def lead(self) -> "SingleNode":
         """Win an election by the vote of n2."""
         core = self.core
         while not isinstance(core.state.role, PreCandidate):
@@ -100,7 +100,7 @@ class Lone:
         return self
 
 
-def fetch(lone: Lone, number: int, offset: int, last_epoch: int, durable: int | None = None, **more: int) -> Fetch:
+def fetch(node: SingleNode, number: int, offset: int, last_epoch: int, durable: int | None = None, **more: int) -> Fetch:
     """A follower's fetch, `number` its id."""
     fields = {"high_watermark": 0, "round": 0, "room": AMPLE} | more
-    return Fetch(lone.core.state.term, number, offset, last_epoch, offset if durable is None else durable, **fields)
+    return Fetch(node.core.state.term, number, offset, last_epoch, offset if durable is None else durable, **fields)

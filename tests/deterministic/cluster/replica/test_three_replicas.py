@@ -47,10 +47,10 @@ class SlowDisk:
             synced(serial)
 
 
-class Seat:
+class ClusterNode:
     """One node."""
 
-    def __init__(self, cluster: "Together", name: NodeId, path: Path) -> None:
+    def __init__(self, cluster: "Cluster", name: NodeId, path: Path) -> None:
         self.cluster, self.name = cluster, name
         self.disk, self.words = SlowDisk(), Words()
         self.work = ReplicaSnapshots(SnapshotStore(path), self, cluster.start, SNAPSHOT_BYTES)
@@ -63,7 +63,7 @@ class Seat:
         self.cluster.wire.append((self.name, to, message))
 
 
-class Together:
+class Cluster:
     """The cluster, its network and its clients. A client writes a word once and never again."""
 
     takes_more = True
@@ -81,14 +81,14 @@ class Together:
         self.read_count = 0
         self.violations: list[str] = []
         """Kept, not raised: an error in here would look like the replica's."""
-        self.seats = {name: Seat(self, name, path / name) for name in MEMBERS.names}
+        self.seats = {name: ClusterNode(self, name, path / name) for name in MEMBERS.names}
 
     def start(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.ensure_future(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
-    async def begin(self) -> "Together":
+    async def begin(self) -> "Cluster":
         for seat in self.seats.values():
             await seat.work.attach(seat.replica, None)
         return self
@@ -189,7 +189,7 @@ def no_threads_or_timers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", range(1, 6))
 async def test_acknowledged_writes_are_applied_once_on_every_replica_and_are_visible_to_reads(tmp_path: Path, seed: int) -> None:
-    together = await Together(tmp_path, seed).begin()
+    together = await Cluster(tmp_path, seed).begin()
     await together.run()
     words = [seat.words.words for seat in together.seats.values()]
 

@@ -10,7 +10,7 @@ from redis.asyncio import Redis
 from quorate import BadRequest, Busy, Lock, LockLost, ReadWriteLock, RedisBackend
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.redis.backend import LEAVE, RedisEntry, keys_of
-from tests.contracts.places import LONG_S, SHORT_S, line_up, lock, name
+from tests.contracts.backends import LONG_S, SHORT_S, lock, name, start_waiter
 from tests.support.databases import Server
 from tests.support.lock_servers import own_redis, redis_server
 from tests.support.primitives.backends import RedisWorld, entered
@@ -27,18 +27,18 @@ def world(entered: AsyncExitStack, redis_server: Server) -> RedisWorld:
 
 @pytest.mark.parametrize("lost", Lost)
 async def test_a_retried_join_creates_only_one_entry(world: RedisWorld, name: str, lost: Lost) -> None:
-    place = await world.place()
-    await (await place.acquire(lock(name))).release()
-    [through] = world.relays[place]
+    backend = await world.backend()
+    await (await backend.acquire(lock(name))).release()
+    [through] = world.relays[backend]
     through.lose(lost, name)
-    hold = await place.acquire(lock(name))
+    hold = await backend.acquire(lock(name))
 
     assert through.has_lost
-    assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
+    assert [hold.token] == [contender.token for contender in await backend.contenders("lock", name)]
     through.lose(lost, name)
     await hold.release()
     assert not hold.lost.is_set()
-    await (await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)).release()
+    await (await asyncio.wait_for(backend.acquire(lock(name)), PATIENCE_S)).release()
 
 
 @pytest.mark.parametrize("is_restart", [False, True])
@@ -54,12 +54,12 @@ async def test_a_block_whose_entry_was_flushed_does_not_end_as_a_success(own_red
 
 
 async def test_a_request_to_join_that_arrives_after_the_one_to_leave_is_refused(world: RedisWorld, name: str) -> None:
-    place = await world.place()
-    entry = RedisEntry(place, lock(name))
-    await place.run(LEAVE, keys_of("lock", name), entry.id, 1, entry.ttl_ms, "unsure")
+    backend = await world.backend()
+    entry = RedisEntry(backend, lock(name))
+    await backend.run(LEAVE, keys_of("lock", name), entry.id, 1, entry.ttl_ms, "unsure")
 
     assert "gone" == (await entry.join_or_renew("join", "")).state
-    assert [] == list(await place.contenders("lock", name))
+    assert [] == list(await backend.contenders("lock", name))
 
 
 async def test_a_program_that_gives_up_and_exits_does_not_block_others(
@@ -72,18 +72,18 @@ async def test_a_program_that_gives_up_and_exits_does_not_block_others(
             with pytest.raises(Busy):
                 await Lock(name, on=RedisBackend(redis), ttl=LONG_S, timeout=0.01).acquire()
 
-    place = await world.place()
-    hold = await place.acquire(lock(name))
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
     await asyncio.to_thread(asyncio.run, give_up())
 
-    assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
+    assert [hold.token] == [contender.token for contender in await backend.contenders("lock", name)]
 
 
 async def test_a_waiter_recovers_from_a_lost_notification(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
     world = RedisWorld(entered, own_redis)  # all its subscribers are cut off
-    place, other = await world.place(), await world.place()
-    hold = await place.acquire(lock(name, ttl=1000))
-    waiting = await line_up(other, lock(name, ttl=1000))
+    backend, other = await world.backend(), await world.backend()
+    hold = await backend.acquire(lock(name, ttl=1000))
+    waiting = await start_waiter(other, lock(name, ttl=1000))
     async with Redis(port=world.server.port) as operator:
 
         async def is_cut() -> bool:
@@ -95,19 +95,19 @@ async def test_a_waiter_recovers_from_a_lost_notification(own_redis: Server, ent
 
 
 async def test_a_lock_is_invalid_after_a_system_suspend_before_any_timer_runs(world: RedisWorld, name: str) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
-    awake_ms = place.timing.now_ms
-    place.timing.now_ms = lambda: awake_ms() + round(LONG_S * 1000)
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
+    awake_ms = backend.timing.now_ms
+    backend.timing.now_ms = lambda: awake_ms() + round(LONG_S * 1000)
 
     assert (False, False) == (hold.is_valid, hold.lost.is_set())
 
 
 async def test_a_holder_learns_that_its_entry_was_removed(world: RedisWorld, name: str) -> None:
-    place = await world.place()
+    backend = await world.backend()
     for ttl in doubling(SHORT_S, "a renewal finds the entry removed before the lease expires"):
         with suppress(LockLost):
-            hold = await place.acquire(lock(name, ttl=ttl))
+            hold = await backend.acquire(lock(name, ttl=ttl))
             async with Redis(port=world.server.port) as operator:
                 await operator.delete(f"quorate:queue:lock/{name}")
             await asyncio.wait_for(hold.lost.wait(), PATIENCE_S)
@@ -116,12 +116,12 @@ async def test_a_holder_learns_that_its_entry_was_removed(world: RedisWorld, nam
 
 
 async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWorld, name: str) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
     async with Redis(port=world.server.port) as operator:
-        removed = await line_up(place, lock(name, ttl=SHORT_S))
+        removed = await start_waiter(backend, lock(name, ttl=SHORT_S))
         entries = await operator.zrange(f"quorate:queue:lock/{name}", 1, 1)  # None if its lease has expired already.
-        last = await line_up(place, lock(name))
+        last = await start_waiter(backend, lock(name))
         for entry in entries:
             await operator.zrem(f"quorate:queue:lock/{name}", entry)
     await hold.release()
@@ -132,8 +132,8 @@ async def test_a_waiter_whose_entry_was_removed_does_not_acquire(world: RedisWor
 
 
 async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: str) -> None:
-    place = await world.place()
-    hold = await place.acquire(lock(name))
+    backend = await world.backend()
+    hold = await backend.acquire(lock(name))
     async with Redis(port=world.server.port, decode_responses=True) as operator:
         times = {key.split(":")[1]: await operator.pttl(key) for key in await operator.keys(f"*{name}")}
     await hold.release()
@@ -145,22 +145,22 @@ async def test_nothing_but_the_counter_outlives_a_ttl(world: RedisWorld, name: s
 
 async def test_a_client_with_decode_responses_works(redis_server: Server, name: str) -> None:
     async with Redis(port=redis_server.port, decode_responses=True) as redis:
-        place = RedisBackend(redis)
-        hold = await place.acquire(lock(name))
-        waiting = await line_up(place, lock(name))
+        backend = RedisBackend(redis)
+        hold = await backend.acquire(lock(name))
+        waiting = await start_waiter(backend, lock(name))
         await hold.release()
         await (await asyncio.wait_for(waiting, PATIENCE_S)).release()
 
 
 async def test_a_lock_states_the_caveat_of_redis(world: RedisWorld, name: str) -> None:
-    assert "a failover can admit two holders" in repr(Lock(name, on=await world.place()))
+    assert "a failover can admit two holders" in repr(Lock(name, on=await world.backend()))
 
 
 async def test_unsupported_requests_are_refused_with_a_reason(world: RedisWorld, name: str) -> None:
-    place = await world.place()
+    backend = await world.backend()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await ReadWriteLock(name, on=place).read().acquire()
+        await ReadWriteLock(name, on=backend).read().acquire()
     with pytest.raises(BadRequest, match="Quorate cluster"):
-        await place.acquire(LockRequest("lock", name, 10, None, delay=1))
+        await backend.acquire(LockRequest("lock", name, 10, None, delay=1))
     with pytest.raises(BadRequest, match=r"redis\.asyncio"):
         RedisBackend(BlockingRedis())

@@ -45,7 +45,7 @@ def history(*terms: int) -> list[Entry]:
     return [Entry(index, term, 0, Kind.COMMAND, b"%d" % index) for index, term in enumerate(terms, 1)]
 
 
-class Lone:
+class SingleNode:
     """`said` is all that left, in order; what must wait for the disk leaves with `sync`."""
 
     def __init__(
@@ -202,4 +202,4 @@ def proposal(*entries: Entry) -> bytes:
     return pack(entries)
 
 
-__all__ = ["FIVE", "OPTIONS", "THREE", "Lone", "Proposal", "history", "proposal"]
+__all__ = ["FIVE", "OPTIONS", "THREE", "Proposal", "SingleNode", "history", "proposal"]

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from quorate.cluster.local import LocalCluster
-from tests.contracts.places import PlaceContract, name
+from tests.contracts.backends import BackendContract, name
 from tests.support.cluster.processes import running_cluster
 from tests.support.databases import Server
 from tests.support.lock_servers import redis_server, zookeeper_server
@@ -21,13 +21,13 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
-class TestCluster(PlaceContract):
+class TestCluster(BackendContract):
     @pytest.fixture
     def world(self, entered: AsyncExitStack, cluster: LocalCluster) -> ClusterWorld:
         return ClusterWorld(entered, cluster.endpoints.split(","))
 
 
-class TestZooKeeper(PlaceContract):
+class TestZooKeeper(BackendContract):
     @pytest.fixture
     def world(self, entered: AsyncExitStack, zookeeper_server: Server) -> ZooKeeperWorld:
         return ZooKeeperWorld(entered, zookeeper_server)

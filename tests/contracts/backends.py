@@ -30,10 +30,10 @@ TURN_COUNT_MAX = 2_000
 class World(Protocol):
     """A service that keeps locks, and processes that use it."""
 
-    async def place(self) -> Backend:
+    async def backend(self) -> Backend:
         """As another process would have it. Closed by the world."""
 
-    def cut_off(self, place: Backend) -> AbstractContextManager[None]:
+    def cut_off(self, backend: Backend) -> AbstractContextManager[None]:
         """Nothing passes between it and the service meanwhile, and nobody is told."""
 
 
@@ -46,13 +46,13 @@ def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> Loc
     return LockRequest("lock", name, ttl, timeout)
 
 
-async def line_up(place: Backend, wanted: LockRequest) -> "asyncio.Task[LockHandle]":
+async def start_waiter(backend: Backend, wanted: LockRequest) -> "asyncio.Task[LockHandle]":
     """One that waits, and is seen to."""
-    before = {contender.token for contender in await place.contenders(wanted.kind, wanted.name)}
-    waiting = asyncio.create_task(place.acquire(wanted))
+    before = {contender.token for contender in await backend.contenders(wanted.kind, wanted.name)}
+    waiting = asyncio.create_task(backend.acquire(wanted))
 
     async def is_there() -> bool:
-        return waiting.done() or any(contender.token not in before for contender in await place.contenders(wanted.kind, wanted.name))
+        return waiting.done() or any(contender.token not in before for contender in await backend.contenders(wanted.kind, wanted.name))
 
     await until(is_there)
     return waiting
@@ -76,11 +76,11 @@ def tasks(loop: asyncio.AbstractEventLoop | None = None) -> set["asyncio.Task[ob
     return {task for task in asyncio.all_tasks(loop) if "primitives/backends" in task.get_coro().cr_code.co_filename}
 
 
-class PlaceContract:
+class BackendContract:
     async def test_a_lock_is_granted_exclusively_in_fifo_order_with_increasing_tokens(self, world: World, name: str) -> None:
-        places = [await world.place() for _ in range(3)]
-        holds = [await places[0].acquire(lock(name))]
-        waiting = [await line_up(places[number % 3], lock(name)) for number in range(6)]
+        backends = [await world.backend() for _ in range(3)]
+        holds = [await backends[0].acquire(lock(name))]
+        waiting = [await start_waiter(backends[number % 3], lock(name)) for number in range(6)]
         for number, each in enumerate(waiting):
             assert not any(later.done() for later in waiting[number:])
             await holds[-1].release()
@@ -90,9 +90,9 @@ class PlaceContract:
         assert all(earlier.token < later.token for earlier, later in pairwise(holds))
 
     async def test_other_clients_see_the_holder_and_the_waiters(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
-        hold = await place.acquire(lock(name))
-        waiting = await line_up(other, lock(name))
+        backend, other = await world.backend(), await world.backend()
+        hold = await backend.acquire(lock(name))
+        waiting = await start_waiter(other, lock(name))
         await hold.proclaim("at home")
         seen = await other.contenders("lock", name)
         await hold.release()
@@ -101,12 +101,12 @@ class PlaceContract:
         assert [hold.token, waiting.result().token] == [contender.token for contender in seen]
         assert ["at home", ""] == [contender.note for contender in seen]
         assert all("pid" in contender.who and contender.asked_ms for contender in seen)
-        assert [] == list(await place.contenders("lock", name))
+        assert [] == list(await backend.contenders("lock", name))
 
     async def test_a_waiting_task_without_a_reference_survives_a_garbage_collection(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
-        hold = await place.acquire(lock(name))
-        waiting = weakref.ref(await line_up(other, lock(name)))
+        backend, other = await world.backend(), await world.backend()
+        hold = await backend.acquire(lock(name))
+        waiting = weakref.ref(await start_waiter(other, lock(name)))
         await other.contenders("lock", name)  # the waiter's own requests are answered by now
         gc.collect()
 
@@ -116,8 +116,8 @@ class PlaceContract:
         await (await task).release()
 
     async def test_a_waiter_that_times_out_leaves_the_queue(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
-        hold = await place.acquire(lock(name))
+        backend, other = await world.backend(), await world.backend()
+        hold = await backend.acquire(lock(name))
         for timeout in doubling(0.1, "it lines up, and is told who holds the lock"):
             # The time can run out before the queue has been listed, or before its holder has been read.
             with pytest.raises(Busy, match=r"pid|without a response|is held$") as refused:
@@ -126,30 +126,30 @@ class PlaceContract:
                 break
 
         async def has_gone() -> bool:
-            return [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
+            return [hold.token] == [contender.token for contender in await backend.contenders("lock", name)]
 
         await until(has_gone)
         await hold.release()
         await (await other.acquire(lock(name, timeout=0))).release()
 
     async def test_a_zero_timeout_acquires_at_once_or_fails_without_queueing(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
-        hold = await place.acquire(lock(name, timeout=0))
+        backend, other = await world.backend(), await world.backend()
+        hold = await backend.acquire(lock(name, timeout=0))
         with pytest.raises(Busy, match="pid"):
             await other.acquire(lock(name, timeout=0))
 
-        assert [hold.token] == [contender.token for contender in await place.contenders("lock", name)]
+        assert [hold.token] == [contender.token for contender in await backend.contenders("lock", name)]
         await hold.release()
 
     @pytest.mark.parametrize("is_held", [False, True])
     async def test_cancellation_anywhere_leaves_neither_a_contender_nor_a_task(self, world: World, name: str, is_held: bool) -> None:
-        place = await world.place()
-        await (await place.acquire(lock(name))).release()
+        backend = await world.backend()
+        await (await backend.acquire(lock(name))).release()
         before = tasks()
-        hold = await place.acquire(lock(name)) if is_held else None
+        hold = await backend.acquire(lock(name)) if is_held else None
 
         async def acquires_within(turn_count: int) -> bool:
-            entering = asyncio.create_task(place.acquire(lock(name)))
+            entering = asyncio.create_task(backend.acquire(lock(name)))
             for _ in range(turn_count):
                 await asyncio.sleep(0)
             entering.cancel()
@@ -166,22 +166,22 @@ class PlaceContract:
         assert is_held != has_acquired
 
         async def have_gone() -> bool:
-            return len(await place.contenders("lock", name)) == is_held
+            return len(await backend.contenders("lock", name)) == is_held
 
         async def have_ended() -> bool:
             return tasks() <= before
 
         await until(have_gone)
         if hold is not None:
-            (await line_up(place, lock(name))).cancel()  # The last moment: it is in the queue.
+            (await start_waiter(backend, lock(name))).cancel()  # The last moment: it is in the queue.
             await until(have_gone)
             await hold.release()
         await until(have_ended)
 
     async def test_a_cancelled_release_still_releases_the_lock(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
+        backend, other = await world.backend(), await world.backend()
         for turns in range(1, 20):
-            hold = await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)
+            hold = await asyncio.wait_for(backend.acquire(lock(name)), PATIENCE_S)
             releasing = asyncio.create_task(hold.release())
             for _ in range(turns):
                 await asyncio.sleep(0)
@@ -190,20 +190,20 @@ class PlaceContract:
         await (await asyncio.wait_for(other.acquire(lock(name)), PATIENCE_S)).release()
 
     async def test_a_repeated_release_does_not_affect_the_next_holder(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
-        first = await place.acquire(lock(name))
+        backend, other = await world.backend(), await world.backend()
+        first = await backend.acquire(lock(name))
         await first.release()
-        second = await place.acquire(lock(name))
+        second = await backend.acquire(lock(name))
         await first.release()
         with pytest.raises(Busy):
             await other.acquire(lock(name, timeout=0))
         await second.release()
 
     async def test_a_lock_outlives_its_ttl_while_its_holder_lives(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
+        backend, other = await world.backend(), await world.backend()
         for ttl in doubling(SHORT_S, "the lock is renewed"):
             with suppress(LockLost):
-                hold = await place.acquire(lock(name, ttl=ttl))
+                hold = await backend.acquire(lock(name, ttl=ttl))
                 with suppress(Busy):
                     following = await other.acquire(lock(name, timeout=1.5 * ttl))
                     assert not hold.is_valid
@@ -214,12 +214,12 @@ class PlaceContract:
                     break
 
     async def test_a_disconnected_holder_becomes_invalid_before_the_next_one_acquires(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
+        backend, other = await world.backend(), await world.backend()
         for ttl in doubling(SHORT_S, "a lease lives while its holder is connected"):
             with suppress(LockLost):
                 key = f"{name}-{ttl}"  # An attempt that is given up may leave its lock held.
-                hold = await place.acquire(lock(key, ttl=ttl))
-                with world.cut_off(place):
+                hold = await backend.acquire(lock(key, ttl=ttl))
+                with world.cut_off(backend):
                     following = await asyncio.wait_for(other.acquire(lock(key)), PATIENCE_S)
 
                     assert not hold.is_valid
@@ -228,9 +228,9 @@ class PlaceContract:
 
                 await hold.release()
                 with pytest.raises(Busy):
-                    await place.acquire(lock(key, timeout=0, ttl=ttl))
+                    await backend.acquire(lock(key, timeout=0, ttl=ttl))
                 await following.release()
-                again = await asyncio.wait_for(place.acquire(lock(key, ttl=ttl)), PATIENCE_S)
+                again = await asyncio.wait_for(backend.acquire(lock(key, ttl=ttl)), PATIENCE_S)
                 assert again.token > following.token
                 is_valid = again.is_valid
                 await again.release()
@@ -238,21 +238,21 @@ class PlaceContract:
                     break
 
     async def test_a_disconnected_waiter_gets_lock_lost_and_leaves_the_queue(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
-        hold = await place.acquire(lock(name))
-        waiting = await line_up(other, lock(name, ttl=SHORT_S))
+        backend, other = await world.backend(), await world.backend()
+        hold = await backend.acquire(lock(name))
+        waiting = await start_waiter(other, lock(name, ttl=SHORT_S))
         with world.cut_off(other), pytest.raises(LockLost):
             await asyncio.wait_for(waiting, PATIENCE_S)
         await hold.release()
-        await (await asyncio.wait_for(place.acquire(lock(name)), PATIENCE_S)).release()
+        await (await asyncio.wait_for(backend.acquire(lock(name)), PATIENCE_S)).release()
 
     async def test_a_block_is_cancelled_when_its_lock_is_lost(self, world: World, name: str) -> None:
-        place = await world.place()
+        backend = await world.backend()
         grant = None
         for ttl in doubling(SHORT_S, "the block is entered"):
             with ExitStack() as faults, pytest.raises(LockLost):
-                async with Lock(name, on=place, ttl=ttl) as grant:
-                    faults.enter_context(world.cut_off(place))
+                async with Lock(name, on=backend, ttl=ttl) as grant:
+                    faults.enter_context(world.cut_off(backend))
                     await asyncio.wait_for(asyncio.Event().wait(), PATIENCE_S)
             if grant is not None:
                 break
@@ -262,10 +262,10 @@ class PlaceContract:
 
     @pytest.mark.parametrize("block", [Lock, partial(Semaphore, permits=2), leading], ids=["lock", "semaphore", "election"])
     async def test_blocking_code_that_outlasts_the_ttl_does_not_end_as_a_success(self, world: World, name: str, block) -> None:
-        place, has_blocked = await world.place(), False
+        backend, has_blocked = await world.backend(), False
         for ttl in doubling(BLOCKED_S, "the block is entered"):
             with pytest.raises(LockLost):
-                async with block(f"{name}-{ttl}", on=place, ttl=ttl):
+                async with block(f"{name}-{ttl}", on=backend, ttl=ttl):
                     time.sleep(ttl)  # noqa: ASYNC251
                     has_blocked = True
             if has_blocked:
@@ -275,11 +275,11 @@ class PlaceContract:
         assert not asyncio.current_task().cancelling()
 
     async def test_a_semaphore_admits_as_many_holders_as_it_has_permits(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
+        backend, other = await world.backend(), await world.backend()
         wanted = LockRequest("semaphore", name, LONG_S, None, permits=3)
-        holds = [await asyncio.wait_for(each.acquire(wanted), PATIENCE_S) for each in (place, other, place)]
-        waiting = [await line_up(other, wanted), await line_up(place, wanted)]
-        await (await place.acquire(lock(name, timeout=0))).release()  # of another kind, of the same name
+        holds = [await asyncio.wait_for(each.acquire(wanted), PATIENCE_S) for each in (backend, other, backend)]
+        waiting = [await start_waiter(other, wanted), await start_waiter(backend, wanted)]
+        await (await backend.acquire(lock(name, timeout=0))).release()  # of another kind, of the same name
         assert not any(each.done() for each in waiting)
         await holds.pop(1).release()
         holds.append(await asyncio.wait_for(waiting[0], PATIENCE_S))
@@ -287,22 +287,22 @@ class PlaceContract:
         await holds.pop(0).release()
         holds.append(await asyncio.wait_for(waiting[1], PATIENCE_S))
         with pytest.raises(Busy):
-            await place.acquire(LockRequest("semaphore", name, LONG_S, 0, permits=3))
+            await backend.acquire(LockRequest("semaphore", name, LONG_S, 0, permits=3))
         for hold in holds:
             await hold.release()
 
     async def test_a_disconnected_leader_is_replaced(self, world: World, name: str) -> None:
-        place, other = await world.place(), await world.place()
+        backend, other = await world.backend(), await world.backend()
         terms: asyncio.Queue[LeaderTerm] = asyncio.Queue()
 
         async def lead(term: LeaderTerm) -> None:
             terms.put_nowait(term)
             await asyncio.Event().wait()
 
-        async with Election(name, on=place, ttl=SHORT_S).leading(lead):
+        async with Election(name, on=backend, ttl=SHORT_S).leading(lead):
             first = await asyncio.wait_for(terms.get(), PATIENCE_S)
             async with Election(name, on=other, ttl=SHORT_S).leading(lead):
-                with world.cut_off(place):
+                with world.cut_off(backend):
                     second = await asyncio.wait_for(terms.get(), PATIENCE_S)
 
                     assert not first.hold.is_valid

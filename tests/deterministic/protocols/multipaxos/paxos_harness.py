@@ -26,7 +26,7 @@ from quorate.protocols.textbook.paxos import (
 PaxosMessage = Prepare | Promise | Accept | Accepted | Refused
 
 
-class Broken(AssertionError):
+class InvariantViolation(AssertionError):
     """An invariant of voting does not hold."""
 
 
@@ -57,7 +57,7 @@ def describe(message: PaxosMessage) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Cast:
+class Roles:
     """Who plays: a test puts in a class that lacks one safeguard."""
 
     acceptor: type[Acceptor] = Acceptor
@@ -68,12 +68,12 @@ class Cast:
 
 
 @dataclass(slots=True)
-class Room:
+class PaxosHarness:
     """Acceptors a1, a2, ... and proposers p1, p2, ... whose values are v1, v2, ...; None where a process is down."""
 
     acceptor_count: int
     proposer_count: int
-    cast: Cast = field(default_factory=Cast)
+    roles: Roles = field(default_factory=Roles)
     patience: Callable[[str], Random | None] = lambda name: None
     disks: dict[str, AcceptorState] = field(default_factory=dict)
     rounds: dict[str, int] = field(default_factory=dict)
@@ -86,7 +86,7 @@ class Room:
     chosen: set[bytes] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.learner = self.cast.learner(self.acceptor_count)
+        self.learner = self.roles.learner(self.acceptor_count)
         for number in range(1, self.acceptor_count + 1):
             self.disks[f"a{number}"] = FRESH
             self.start(f"a{number}")
@@ -98,12 +98,12 @@ class Room:
 
     def start(self, name: str) -> None:
         if name.startswith("a"):
-            self.acceptors[name] = self.cast.acceptor(self.disks[name])
+            self.acceptors[name] = self.roles.acceptor(self.disks[name])
             return
         number, names = int(name[1:]), list(self.disks)
-        durable = self.rounds[name] if self.cast.rounds_persist else 0
+        durable = self.rounds[name] if self.roles.rounds_persist else 0
         value = f"v{number}.{self.rounds[name]}".encode()  # a client that asks a restarted proposer wants something else
-        self.proposers[name] = self.cast.proposer(number, names, value, durable_round=durable, rng=self.patience(name))
+        self.proposers[name] = self.roles.proposer(number, names, value, durable_round=durable, rng=self.patience(name))
 
     def crash(self, name: str) -> None:
         (self.acceptors if name.startswith("a") else self.proposers)[name] = None  # type: ignore[index]
@@ -145,9 +145,9 @@ class Room:
         if dies == "before":
             self.crash(name)
             return
-        if answer.write is not None and self.cast.acceptors_persist:
+        if answer.write is not None and self.roles.acceptors_persist:
             if answer.write.promised < self.disks[name].promised:
-                raise Broken(f"{name} forgets its promise: {self.disks[name]} then {answer.write}")
+                raise InvariantViolation(f"{name} forgets its promise: {self.disks[name]} then {answer.write}")
             self.disks[name] = answer.write
         if dies == "after":
             self.crash(name)
@@ -162,20 +162,20 @@ class Room:
         if isinstance(message, Prepare):
             self.rounds[name] = max(self.rounds[name], message.ballot.round)
         elif self.values.setdefault(message.ballot, message.value) != message.value:
-            raise Broken(f"two values in ballot {message.ballot}")
+            raise InvariantViolation(f"two values in ballot {message.ballot}")
         self.under_way += [Frame(name, acceptor, message) for acceptor in self.disks]
 
     # --- invariants ---
 
     def _voted(self, name: str, vote: Accepted) -> None:
         if self.votes.setdefault((name, vote.ballot), vote.value) != vote.value:
-            raise Broken(f"{name} votes twice in {vote.ballot}")
+            raise InvariantViolation(f"{name} votes twice in {vote.ballot}")
         self._vote_is_safe(vote)
         count = sum(ballot == vote.ballot for _, ballot in self.votes)
         if count >= majority(self.acceptor_count):
             self.chosen.add(vote.value)
         if len(self.chosen) > 1:
-            raise Broken(f"chosen twice: {sorted(self.chosen)}")
+            raise InvariantViolation(f"chosen twice: {sorted(self.chosen)}")
 
     def _vote_is_safe(self, vote: Accepted) -> None:
         """No other value was chosen in an older ballot, or can still be: too many have voted otherwise or promised not to."""
@@ -185,7 +185,7 @@ class Room:
                     self.votes.get((name, ballot), value if self._may_yet_vote(name, ballot) else b"") == value for name in self.disks
                 )
                 if able >= majority(self.acceptor_count):
-                    raise Broken(f"{vote.value!r} is voted for in {vote.ballot}, though {value!r} may be chosen in {ballot}")
+                    raise InvariantViolation(f"{vote.value!r} is voted for in {vote.ballot}, though {value!r} may be chosen in {ballot}")
 
     def _may_yet_vote(self, name: str, ballot: Ballot) -> bool:
         acceptor = self.acceptors[name]
@@ -194,31 +194,31 @@ class Room:
 
     def _learned(self, value: bytes | None) -> None:
         if value is not None and value not in self.chosen:
-            raise Broken(f"{value!r} is taken for chosen; chosen is {sorted(self.chosen)}")
+            raise InvariantViolation(f"{value!r} is taken for chosen; chosen is {sorted(self.chosen)}")
 
 
-def run(seed: int, cast: Cast = Cast(), steps: int = 400) -> Room:  # immutable
+def run(seed: int, roles: Roles = Roles(), steps: int = 400) -> PaxosHarness:  # immutable
     """One random life: messages lost, late, twice and in any order; processes that die at any point and come back."""
     rng = Random(seed)
-    room = Room(rng.choice((1, 2, 3, 3, 3, 4, 5)), rng.choice((1, 2, 3, 4)), cast, lambda name: Random(f"{seed}/{name}"))
+    harness = PaxosHarness(rng.choice((1, 2, 3, 3, 3, 4, 5)), rng.choice((1, 2, 3, 4)), roles, lambda name: Random(f"{seed}/{name}"))
     loss, twice, death = rng.choice((0.0, 0.1, 0.4, 0.6)), rng.choice((0.0, 0.2)), rng.choice((0.0, 0.05, 0.2))
     bids = rng.choice((0.01, 0.03, 0.1, 0.3))
     for _ in range(steps):
-        name = rng.choice([*room.disks, *room.rounds])
-        process = room.acceptors.get(name) or room.proposers.get(name)
+        name = rng.choice([*harness.disks, *harness.rounds])
+        process = harness.acceptors.get(name) or harness.proposers.get(name)
         if process is None:
-            room.start(name)
+            harness.start(name)
         elif rng.random() < death * 0.3:
-            room.crash(name)
+            harness.crash(name)
         elif name.startswith("p"):
-            room.tick(name)
+            harness.tick(name)
             if rng.random() < bids:
-                room.begin(name)
-        if not room.under_way:
+                harness.begin(name)
+        if not harness.under_way:
             continue
-        frame = room.under_way.pop(rng.randrange(len(room.under_way)))
+        frame = harness.under_way.pop(rng.randrange(len(harness.under_way)))
         if rng.random() < twice:
-            room.under_way.append(frame)
+            harness.under_way.append(frame)
         if rng.random() >= loss:
-            room.deliver(frame, dies=rng.choice(("before", "after")) if rng.random() < death else "")
-    return room
+            harness.deliver(frame, dies=rng.choice(("before", "after")) if rng.random() < death else "")
+    return harness
