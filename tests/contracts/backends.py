@@ -1,4 +1,4 @@
-"""What every place for locks keeps: subclass PlaceContract and give it a `world` fixture."""
+"""The contract of every lock backend. Subclass BackendContract and provide a `world` fixture."""
 
 import asyncio
 import gc
@@ -20,21 +20,21 @@ from tests.support.waiting import PATIENCE_S, doubling, until
 SHORT_S = 0.5
 """A ttl that tests wait for. A lease that short can rightly expire on a slow machine, so a test that needs it to live doubles it."""
 LONG_S = 300.0
-"""One that no test lives to see the end of: who relies on that, or on a renewal, does not get in."""
+"""A ttl that outlasts every test, so that a waiter that depends on an expiry or a renewal never acquires the lock."""
 BLOCKED_S = 0.2
 """A ttl for which tests block the event loop."""
 TURN_COUNT_MAX = 2_000
-"""After so many turns of the event loop a contender has usually joined the queue."""
+"""After this many turns of the event loop a contender has usually joined the queue."""
 
 
 class World(Protocol):
     """A service that keeps locks, and processes that use it."""
 
     async def backend(self) -> Backend:
-        """As another process would have it. Closed by the world."""
+        """Returns a backend that acts as a separate process. The world closes it."""
 
     def cut_off(self, backend: Backend) -> AbstractContextManager[None]:
-        """Nothing passes between it and the service meanwhile, and nobody is told."""
+        """Silently blocks all traffic between the backend and the service for the duration of the block."""
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def lock(name: str, *, timeout: float | None = None, ttl: float = LONG_S) -> Loc
 
 
 async def start_waiter(backend: Backend, wanted: LockRequest) -> "asyncio.Task[LockHandle]":
-    """One that waits, and is seen to."""
+    """Starts a waiter and returns once it is visible in the queue."""
     before = {contender.token for contender in await backend.contenders(wanted.kind, wanted.name)}
     waiting = asyncio.create_task(backend.acquire(wanted))
 
@@ -72,7 +72,7 @@ async def leading(name: str, *, on: Backend, ttl: float) -> AsyncIterator[None]:
 
 
 def tasks(loop: asyncio.AbstractEventLoop | None = None) -> set["asyncio.Task[object]"]:
-    """Of places: those that wait, renew or clean up."""
+    """Returns the backends' tasks, which wait, renew or clean up."""
     return {task for task in asyncio.all_tasks(loop) if "primitives/backends" in task.get_coro().cr_code.co_filename}
 
 
@@ -173,7 +173,7 @@ class BackendContract:
 
         await until(have_gone)
         if hold is not None:
-            (await start_waiter(backend, lock(name))).cancel()  # The last moment: it is in the queue.
+            (await start_waiter(backend, lock(name))).cancel()  # The latest point of cancellation is in the queue.
             await until(have_gone)
             await hold.release()
         await until(have_ended)
@@ -279,7 +279,7 @@ class BackendContract:
         wanted = LockRequest("semaphore", name, LONG_S, None, permits=3)
         holds = [await asyncio.wait_for(each.acquire(wanted), PATIENCE_S) for each in (backend, other, backend)]
         waiting = [await start_waiter(other, wanted), await start_waiter(backend, wanted)]
-        await (await backend.acquire(lock(name, timeout=0))).release()  # of another kind, of the same name
+        await (await backend.acquire(lock(name, timeout=0))).release()  # a lock is independent of the semaphore of the same name
         assert not any(each.done() for each in waiting)
         await holds.pop(1).release()
         holds.append(await asyncio.wait_for(waiting[0], PATIENCE_S))

@@ -1,4 +1,4 @@
-"""Drives cores as the real driver does, with a network and disks that do at once what they are told to. For the contract of cores."""
+"""A harness for the core contract. It drives cores as the real driver does, with an instantaneous network and disks."""
 
 from collections.abc import Callable
 from random import Random
@@ -22,13 +22,13 @@ from quorate.protocols.core import (
 )
 from quorate.testkit.engine_simulator.world.disk import LogContents
 
-# Generous: an engine that needs more ticks, or more rounds of messages, than this to settle does not settle.
+# An engine that needs more ticks or message rounds than these generous bounds is considered stuck.
 TICKS_MAX = 2_000
 ROUNDS_MAX = 200
 
 
 class BenchNode:
-    """One node: a core, what it has durably written, and everything that came out of it."""
+    """One node: its core, its durable state and all of its output."""
 
     def __init__(self, name: NodeId, number: int) -> None:
         self.name = name
@@ -38,12 +38,12 @@ class BenchNode:
         self.counter = 0
         self.disk = LogContents()
         self.held = False
-        """The disk syncs nothing for now."""
+        """While true, the disk completes no sync."""
         self.serial = 0
         self.unsynced: list[Effects] = []
         self.serials: list[int] = []
         self.committed: list[Entry] = []
-        """By this incarnation, from what it recovered on."""
+        """The entries that this incarnation has applied since recovery."""
         self.reads: list[ReadReady] = []
         self.done: list[int] = []
         self.refused: list[RequestRefused] = []
@@ -84,16 +84,16 @@ class Bench:
         return seat
 
     def join(self, name: NodeId, number: int) -> BenchNode:
-        """A node that knows nothing of the cluster."""
+        """Adds a node that has no configuration."""
         self.seats[name] = BenchNode(name, number)
         return self.start(name, Configuration())
 
     def crash(self, name: NodeId) -> None:
-        """What was not synced is lost."""
+        """Crashes a node, which loses its unsynced writes."""
         self.seats[name].core = None
 
     def take(self, seat: BenchNode) -> Effects | None:
-        """One turn's effects, carried out in their order."""
+        """Executes the effects of one turn in order."""
         effects = seat.running.take()
         if effects is None:
             return None
@@ -116,7 +116,7 @@ class Bench:
         return effects
 
     def sync(self, seat: BenchNode) -> None:
-        """All batches so far become durable; the core is told of the last only."""
+        """Makes all batches durable and reports only the last serial to the core."""
         batches, seat.unsynced = seat.unsynced, []
         for effects in batches:
             seat.disk.add(effects)
@@ -133,7 +133,7 @@ class Bench:
         return seat.committed[-1].index if seat.committed else seat.disk.base
 
     def settle(self) -> None:
-        """Until no core wants anything done and nothing is on the wire."""
+        """Runs until no core has pending effects and no message is in flight."""
         for _ in range(ROUNDS_MAX):
             busy = [self.take(seat) for seat in self.seats.values() if seat.core is not None]
             wire, self.wire = self.wire, []
@@ -146,7 +146,7 @@ class Bench:
         raise AssertionError(f"not settled after {ROUNDS_MAX} rounds")
 
     def run(self, until: Callable[[], bool]) -> None:
-        """Ticks on all nodes, in turn, until something holds."""
+        """Ticks all nodes in turn until a condition holds."""
         self.settle()
         for _ in range(TICKS_MAX):
             if until():
@@ -158,7 +158,7 @@ class Bench:
         raise AssertionError(f"not so after {TICKS_MAX} ticks: {[seat.core for seat in self.seats.values()]}")
 
     def leader(self) -> BenchNode | None:
-        """The node that leads and whom a majority of the running nodes follow."""
+        """Returns the leader that a majority of the running nodes follow."""
         running = [seat for seat in self.seats.values() if seat.core is not None]
         for seat in running:
             if seat.running.leader == seat.name and 2 * sum(other.running.leader == seat.name for other in running) > len(running):
@@ -192,5 +192,5 @@ def commands(seat: BenchNode) -> list[bytes]:
 
 
 def answered(seat: BenchNode) -> list[int]:
-    """The tokens of reads that came to an end."""
+    """Returns the tokens of the reads that have finished."""
     return [ready.token for ready in seat.reads] + [refused.token for refused in seat.refused]

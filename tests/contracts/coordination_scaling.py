@@ -1,7 +1,7 @@
-"""One operation on a queue, barrier, latch or counter costs the same in a crowd of 100 and of 1,000.
+"""One operation on a queue, barrier, latch or counter costs the same with 100 and with 1,000 participants.
 
-Subclass CoordinationScalingContract and give it a `world` fixture. Each case runs with the crowd in one process, and with a process for
-each member of the crowd.
+Subclass CoordinationScalingContract and give it a `world` fixture. Each case runs with all participants in one process, and with a process
+for each of them.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ SAMPLE_COUNT = 20
 
 
 class Crowd:
-    """`places` has one entry for each member. `place` belongs to a bystander."""
+    """`backends` has one entry for each member. `backend` belongs to a bystander."""
 
     def __init__(self, world: MeteredWorld, name: str, backend: KeyBackend, backends: list[KeyBackend]) -> None:
         self.world, self.name, self.backend, self.backends, self.count = world, name, backend, backends, len(backends)

@@ -1,4 +1,4 @@
-"""What every engine's factory keeps: subclass CoreContract and give it `factory` and `options`."""
+"""The contract of every engine. Subclass CoreContract and provide `factory` and `options`."""
 
 from quorate.protocols.core import (
     CoreFactory,
@@ -11,11 +11,11 @@ from tests.contracts.bench import TICKS_MAX, Bench, BenchNode, answered, command
 
 
 class CoreContract:
-    """The tests."""
+    """The tests that every engine must pass."""
 
     factory: CoreFactory
     options: object
-    """Of an engine that keeps no log below a snapshot, so that a follower that lags needs one at once."""
+    """Options for an engine that keeps no log below a snapshot, so that a follower that lags needs one at once."""
 
     def bench(self, count: int = 3) -> Bench:
         return Bench(type(self).factory, self.options, count)
@@ -152,7 +152,7 @@ class CoreContract:
         assert 1 == len({seat.running.status.term for seat in bench.seats.values()})
 
     def test_synced_is_cumulative(self) -> None:
-        """Several batches wait; only the last serial is told."""
+        """Several batches wait; only the last serial is reported."""
         bench = self.bench(1)
         seat = bench.elect()
         bench.settle()
@@ -296,10 +296,10 @@ class CoreContract:
         assert new == seat.disk.snapshot
 
     def notice(self, bench: Bench, leader: BenchNode) -> None:
-        """Give the leader the time that it needs to go on without a node that just died."""
+        """Gives the leader time to notice that a node has died."""
 
     def lagging(self, bench: Bench) -> tuple[BenchNode, BenchNode, Snapshot]:
-        """(leader, a follower that lacks what the leader has compacted, the snapshot it needs)."""
+        """Returns the leader, a follower that needs compacted entries, and the snapshot that covers them."""
         leader = bench.elect()
         bench.run(lambda: all(seat.running.leader == leader.name for seat in bench.seats.values()))
         follower = bench.others(leader)[0]

@@ -1,4 +1,4 @@
-"""What every StateMachine keeps: subclass MachineContract and give it a `world` fixture."""
+"""The contract of every StateMachine: subclass MachineContract and give it a `world` fixture."""
 
 from collections.abc import Iterator
 from hashlib import blake2b
@@ -14,13 +14,13 @@ SLICE_BYTES_MAX = 4 * 1_048_576
 
 
 class MachineWorld(Protocol):
-    """One kind of machine and what can be asked of it."""
+    """Creates one kind of state machine, with commands and queries for it."""
 
     def machine(self) -> StateMachine:
-        """A fresh one."""
+        """Returns a new machine."""
 
     def commands(self, rng: Random, count: int) -> list[bytes]:
-        """Commands that a machine can meet, good ones and refused ones; enough of them touch all of its state."""
+        """Returns valid and invalid commands. A long enough sequence touches all of the machine's state."""
 
     def queries(self) -> list[bytes]:
         """Queries whose answers together show the state."""
@@ -45,7 +45,7 @@ def restore(machine: StateMachine, chunks: list[bytes]) -> StateMachine:
 
 
 def cut(data: bytes, rng: Random) -> Iterator[bytes]:
-    """The same bytes in chunks of any size."""
+    """Splits the bytes into chunks of random size."""
     position = 0
     while position < len(data):
         size = rng.choice((1, 2, 7, 100, 5_000))
@@ -54,7 +54,7 @@ def cut(data: bytes, rng: Random) -> Iterator[bytes]:
 
 
 class MachineContract:
-    """Inherit, and define `world`."""
+    """The tests that every state machine must pass. Subclasses define `world`."""
 
     @pytest.fixture
     def world(self) -> MachineWorld:
@@ -123,7 +123,7 @@ class MachineContract:
         run(still, commands[:COMMANDS])
         encode = machine.freeze()
         slices = encode()
-        # Between any two slices the machine goes on.
+        # The machine applies more commands between any two slices.
         frozen = [next(slices)]
         run(machine, commands[COMMANDS:], COMMANDS + 1)
         frozen += slices

@@ -1,4 +1,4 @@
-"""What every engine keeps that changes its members and hands over leadership: the contract of cores, and this."""
+"""The additional contract of engines that support membership changes and leadership transfers."""
 
 from quorate.protocols.core import (
     AddLearner,
@@ -11,7 +11,7 @@ from tests.contracts.core import CoreContract
 
 
 class MembershipContract(CoreContract):
-    """For engines that change their members and hand over leadership."""
+    """Tests of membership changes and leadership transfers."""
 
     def test_a_learner_is_added_promoted_and_removed(self) -> None:
         bench = self.bench()

@@ -1,4 +1,4 @@
-"""What every ResourceManager keeps: subclass ResourceManagerContract and give it a `world` fixture."""
+"""The contract of every ResourceManager: subclass ResourceManagerContract and give it a `world` fixture."""
 
 import asyncio
 import os
@@ -13,7 +13,7 @@ from quorate.transactions.resources import BranchId, BranchResult, ResourceManag
 from tests.support.waiting import PATIENCE_S, doubling, until
 
 COORDINATOR = "c0ffee0000000001"
-_numbers = count(os.getpid() << 32)  # the workers of a run share servers, whose names of branches are not by database
+_numbers = count(os.getpid() << 32)  # test workers share servers, and branch names are global to a server
 
 
 def new_branch(branch: str = "1") -> BranchId:
@@ -21,7 +21,7 @@ def new_branch(branch: str = "1") -> BranchId:
 
 
 async def waiting(manager: ResourceManager, *branches: BranchId) -> list[BranchId]:
-    """Which of these are prepared. A server may have others, of other tests."""
+    """Returns those of the given branches that are prepared. The server may also hold branches of other tests."""
     return [branch for branch in await manager.prepared() if branch in branches]
 
 
@@ -29,13 +29,13 @@ class World(Protocol):
     """One resource that holds a number, and processes that work with it."""
 
     async def manager(self) -> ResourceManager:
-        """As another process would have it: open, for COORDINATOR. Closed by the world."""
+        """Returns a manager that acts as a separate process, opened for COORDINATOR. The world closes it."""
 
     async def add(self, work: Work, amount: int) -> None:
-        """To the number, within the branch."""
+        """Adds to the number within the branch."""
 
     async def read(self) -> int:
-        """What is committed; 0 at first."""
+        """Returns the committed number, which is initially 0."""
 
 
 class ResourceManagerContract:

@@ -51,7 +51,7 @@ def full(*values: object):
 
 class MeteredWorld(Protocol):
     async def backend(self) -> Backend:
-        """The backend as another process would have it."""
+        """Returns a backend that acts as a separate process."""
 
     async def cost(self) -> Cost:
         """The running totals. Joining a queue counts as one entry."""
@@ -174,7 +174,7 @@ class ScalingContract:
 
 
 class KeyScalingContract(ScalingContract):
-    """Adds what only a Quorate cluster and Here() offer."""
+    """Adds what only a Quorate cluster and InMemoryBackend offer."""
 
     @pytest.mark.parametrize(
         ("want", "is_spread"), [full(readers_and_writers, False), full(readers_and_writers, True), full(lock_with_delay, False)]

@@ -1,4 +1,4 @@
-"""What every Storage keeps, the real one and the simulated one: subclass StorageContract and give it a `world` fixture."""
+"""The contract of every Storage, real or simulated. Subclass StorageContract and provide a `world` fixture."""
 
 from typing import Protocol
 
@@ -21,13 +21,13 @@ class StorageWorld(Protocol):
     """One disk and what is stored on it."""
 
     def storage(self, group: str) -> Storage:
-        """The group's storage in the present life; the same object each time."""
+        """Returns the group's storage, which is the same object until the next crash."""
 
     def settle(self) -> None:
-        """Let everything that was written become durable and be told."""
+        """Makes all writes durable and runs their callbacks."""
 
     def crash(self) -> None:
-        """Lose all that is not durable, and start again; storages of the life before are dead."""
+        """Discards everything that is not durable and restarts. Earlier storage objects become unusable."""
 
 
 def entry(index: int, term: int = 1, data: bytes = b"data") -> Entry:
@@ -56,11 +56,11 @@ def indexes(recovered: Recovered) -> list[tuple[int, int]]:
 
 
 def ignore_result(serial: int) -> None:
-    """Takes an answer that a test does not look at."""
+    """A callback that ignores its result."""
 
 
 class StorageContract:
-    """The tests. `reload` of a group is what the next life reads."""
+    """The tests that every Storage must pass. `reload` returns what a group recovers after a restart."""
 
     def reload(self, world: StorageWorld, group: str = "g") -> Recovered:
         world.settle()
@@ -106,7 +106,7 @@ class StorageContract:
         assert [] == acknowledged
 
     def test_serials_are_reported_in_order_up_to_the_last(self, world: StorageWorld) -> None:
-        """Telling a serial tells all before it, so a storage may pass over some; never back, never beyond."""
+        """Serials are cumulative, so a storage may skip some. It never goes back and never reports an unwritten serial."""
         acknowledged: list[int] = []
         storage = world.storage("g")
         for serial in range(1, 8):

@@ -1,6 +1,6 @@
-"""What every Transport keeps, the real one and the simulated one: subclass TransportContract and give it a `world` fixture.
+"""The contract of every Transport, real or simulated. Subclass TransportContract and provide a `world` fixture.
 
-The port: best effort, one way, bounded queue, never blocks; a full queue drops the newest and counts it.
+A transport is best-effort and one-way, and never blocks. When its bounded queue is full, it drops and counts the newest message.
 """
 
 from typing import Protocol
@@ -27,17 +27,18 @@ class TransportWorld(Protocol):
         """How many messages the transport says it dropped."""
 
     def hold(self, peer: NodeId) -> None:
-        """From now on nothing leaves for this peer: its connection takes no more bytes, or does not exist yet."""
+        """Stops delivery to this peer, as if its connection were full or not yet established."""
 
     async def release(self, peer: NodeId) -> None:
         """End a hold and let everything that waits arrive."""
 
     async def arrived(self, peer: NodeId) -> list[Message]:
-        """Let everything that was sent arrive; all that this peer has got so far, in order of arrival."""
+        """Delivers all sent messages and returns everything that this peer has received, in order."""
 
 
 class TransportContract:
-    """The tests. `send` is no coroutine, so a transport that waited for a peer inside it would hang here."""
+    """The tests that every Transport must pass. `send` is not a coroutine, so a transport that waited for a peer inside it
+    would hang here."""
 
     async def test_messages_arrive_on_a_healthy_network(self, world: TransportWorld) -> None:
         world.transport.send("near", Numbered(1))

@@ -1,6 +1,6 @@
 """Enforces the rule of this stage: a test starts no process, uses no network socket and never waits for the wall clock.
 
-While a test runs, asyncio's clock is virtual: it stands still while there is work, and jumps to the next timer when there is none.
+While a test runs, asyncio's clock is virtual: it does not advance while there is work, and jumps to the next timer when there is none.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Whoever uses the client can name every type that it takes and gives."""
+"""Every type that the client accepts or returns has a public name."""
 
 import ast
 import inspect
@@ -15,11 +15,11 @@ import quorate
 from quorate._renamed import EXPORTS
 
 LIBRARIES = {"aiohttp": aiohttp, "httpx": httpx}
-"""Imported by quorate when they are used; their names stand in annotations."""
+"""Modules that quorate imports lazily, and whose names appear in annotations."""
 
 
 def types_in(hint: object) -> Iterator[type]:
-    """Quorate's own, however deep they stand in a union, a tuple or a callable."""
+    """Returns Quorate's own types at any depth of a union, tuple or callable."""
     if isinstance(hint, type) and hint.__module__.startswith("quorate."):
         yield hint
     for argument in get_args(hint):
@@ -28,7 +28,10 @@ def types_in(hint: object) -> Iterator[type]:
 
 
 def signatures(public: object) -> Iterator[object]:
-    """A function; or the methods, properties and fields of a class. Constructors are not for users: `connect` and its client make all."""
+    """Returns the signatures of a function, or of a class's methods, properties and fields.
+
+    Constructors are skipped, because `connect` and its client create all objects.
+    """
     if not isinstance(public, type):
         yield public
         return

@@ -35,12 +35,12 @@ def python_sources() -> Iterator[tuple[Path, str]]:
 
 
 class Module(NamedTuple):
-    """What the rules ask of a Python file."""
+    """The facts about a Python file that the rules check."""
 
     path: Path
     says_what_it_is: bool
     imports: list[tuple[str, tuple[str, ...]]]
-    """(module, names taken from it) for every import statement, wherever it stands."""
+    """(module, names taken from it) for every import statement, at any depth."""
 
 
 @pytest.fixture(scope="module")

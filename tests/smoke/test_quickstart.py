@@ -1,4 +1,4 @@
-"""The README's first command, in an environment that is there: it tells what happened, and leaves nothing behind."""
+"""The README's first command, in an existing environment, reports what happened and leaves nothing behind."""
 
 import os
 import re
@@ -16,7 +16,7 @@ RUN_S = 180.0
 
 
 def test_the_demo_kills_the_leader_loses_nothing_and_cleans_up(tmp_path: Path) -> None:
-    """From another folder than the checkout's."""
+    """The script runs from outside the checkout."""
     done = subprocess.run(
         [SCRIPTS / "quickstart"],
         cwd=tmp_path,

@@ -45,7 +45,7 @@ def test_the_wheel_holds_exactly_the_tracked_package_files(wheel: Path) -> None:
 
 
 def test_the_installed_wheel_provides_the_command(wheel: Path, tmp_path: Path) -> None:
-    """With the dependencies that are installed here. scripts/test-lowest installs those that are declared, and no others."""
+    """The test uses the dependencies that are installed here. scripts/test-lowest installs those that are declared, and no others."""
     environment, empty = tmp_path / "environment", tmp_path / "empty"
     empty.mkdir()
     venv.create(environment)

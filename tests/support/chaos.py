@@ -1,4 +1,4 @@
-"""What tests of live faults do while one lasts: write, and wait until it has touched something, or until nothing lasts any more."""
+"""Helpers for tests of live faults: they write during a fault, and wait until it has had an effect or has ended."""
 
 from quorate import connect
 from quorate.cluster.local import LocalCluster
@@ -17,14 +17,14 @@ async def write(cluster: LocalCluster, count: int = 20, *, without: str = "") ->
 
 
 async def while_it_lasts(cluster: LocalCluster, injector: FaultInjector, text: str, *, seed: int = 0) -> Injection:
-    """Begin it, write until it has touched something, and end it."""
+    """Starts a fault, writes until it has had an effect, and ends it."""
     injection = await injector.begin(parse(text), ttl_s=60, seed=seed)
     await until_touched(cluster, injector, injection)
     return await injector.end(injection)
 
 
 async def quiet(injector: FaultInjector) -> None:
-    """Until no fault of links lives, and every disk and clock is sound."""
+    """Waits until no link, disk or clock fault is active."""
 
     async def is_quiet() -> bool:
         view = await injector.status()

@@ -8,7 +8,7 @@ import pytest
 from quorate.protocols.engines import ENGINES
 
 MANUAL_FAILOVER = ("logship",)
-"""Engines whose failover is an operator's: tests marked `failover` do not run on them."""
+"""Engines with manual failover: tests marked `failover` do not run on them."""
 
 
 def _wanted(metafunc: pytest.Metafunc, *, is_marked: bool) -> list[str]:

@@ -10,7 +10,7 @@ fork_in_c = ctypes.PyDLL(None).fork
 
 
 def in_child(work: Callable[[], object], fork: Callable[[], int] = os.fork) -> object:
-    """What `work` gives there (as JSON takes it), or the error that it raises as [its name, its text]."""
+    """Runs `work` in a forked child. Returns its result through JSON, or its exception as [name, message]."""
     reading, writing = os.pipe()
     pid = fork()
     if not pid:

@@ -28,7 +28,7 @@ PROGRAMS = {
     for name in ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 }
 CONTROLLERS = "disruption,endpointslice,persistentvolume-binder,serviceaccount,statefulset"
-"""Without those that would mark machines with no kubelet as unreachable."""
+"""Omits the controllers that would mark machines with no kubelet as unreachable."""
 START_S = 120
 """Far above the few seconds that the API server takes on an idle machine."""
 
@@ -94,7 +94,7 @@ class ControlPlane:
         return _body(self.api.get(path))
 
     def add_machine(self, name: str) -> None:
-        """With room for many pods, so that only their own rules keep them apart."""
+        """Adds a machine with room for many pods, so that only their own rules keep them apart."""
         metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
         status = {"capacity": {"cpu": "64", "memory": "256Gi", "pods": "100"}}
         _body(self.api.post("/api/v1/nodes", json={"metadata": metadata, "status": status}))

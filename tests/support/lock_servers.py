@@ -16,7 +16,7 @@ JARS = (Path("/usr/share/java/zookeeper.jar"), Path("/usr/share/java/slf4j-simpl
 
 
 class PlainServer(Server):
-    """One that needs no preparation, and answers a line with a line."""
+    """A server that needs no preparation, and answers a line with a line."""
 
     question: bytes
 

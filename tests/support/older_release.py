@@ -18,7 +18,7 @@ PARTS = (":!tests", ":!docs", ":!examples", ":!scripts")
 
 
 def extract_older_release(folder: Path, *parts: str, commit: str = LATEST_RELEASE) -> None:
-    """All of it, unless parts are named."""
+    """Extracts the whole release, unless parts are named."""
     archive = subprocess.run(["git", "archive", commit, *parts], cwd=ROOT, capture_output=True)
     if archive.returncode:
         pytest.skip(f"needs a clone with the commit {commit}: {archive.stderr.decode()}")
@@ -27,7 +27,7 @@ def extract_older_release(folder: Path, *parts: str, commit: str = LATEST_RELEAS
 
 
 def install_older_release(folder: Path, commit: str = LATEST_RELEASE) -> dict[str, str]:
-    """The environment in which Python finds it before this one."""
+    """Installs an older release and returns an environment in which Python prefers it to this checkout."""
     extract_older_release(folder, *PARTS, commit=commit)
     project = tomllib.loads((folder / "pyproject.toml").read_text("utf-8"))["project"]
     describe(folder, project["name"], project["version"], project["entry-points"])

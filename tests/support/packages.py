@@ -11,7 +11,7 @@ def install(folder: Path, name: str, text: str, entry_points: Mapping[str, Mappi
 
 
 def describe(folder: Path, name: str, version: str, entry_points: Mapping[str, Mapping[str, str]]) -> None:
-    """The metadata alone."""
+    """Writes only the package metadata."""
     information = folder / f"{name}-{version}.dist-info"
     information.mkdir()
     (information / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n")

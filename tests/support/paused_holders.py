@@ -1,10 +1,10 @@
 """Holders of locks, each in a process of its own that stops itself (SIGSTOP) at one turn of its event loop: between two awaits.
 
-    python -m tests.support.paused_holders PLACE ADDRESS NAME TURN...
+    python -m tests.support.paused_holders BACKEND ADDRESS NAME TURN...
 
 Turns are counted from the request for the lock; IN_BLOCK and IN_RELEASE name two turns whose numbers vary. The lock of each is NAME/TURN.
 What happens is printed, a line each: TURN EVENT TOKEN. After an empty line all have stopped or ended; the next line of the standard input
-lets them go on. Whoever starts this kills its process group in the end.
+resumes them. The caller must finally kill the process group.
 """
 
 import asyncio
@@ -43,12 +43,12 @@ async def backend_at(kind: str, address: str) -> AsyncIterator[Client | Backend]
 
 
 class StoppingSelector(EpollSelector):
-    """An event loop asks it once in every turn."""
+    """A selector that counts turns, because the event loop calls it once in each."""
 
     def __init__(self) -> None:
         super().__init__()
         self.turns_left = 0
-        """0: it does not count."""
+        """While this is 0, turns are not counted."""
         self.has_stopped = False
 
     def select(self, timeout: float | None = None) -> list[tuple[object, int]]:
@@ -65,7 +65,7 @@ def tell(turn: int, event: str, token: int = 0) -> None:
 
 
 async def hold(on: Client | Backend, name: str, turn: int, selector: StoppingSelector) -> None:
-    """A program that writes something in the end of its block, come what may."""
+    """A holder that always writes at the end of its block."""
     selector.turns_left = max(turn, 0)
     try:
         async with Lock(name, on=on, ttl=TTL_S, timeout=TTL_S) as grant:
@@ -97,7 +97,7 @@ def live(kind: str, address: str, name: str, turn: int) -> None:
             await hold(on, f"{name}/{turn}", turn, selector)
             selector.turns_left = 0
             if leaving := [task for task in asyncio.all_tasks() if task.get_coro().__name__ == "leave_with_retries"]:
-                await asyncio.wait(leaving, timeout=TOO_LATE_S)  # on a busy machine a waiter's place is given up in the background
+                await asyncio.wait(leaving, timeout=TOO_LATE_S)  # on a busy machine a waiter leaves the queue in the background
 
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selector)) as runner:
         runner.run(run())
@@ -109,7 +109,7 @@ def main(kind: str, address: str, name: str, *turns: str) -> None:
         pid = os.fork()
         if not pid:
             live(kind, address, name, turn)
-            os._exit(0)  # to tidy up so many interpreters takes seconds
+            os._exit(0)  # a normal exit of this many interpreters takes seconds
         children[pid] = turn
     for _ in turns:
         pid, status = os.waitpid(-1, os.WUNTRACED)

@@ -30,14 +30,16 @@ class Relay:
         self._lets_pass.set()
 
     def lose(self, what: Lost, containing: str, *, after: str = "") -> None:
-        """Once, with the next request that contains this text; of a connection over which `after` was sent, if that is given."""
+        """Injects one loss at the next request that contains this text. With `after`, only connections that have sent `after` count."""
         self._lost = what, containing.encode()
         self._sent_before = after.encode()
 
     @contextmanager
     def stalled(self, *, new: bool = False) -> Iterator[None]:
-        """For the connections that were made before: as if their server were gone without a word, and another had taken its address. With
-        `new` also for those that are made meanwhile: as if the client were cut off."""
+        """Stalls the existing connections, as if their server had vanished and another had taken its address.
+
+        With `new`, new connections stall too, as if the client were isolated.
+        """
         before = self._lets_pass
         if not new:
             self._lets_pass = asyncio.Event()
@@ -77,7 +79,7 @@ class Relay:
                 await lets_pass.wait()
                 self.byte_count += len(data)
                 writer.write(data)
-            await lets_pass.wait()  # not even the end is heard of
+            await lets_pass.wait()  # not even the close is forwarded
 
         pumps = [asyncio.create_task(work) for work in (ask(), answer(), self.ended.wait())]
         try:

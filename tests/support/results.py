@@ -1,4 +1,4 @@
-"""A pytest plugin that writes the outcome and duration of each test to a CSV file, and tells timeouts from other failures."""
+"""A pytest plugin that writes the outcome and duration of each test to a CSV file, and distinguishes timeouts from other failures."""
 
 import csv
 import subprocess

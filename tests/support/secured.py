@@ -35,7 +35,7 @@ def secure_settings(directory, mode="required", **access):
 
 
 class Secured:
-    """`admin` is a client of ada, the administrator. Eve has a certificate too, and is no user at first."""
+    """`admin` is a client of ada, the administrator. Eve has a certificate too, and is initially not a user."""
 
     def __init__(self, node, directory, stack):
         self.node, self.directory, self._stack = node, directory, stack
@@ -52,7 +52,7 @@ class Secured:
         assert [] == await self.access.change(*command)
 
     async def add(self, name, grants):
-        """A user with a role of its own; its credentials."""
+        """Adds a user with its own role and returns the credentials."""
         await self.change(Change.ALLOW, name, grants)
         await self.change(Change.ADD_USER, name, [name])
         return self.credentials(token=await self.token(name))

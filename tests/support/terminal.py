@@ -1,4 +1,4 @@
-"""A person who types `quorate`: real processes, real output and exit codes."""
+"""Runs `quorate` as a user does, with real processes, output and exit codes."""
 
 import json
 import os
@@ -34,13 +34,13 @@ def succeeded(ran: Ran) -> Ran:
 
 @cache
 def command_server() -> "subprocess.Popen[str]":
-    """One for each process that runs tests; it ends with it."""
+    """Each test process has one command server, which exits with it."""
     server = [sys.executable, "-P", str(Path(__file__).with_name("command_server.py"))]  # -P: http.py must not shadow the library
     return subprocess.Popen(server, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
 class Terminal:
-    """A person in front of one local cluster."""
+    """A user's terminal with one local cluster."""
 
     def __init__(self, directory: Path, engine: str = "raft") -> None:
         self.directory = directory
@@ -70,7 +70,7 @@ class Terminal:
         return subprocess.Popen([*COMMAND, *words], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=self.environment)
 
     def up(self, *words: str) -> Ran:
-        """The first start, and detached."""
+        """Starts the cluster for the first time, detached."""
         return self("up", "--detach", "--engine", self.engine, *words)
 
     def clean_up(self) -> None:

@@ -1,9 +1,9 @@
-"""Load that knows what it may see afterwards: counters with one writer each, read by many.
+"""A self-checking workload: counters with one writer each, read by many.
 
 Each writer owns a key and puts 1, 2, 3 ... into it; so at any moment the key must hold at least the last number that was
 acknowledged and at most the last that was sent, reads must never go back, and the key's version counts how often it was
 written: an acknowledged write that is lost, a write that is applied twice, and a stale read all show. After an uncertain
-outcome the writer goes on with a fresh key, because the write may take effect at any later time.
+outcome the writer continues with a fresh key, because the write may take effect at any later time.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ _places = count()
 
 @dataclass(slots=True)
 class Counter:
-    """One key and what may be known of it."""
+    """One key and the known bounds of its value."""
 
     key: str
     sent: int = 0
@@ -33,7 +33,7 @@ class Counter:
 
 @dataclass(slots=True)
 class Workload:
-    """Runs while its `async with` block does; `violations` says what was seen that must not be."""
+    """Runs while its `async with` block does; `violations` lists the anomalies that it observed."""
 
     endpoints: str
     writers: int = 12
@@ -46,7 +46,7 @@ class Workload:
     acknowledged: int = 0
     read: int = 0
     place: int = field(default_factory=_places.__next__)
-    """Part of the keys: several may run on one cluster, one after the other."""
+    """A part of each key, so that several workloads can run on one cluster in sequence."""
     _tasks: list[asyncio.Task[None]] = field(default_factory=list)
     _client: Client | None = None
 
@@ -62,14 +62,14 @@ class Workload:
             await self._client.close()
 
     async def stop(self) -> None:
-        """No more load. What was under way is cancelled, and so uncertain."""
+        """Stops the load. Writes in flight are cancelled and become uncertain."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
 
     async def progress(self, writes: int) -> None:
-        """Until so many more writes were acknowledged."""
+        """Waits until the given number of further writes is acknowledged."""
         goal = self.acknowledged + writes
         await until(lambda: self.acknowledged >= goal, f"{writes} more acknowledged writes")
 
@@ -90,7 +90,7 @@ class Workload:
             counter.settled = False
             raise
         except QuorateError as error:
-            # A definite refusal is no write, but the numbers would no longer count the versions.
+            # A definite refusal writes nothing, but the numbers would no longer count the versions.
             counter.settled = False
             self.uncertain += not error.definite
         else:
@@ -118,7 +118,7 @@ class Workload:
         counter.seen = max(counter.seen, number)
 
     async def verify(self, endpoints: str | None = None) -> list[str]:
-        """Read everything back through a fresh client; all violations, those of the run too."""
+        """Reads everything back through a new client and returns all violations, including those found during the run."""
         async with connect(endpoints or self.endpoints, timeout=self.timeout_s) as client:
             for counter in self.counters:
                 self._check(counter, await client.get(counter.key), max(counter.acknowledged, counter.seen))

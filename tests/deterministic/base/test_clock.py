@@ -1,4 +1,4 @@
-"""The only place that reads time, and how a bad clock looks."""
+"""The clock module, which is the only code that reads time, and its injected faults."""
 
 from quorate.clock import BootClock, ManualClock, SkewedClock
 from tests.support.clocks import VirtualClock

@@ -1,4 +1,4 @@
-"""A change of members in every group: in order, once, and told how far it came."""
+"""A membership change is applied to every group in order and once, and its progress is reported."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ class Status:
 
 
 class Cluster:
-    """Groups by name; `done` are those that the change was made in."""
+    """Groups by name. `done` lists the groups that already have the change."""
 
     def __init__(self, *names: str, done: set[str] | None = None, broken: str = "") -> None:
         self.names, self.done, self.broken = list(names), done or set(), broken

@@ -1,4 +1,4 @@
-"""Every option of every command accepts the usual forms of its value, and refuses what is no finite number of 64 bits."""
+"""Every option of every command accepts the usual forms of its value, and refuses anything but a finite 64-bit number."""
 
 import cProfile
 import io

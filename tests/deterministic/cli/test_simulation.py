@@ -75,7 +75,7 @@ def test_a_fresh_run_takes_its_first_seed_from_the_clock_and_reports_it(quorate:
 
 
 def test_a_run_may_be_bounded_by_time(quorate: Command, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.cli.testkit.seeds.monotonic", count().__next__)  # A second passes at each look.
+    monkeypatch.setattr("quorate.cli.testkit.seeds.monotonic", count().__next__)  # A second passes at each reading.
 
     ran = quorate("sim", "--for", "3.5", "--workers", "1", "--steps", "50", "--json")
 
@@ -152,14 +152,14 @@ def test_shrinking_a_passing_seed_is_not_a_failure(quorate: Command) -> None:
     assert "seed 3 passed, so there is nothing to shrink" == ran.out.splitlines()[-1]
 
 
-# --- a safeguard less ---
+# --- ablations ---
 
 LACKING = ("sim", "--ablation", "AcksBeforeSync", "--steps", "3000")
-"""Nearly every other seed misses it."""
+"""Almost every other seed detects this ablation."""
 
 
 def broken(quorate: Command, *words: str) -> dict[str, Any]:
-    """The JSON of a run that found something."""
+    """Returns the JSON output of a run that found a violation."""
     ran = quorate(*LACKING, *words, "--json")
     assert (1, "") == (ran.code, ran.err)
     document: dict[str, Any] = json.loads(ran.out.splitlines()[-1])
@@ -221,7 +221,7 @@ def test_shrink_with_many_seeds_shrinks_the_first_failure(quorate: Command) -> N
 
 @pytest.mark.full
 def test_the_ablation_table_shows_what_detected_each_ablation(quorate: Command) -> None:
-    """With one seed for each: those that it does not miss are told too, and make the answer no."""
+    """Each ablation gets one seed. Undetected ablations are listed too, and make the command fail."""
     ran = quorate("sim", "--ablations", "--seeds", "1", "--json")
     rows = json.loads(ran.out)["rows"]
 
@@ -269,7 +269,7 @@ def test_invalid_options_are_refused_with_the_reason(quorate: Command, words: tu
 
 
 def test_the_default_number_of_steps_matches_the_simulator() -> None:
-    """Written twice, because the command's help must not import the simulator."""
+    """The default is defined twice, because the command's help must not import the simulator."""
     assert EVENTS == simulation.STEPS
 
 

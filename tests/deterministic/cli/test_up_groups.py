@@ -1,4 +1,4 @@
-"""`quorate up --groups`: names or a number; a wrong one is told before anything is made."""
+"""`quorate up --groups` takes names or a number, and reports an invalid value before it creates anything."""
 
 from pathlib import Path
 

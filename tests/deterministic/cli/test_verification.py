@@ -1,4 +1,4 @@
-"""`quorate verify`: its verdicts, its exit codes, what it says of bad input, and that nothing is hidden without a word."""
+"""`quorate verify`: verdicts, exit codes, errors for bad input, and notes on omitted output."""
 
 import io
 import json
@@ -20,7 +20,7 @@ from tests.support.testkit.checkers.made import history, operation, write_skew
 HISTORIES = ROOT / "docs/testing/histories"
 VALID, INVALID = str(HISTORIES / "register-valid.jsonl"), str(HISTORIES / "register-invalid.jsonl")
 HARD = 24
-"""So many concurrent writes, then two reads that contradict each other: every subset of the writes must be tried."""
+"""This many concurrent writes, then two reads that contradict each other: every subset of the writes must be tried."""
 
 
 @pytest.fixture

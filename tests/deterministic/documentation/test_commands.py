@@ -1,6 +1,6 @@
-"""docs/reference/commands.md has every command with its options, as `--help` tells them; and every command on every page is one.
+"""docs/reference/commands.md has every command with its options, as `--help` shows them, and every documented command parses.
 
-`QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py` writes the page's list anew.
+`QUORATE_REWRITE=1 scripts/test tests/deterministic/documentation/test_commands.py` regenerates the page's list.
 """
 
 import os
@@ -25,7 +25,7 @@ ONCE = ("endpoints", "data", "timeout", "json")
 add_plugins()
 ROOT_COMMAND = typer.main.get_command(app)
 SHARED = {(option.name, option.help) for option in ROOT_COMMAND.commands["put"].params if option.name in ONCE}
-"""Options that most commands have: the page tells them once, above the list."""
+"""Options that most commands have: the page describes them once, above the list."""
 
 
 OF_EXAMPLES = {"counter"}
@@ -84,7 +84,7 @@ def test_the_command_reference_matches_the_help() -> None:
 
 
 def typed(line: str) -> Iterator[list[str]]:
-    """The quorate commands of a shell line, without what is piped, redirected, or told in a comment."""
+    """Returns the quorate commands of a shell line, without pipes, redirections and comments."""
     words = shlex.shlex(line, posix=True, punctuation_chars=True)
     words.whitespace_split = True
     command: list[str] = []
@@ -111,7 +111,7 @@ def shell_lines() -> Iterator[str]:
 
 
 def parse(words: list[str], command: "Command", context: "Context | None", name: str) -> None:
-    """As the command line does it, without carrying it out; its error if it is none."""
+    """Parses a command as the command line does, without running it. An invalid command yields its error."""
     if not hasattr(command, "get_command"):
         command.make_context(name, words, parent=context)
         return

@@ -13,7 +13,7 @@ DEFINITE = {"Yes": True, "**No**": False}
 
 
 def errors(module: ModuleType) -> dict[str, bool]:
-    """Those that it exports, and whether they are definite."""
+    """Returns the exported errors and whether each is definite."""
     public = [getattr(module, name) for name in module.__all__]
     return {error.__name__: error.definite for error in public if isinstance(error, type) and issubclass(error, QuorateError)}
 

@@ -55,7 +55,7 @@ TESTED = {
     "scenario": ("docs/testing/scenarios.md", "docs/reference/scenario-language.md"),
     "mermaid": tuple(f"docs/internals/{name}.md" for name in ("transactions", "locks", "zab-and-raft")),  # See test_manual.py.
 }
-"""In which pages something runs the blocks of a language. Those in `sh` are parsed wherever they are, see test_commands."""
+"""For each language, the pages whose blocks a test runs. Those in `sh` are parsed wherever they are, see test_commands."""
 UNTESTED = {
     ("CONTRIBUTING.md", "text"): "the map, which test_references.py compares with the packages",
     ("docs/guides/locks.md", "sql"): "for a table of the reader's",

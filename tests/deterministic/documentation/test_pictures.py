@@ -1,4 +1,4 @@
-"""Pictures that are drawn from a run show what a run gives."""
+"""The pictures in the manual match the runs that they are drawn from."""
 
 import importlib
 import sys

@@ -1,4 +1,4 @@
-"""What pages point at exists: other pages and their headings, files and folders of this repository."""
+"""Everything that the pages refer to exists: other pages and their headings, files and folders of this repository."""
 
 import re
 from pathlib import Path
@@ -21,7 +21,7 @@ def prose(path: Path) -> str:
 
 
 def anchors(path: Path) -> set[str]:
-    """Of the headings, as GitHub makes them."""
+    """Returns the anchors of the headings, as GitHub generates them."""
     headings = re.findall(r"^#+ (.*)$", prose(path), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", re.sub(r"\[(.*?)\]\(.*?\)", r"\1", heading)).strip().lower().replace(" ", "-") for heading in headings}
 

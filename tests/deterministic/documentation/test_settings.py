@@ -16,7 +16,7 @@ from tests.support.documentation.pages import blocks, page, rows
 TABLES: dict[str, type[BaseModel]] = {"members": MemberConfig, "groups": GroupConfig}
 """Settings that hold one section for each name."""
 IN_WORDS = ("Required", "None", "Derived", "Inherited")
-"""Defaults that are no value."""
+"""Defaults that are not literal values."""
 
 
 def settings(section: type[BaseModel] = NodeConfig, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
@@ -36,7 +36,7 @@ def written(value: object) -> str:
 
 
 def accepted(field: FieldInfo) -> str | None:
-    """As the page says it; None where that is a matter of words."""
+    """Returns the accepted values as the page writes them, or None if the page describes them in prose."""
     bounds = {name: getattr(item, name) for item in field.metadata for name in ("ge", "le") if hasattr(item, name)}
     if len(bounds) == 2:
         return f"{bounds['ge']:,} to {bounds['le']:,}"

@@ -1,4 +1,4 @@
-"""The tours of the pages run as they stand, in their order, on a real cluster, and print what the pages show."""
+"""The tours of the pages run as written, in order, on a real cluster, and print what the pages show."""
 
 import os
 

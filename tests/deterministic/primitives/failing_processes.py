@@ -12,7 +12,7 @@ from quorate.testkit.node_simulator.settings import QUIET
 
 
 class FailingProcesses(ABC):
-    """A killed one is replaced at once."""
+    """Processes under faults. A killed process is replaced at once."""
 
     exactly_once = True
     """Whether clients find out what became of a write whose reply was lost. Else that is left to the primitives."""
@@ -25,7 +25,7 @@ class FailingProcesses(ABC):
 
     @abstractmethod
     def begin(self, client: Client, process: Process) -> None:
-        """Spawn what a new process does."""
+        """Spawns the tasks of a new process."""
 
     def new_process(self) -> Process:
         client, process = self.cluster.client(next(self._names), exactly_once=self.exactly_once)
@@ -41,7 +41,7 @@ class FailingProcesses(ABC):
         self.cluster.set(self.links_of_processes(), QUIET)
 
     def disturb(self) -> None:
-        """One fault in place of the last one, so that as a rule there is a majority."""
+        """Replaces the previous fault with a new one, so that a majority is usually available."""
         cluster = self.cluster
         self.heal()
         match self.rng.choice(("process", "lonely process", "node", "cut", "none")):

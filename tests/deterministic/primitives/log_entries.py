@@ -1,4 +1,4 @@
-"""A place in this process that counts what would be log entries on a cluster."""
+"""An in-process backend that counts the log entries that a cluster would write."""
 
 from quorate import ManualClock
 from quorate.cluster.kv_api.commands import Operation
@@ -17,7 +17,7 @@ class CountingStore(MemoryStore):
 
 
 class CountingBackend(KeyBackend):
-    """Leases are granted before it counts."""
+    """Counts log entries, excluding the leases that were granted beforehand."""
 
     store: CountingStore
 
@@ -25,7 +25,7 @@ class CountingBackend(KeyBackend):
         super().__init__(CountingStore())
 
     async def entries(self) -> int:
-        """Since the last time."""
+        """Returns the number of entries since the previous call."""
         await self.sessions.get(10)
         found, self.store.entry_count = self.store.entry_count, 0
         return found

@@ -1,4 +1,4 @@
-"""The cost of one decision, registration or call is the same in a crowd of 1,000 as in a crowd of 100."""
+"""The cost of one decision, registration or call is the same with 1,000 participants as with 100."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -76,7 +76,7 @@ async def many_processes(mode: str, connect, total: Cost, count: int) -> Cost:
 
 
 async def many_instances(connect, total: Cost, count: int) -> Cost:
-    """One more instance registers, receives a call from a Service that knows all the others, and leaves."""
+    """One more instance registers, receives a call from a ServiceClient that knows all the others, and leaves."""
     service = ServiceClient("billing", on=connect())
 
     async def call(instance: Instance) -> None:

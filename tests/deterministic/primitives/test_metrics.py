@@ -1,4 +1,4 @@
-"""Locks, limits, breakers and balancers in an application's own metrics."""
+"""Locks, rate limits, circuit breakers and balancers in an application's own metrics."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,8 +1,7 @@
-"""The hunt for seeds: `python -m tests.deterministic.protocols.ablations hunt raft [seeds [name ...]]`, and then `... write` for
-docs/internals/ablations.md.
+"""Searches for seeds that detect ablations: `python -m tests.deterministic.protocols.ablations hunt raft [seeds [name ...]]`.
 
-Do both after changing the simulator or an engine, for the seeds mean other worlds then; what the hunt prints goes into the engine's
-table in testkit/engine_simulator/ablations.
+Copy the output into the engine's table in testkit/engine_simulator/ablations, and then run `... write` to update
+docs/internals/ablations.md. Do both after changing the simulator or an engine, because the seeds then produce different runs.
 """
 
 import sys

@@ -47,7 +47,7 @@ KRAFT = {
     "concerns": lambda self, log, offset, epoch: True,
     "truncation_point": lambda self, log, diverging_epoch, end_offset: end_offset,
 }
-"""The same for the rules that KRaft does not share with Raft."""
+"""The replacements for the rules that KRaft does not share with Raft."""
 
 
 def fails_without(rule):

@@ -1,7 +1,7 @@
-"""Every safeguard is needed: without it a seed of the ordinary random workload breaks an invariant that was expected to break.
+"""Every safeguard is needed: without it, a seed of the ordinary random workload breaks the expected invariant.
 
-The tables keep the seeds that were found, so that this is fast. They mean other worlds when the simulator or the engine changes:
-then `python -m tests.deterministic.protocols.ablations` finds new ones and writes docs/internals/ablations.md anew.
+The tables record the seeds, so that these tests are fast. After a change to the simulator or an engine, the seeds produce different runs.
+`python -m tests.deterministic.protocols.ablations` then finds new ones and regenerates docs/internals/ablations.md.
 """
 
 from functools import cache

@@ -1,4 +1,4 @@
-"""Safeguards that need a coincidence, each also shown on a fixed schedule, to be read: it holds, and without the safeguard it does not."""
+"""Safeguards that matter only in rare interleavings. Each has a readable fixed schedule that passes with it and fails without it."""
 
 import pytest
 

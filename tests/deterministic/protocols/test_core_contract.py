@@ -1,4 +1,4 @@
-"""The engines keep the contract of every core."""
+"""The engines meet the core contract."""
 
 from dataclasses import replace
 
@@ -32,7 +32,7 @@ class TestFastPaxos(MembershipContract):
     options = FastPaxosOptions(election_ticks=20, heartbeat_ticks=2, lease_ticks=5, alpha=4, fast_window=1, live_ticks=6, margin_entries=0)
 
     def test_a_follower_refuses_proposals_and_names_the_leader(self) -> None:
-        """Only in classic rounds, as TestFastPaxosInClassicRounds shows: in a fast one any node may be asked."""
+        """This holds only in classic rounds (see TestFastPaxosInClassicRounds). In a fast round, any node accepts proposals."""
 
     def test_the_entries_of_a_batch_are_packed_once_and_correctly(self) -> None:
         """A fast window of one slot has room for one entry; and a snapshot could not stand for the last slots of a wider one."""

@@ -1,4 +1,4 @@
-"""Well-formed messages that make no sense stop no node, whatever its engine."""
+"""Well-formed but nonsensical messages crash no node, with any engine."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A core that is left alone until something is due does what one does that is ticked all along."""
+"""A core that is not ticked until something is due behaves like one that receives every tick."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -13,18 +13,18 @@ STEPS = 3_000
 
 
 class EarlyEffect(AssertionError):
-    """A tick did something before the one that was said to be the first."""
+    """A tick had an effect before the announced idle time ended."""
 
 
 class IdleCheckingRaft(Raft):
-    """Ticked all along, and compared with what it said it would do if it were not."""
+    """A core that receives every tick and checks the effects against its announced idle time."""
 
     left = 0
     """Ticks that should do nothing."""
     late = 0
-    """What it adds to its word, in the control."""
+    """The ticks that the negative control adds to the announced idle time."""
     idle_count = 0
-    """Turns of all cores that were rightly said to be without effect."""
+    """The number of turns, over all cores, that were correctly announced as idle."""
     _is_due = True
     _after = ""
 
@@ -60,7 +60,7 @@ for _name in ("receive", "unreachable", "synced", "propose", "read", "reconfigur
 
 
 class OverstatesIdleTime(IdleCheckingRaft):
-    """Believes that it may be left alone for one tick more than it may."""
+    """A core that announces an idle time one tick too long."""
 
     late = 1
 

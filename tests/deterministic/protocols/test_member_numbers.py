@@ -1,4 +1,4 @@
-"""A member's number names the origins of one disk's proposals, and is never given again (protocols/core/values)."""
+"""A member's number names the origins of one disk's proposals, and is never reused (protocols/core/values)."""
 
 from quorate.protocols.core import NUMBER_MAX, AddLearner, Configuration, Member, MembershipChange, RemoveMember
 from tests.deterministic.protocols.raft.raft_cluster import Cluster

@@ -1,4 +1,4 @@
-"""A node whose disk was put back to an older copy of itself: it gets again what it lost, and until then its leader does not count on it."""
+"""A node whose disk was reverted to an older copy receives the lost entries again. Until then, its leader does not count it."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def leader(world: World) -> Node:
 
 
 def write(world: World, count: int) -> int:
-    """How many were carried out."""
+    """Submits writes and returns how many succeeded."""
     done: list[Outcome] = []
     for number in range(count):
         operation = Operation("write", lambda _, outcome, __: done.append(outcome), b"%d" % number, None, "")

@@ -1,8 +1,8 @@
-"""A node whose disk was lost leads nobody by a configuration that names the lost disk (design.md, "Durability"): not even itself.
+"""A node that has lost its disk must not become leader through a configuration that names the lost disk, even as the only voter.
 
-KRaft's seed 40395: 1. n1, once the only voter, loses its disk and is added anew as a learner. 2. While it catches up, its log ends at
-the configuration of the beginning, which names it as the only voter, on the disk that is gone. 3. The leader dies. 4. By that
-configuration n1 would elect itself, in a term that another node leads.
+KRaft's seed 40395: 1. n1, once the only voter, loses its disk and is added again as a learner. 2. While it catches up, its log ends at the
+initial configuration, which names it as the only voter, on the lost disk. 3. The leader dies. 4. With that configuration, n1 would elect
+itself in a term that another node leads.
 """
 
 from dataclasses import replace
@@ -20,7 +20,7 @@ TICKS = 2_000
 
 
 def alone(engine: str, storage: str) -> Core:
-    """n1 by itself, on that disk, with a configuration that names it as the only voter; after a while."""
+    """Runs n1 alone on the given disk for a while, with a configuration that names it as the only voter."""
     made = load(engine)
     options = on_disk(made.configure(), storage)
     core = made.factory("n1", Configuration((MEMBER,)), options, Random(1), 1, None, None, [])

@@ -1,4 +1,4 @@
-"""The page with which a package begins has every message of its engine in a table, and says of each all that it carries."""
+"""Each engine's package docstring has a table of all its messages and their fields."""
 
 import re
 from dataclasses import fields
@@ -17,11 +17,11 @@ from quorate.protocols.textbook.paxos import Accept, Accepted, Prepare, Promise,
 from quorate.testkit.engine_simulator.engines import load
 
 SHARED = {"raft": (ballots, reads), "kraft": (ballots, reads), "zab": (reads,), "multipaxos": (reads,)}
-"""What an engine speaks besides its own; Fast Paxos's page leaves Multi-Paxos's to that one's."""
+"""The messages that an engine uses besides its own. Fast Paxos leaves those of Multi-Paxos to that engine's docstring."""
 
 
 def table(page: str | None) -> tuple[str, dict[str, str]]:
-    """What is said of all messages, and the row of each."""
+    """Returns the text that applies to all messages, and the row of each message."""
     assert page is not None
     heading, _, *lines = page.partition("\nMessages (")[2].partition("\n\n")[0].splitlines()
     rows = re.split(r"^ {4}(?:F | {2})?([A-Z]\w+) ", "\n".join(lines), flags=re.MULTILINE)[1:]
@@ -29,7 +29,7 @@ def table(page: str | None) -> tuple[str, dict[str, str]]:
 
 
 def check(page: str | None, messages: dict[str, type], elsewhere: str = "") -> None:
-    """`elsewhere`: one whose fields another page tells."""
+    """Checks a docstring's table. `elsewhere` is a message whose fields another docstring describes."""
     heading, rows = table(page)
 
     assert messages.keys() == rows.keys() - {elsewhere}

@@ -16,7 +16,7 @@ def test_every_rule_has_a_test_that_fails_without_it() -> None:
 
 
 class Unclipped(Log):
-    """Takes the late sync of an overwritten batch for that of what stands there now."""
+    """Mistakes the late sync of an overwritten batch for the sync of its replacement."""
 
     def clip(self, index: int) -> None: ...
 

@@ -1,4 +1,4 @@
-"""The seeds that found bugs, one file per engine, hold; new seeds are a matter of scripts/simulate."""
+"""The seeds that once found bugs, in one file per engine, now pass. scripts/simulate runs new seeds."""
 
 import re
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ FOLDER = TESTS / "seeds"
 
 
 def lines(path: Path) -> Iterator[tuple[Case, str]]:
-    """(the run, the bug and where it is held)"""
+    """Returns each recorded run with the description of its bug and regression test."""
     for line in path.read_text().splitlines():
         if not line.startswith("#"):
             match = re.fullmatch(r"(\d+)(?:@(\d+))? +(\S.*; .*)", line)

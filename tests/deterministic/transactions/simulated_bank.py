@@ -16,7 +16,7 @@ from tests.support.transactions.memory_database import MemoryDatabase, MemoryWor
 ACCOUNTS = ("a", "b", "c")
 START = 100
 QUIET_NS = 120 * SECOND
-"""For everything to be finished once nothing fails any more: deadlines, retries and their pauses."""
+"""The time for all transactions to finish after the last fault, including deadlines, retries and backoff."""
 
 
 class Teller:
@@ -47,7 +47,7 @@ class Teller:
                 await asyncio.sleep(0.5)
 
     async def _move(self) -> None:
-        """From one account to another, in another database."""
+        """Moves money to an account in another database."""
         source, target = self.rng.sample(self.databases, 2)
         amount = self.rng.randrange(1, 30)
         if not self.bank.is_open:
@@ -87,7 +87,7 @@ class Bank:
         self._names = iter(f"t{number}" for number in range(3, 1_000))
 
     def disturb(self) -> None:
-        """One fault, or its end."""
+        """Injects or ends one fault."""
         rng, cluster = self.rng, self.cluster
         match rng.choice(("teller", "teller", "node", "database", "cut", "heal")):
             case "teller":
@@ -125,7 +125,7 @@ class Bank:
         )
 
     def check(self) -> None:
-        """What must hold once all is quiet."""
+        """Checks the invariants once the system is idle."""
         assert START * len(ACCOUNTS) * len(self.servers) == sum(sum(server.values.values()) for server in self.servers.values())
         outcomes: dict[str, set[str]] = defaultdict(set)
         for server in self.servers.values():

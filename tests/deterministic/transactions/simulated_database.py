@@ -44,7 +44,7 @@ class Write(Enum):
 
 
 REPAIRABLE = (Write.FINISH, Write.CLEANUP)
-"""The commits whose loss Quorate repairs. A replica that lacks any other commit has lost data for good."""
+"""The commits whose loss Quorate repairs. A replica that lacks any other commit has lost data permanently."""
 
 
 class Commit(NamedTuple):

@@ -25,7 +25,7 @@ GROUPS = ("g1", "g2")
 KEYS = ("a", "b")
 START = 100
 QUIET_NS = 60 * SECOND
-"""For everything to be finished once nothing fails any more."""
+"""The time for all transactions to finish after the last fault."""
 
 
 class Caller:
@@ -54,7 +54,7 @@ class Caller:
                 await asyncio.sleep(0.5)
 
     async def _bank(self, recorded: RecordedProcess) -> None:
-        """A transfer, or a look at all accounts."""
+        """Runs a transfer or reads all accounts."""
         if self.rng.random() < 0.4:
             recorded.invoke("read")
             balances: list[tuple[str, int]] = []
@@ -122,7 +122,7 @@ async def _number(keys: Keys, key: str) -> int:
 
 
 class World:
-    """That of one seed."""
+    """The simulated world of one seed."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int, model: str, callers: int = 4) -> None:
         self.cluster = cluster
@@ -139,7 +139,7 @@ class World:
         self._names = iter(f"p{number}" for number in range(callers, 1_000))
 
     def disturb(self) -> None:
-        """One fault, or the end of all."""
+        """Injects one fault or ends all faults."""
         cluster = self.cluster
         match self.rng.choice(("caller", "caller", "node", "node", "cut", "heal")):
             case "caller":
@@ -161,7 +161,7 @@ class World:
         self.callers[at] = Caller(self, next(self._names))
 
     def prepared(self) -> Iterator[str]:
-        """Branches, on every node."""
+        """Returns the prepared branches on all nodes."""
         for replica in (replica for group in GROUPS for replica in self.cluster.replicas(group)):
             assert isinstance(replica.machine, KeyValueMachine)
             yield from replica.machine.store.locks.branches
@@ -172,14 +172,14 @@ class World:
             yield replica.machine
 
     def left(self) -> Iterator[str]:
-        """What has not been finished."""
+        """Returns the unfinished work."""
         yield from self.prepared()
         for machine in self.coordinators():
             yield from machine.unfinished
 
 
 def run_transactions(seed: int, model: str, faults: int = 25) -> tuple[World, Verdict]:
-    """Some time with faults; then all callers die, and the nodes alone must finish everything."""
+    """Runs with faults for a while; then all callers die, and the nodes alone must finish everything."""
     with quiet_cluster(seed, RunSettings(groups=len(GROUPS))) as cluster:
         world = World(cluster, seed, model)
         cluster.run_for(2 * SECOND)

@@ -1,4 +1,4 @@
-"""What transactions do at the same time: commands that wait for each other, and branches that vote together."""
+"""Concurrency in transactions: commands that are batched, and branches that vote in parallel."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from quorate.transactions.tasks import gather_all, gather_requests
 
 
 async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, turn_s: float) -> list[int]:
-    """Of three commands that come in three turns running."""
+    """Returns the turns in which three commands from three consecutive turns are sent."""
     group_commit, turn = GroupCommit(), 0
     group_commit.open_count = open_count
 

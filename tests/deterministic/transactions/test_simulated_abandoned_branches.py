@@ -20,7 +20,7 @@ from quorate.transactions.topics.operations import Decide
 from tests.support.transactions.memory_database import MemoryDatabase, MemoryWork, Server
 
 SETTLE_NS = 8 * SECOND
-"""More than the two looks after which the coordinator rolls back a transaction that it has never heard of."""
+"""Longer than the two scans after which the coordinator rolls back a transaction that it has never heard of."""
 
 
 def has_undecided_branch(cluster: SimulatedCluster) -> bool:

@@ -132,7 +132,7 @@ class Bank:
         self._transfer = self.caller.process.spawn(self._move())
 
     async def _move(self) -> None:
-        with suppress(QuorateError):  # `deal.outcome` says what the caller was told
+        with suppress(QuorateError):  # `deal.outcome` is the outcome that the caller saw
             async with self.deal:
                 for database, amount in zip(self.caller.databases, (-AMOUNT, AMOUNT)):
                     async with self.deal.work_on(database) as work:
@@ -334,7 +334,7 @@ def a_database_is_down_for_several_attempts_at_phase_two(bank: Bank) -> None:
 
 
 def no_time_to_reconnect(patch: pytest.MonkeyPatch) -> None:
-    """A new leader takes every caller that has not reconnected yet for dead."""
+    """A new leader treats every caller that has not reconnected yet as dead."""
     patch.setattr(Driver, "_had_time", lambda *_: True)
 
 

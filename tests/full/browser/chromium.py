@@ -1,4 +1,4 @@
-"""Chromium without a window: a page opened once and what it was like there, or a tab that stays open on the screen of a phone."""
+"""Headless Chromium: measurements of a page that is opened once, or a tab that stays open on an emulated phone screen."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 OPEN_S = 120
-"""Far more than it takes on a busy machine."""
+"""Far longer than opening a page takes on a busy machine."""
 TOUCH_PX = 1.0
 """Boxes of text may share their edges."""
 PHONE = {"width": 360, "height": 780, "deviceScaleFactor": 2, "mobile": True}
@@ -63,23 +63,23 @@ addEventListener("load", () => {
 
 
 class Opened(NamedTuple):
-    """See the script above for what each was measured from."""
+    """Measurements of an opened page. The script above defines each of them."""
 
     errors: list[str]
     violations: list[str]
     open: int
     """Tables that were open at first."""
     lit: list[str]
-    """What lit up when the pointer was on the first operation."""
+    """The elements that were highlighted when the pointer was on the first operation."""
     outside: list[str]
     overlapping: list[list[str]]
     texts: list[str]
-    """Of all drawings."""
+    """The texts of all drawings."""
     scrolling: int
     """Drawings that do not fit the page."""
     too_wide: int
     resources: list[str]
-    """What it fetched."""
+    """The resources that the page fetched."""
     background: str
     title: str
     text: str
@@ -118,7 +118,7 @@ class Phone:
         return json.loads(message)
 
     def open(self, url: str) -> None:
-        """Unchanged, so under its own policy."""
+        """Opens a page unchanged, so that its own policy applies."""
         answer = self.call("Page.navigate", url=url)
         assert "errorText" not in answer, answer
         self.evaluate('new Promise((done) => document.readyState === "complete" ? done() : addEventListener("load", () => done()))')
@@ -129,7 +129,7 @@ class Phone:
         return answer["result"].get("value")
 
     def text(self) -> str:
-        """Without what is hidden."""
+        """Returns the visible text."""
         return str(self.evaluate("document.body.innerText"))
 
     def problems(self) -> list[str]:
@@ -142,7 +142,7 @@ class Phone:
 
 
 def missing() -> str:
-    """Why no page can be opened, or nothing."""
+    """Returns the reason why no page can be opened, if there is one."""
     return "" if _executable() else f"none of {', '.join(NAMES)} is installed; on Debian: apt-get install chromium"
 
 
@@ -165,7 +165,7 @@ def _command(folder: Path) -> list[str]:
 
 @contextmanager
 def phone(folder: Path) -> Iterator[Phone]:
-    """It reaches only files and 127.0.0.1."""
+    """A browser that reaches only files and 127.0.0.1."""
     only_loopback = ["--no-proxy-server", "--disable-background-networking", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
     # Chromium expects the pipes as the descriptors 3 and 4.
     command = ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >&2', "sh", *_command(folder), *only_loopback, "--remote-debugging-pipe"]
@@ -181,7 +181,7 @@ def opened(page: str, folder: Path, *, width: int = 1280, dark: bool = False, at
     """Open the page under its own policy, to which only the two scripts of this module are added."""
     assert "script-src " in page
     allowed = " ".join(f"'sha256-{b64encode(sha256(script.encode()).digest()).decode()}'" for script in (EARLY, LATE))
-    # The policy stands in an attribute, so its quotes are written out.
+    # The policy is in an attribute, so its quotes are escaped.
     probed = page.replace("script-src ", f"script-src {allowed.replace(chr(39), '&#39;')} ", 1)
     probed = probed.replace('<meta name="viewport"', f'<script>{EARLY}</script><meta name="viewport"', 1)
     head, _, tail = probed.rpartition("</body>")

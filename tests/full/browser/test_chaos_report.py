@@ -1,4 +1,4 @@
-"""The page of a chaos run in a real browser: it runs without errors, fetches nothing, its words have room, and its slider moves."""
+"""The page of a chaos run in a real browser: it runs without errors, fetches nothing, its text fits, and its slider moves."""
 
 import json
 import re
@@ -36,7 +36,7 @@ const note = document.createElement("p"); note.textContent = "moments " + JSON.s
 
 
 def with_script(page: str, more: str) -> str:
-    """The page's script goes on with that, and its policy allows it."""
+    """Appends code to the page's script and updates the page's policy to allow it."""
     style, script = (page.rpartition(f"<{tag}>")[2].partition(f"</{tag}>")[0] for tag in ("style", "script"))
     old, new = (str(escape(templating.policy(style, each))) for each in (script, script + more))
     assert 1 == page.count(old)
@@ -44,7 +44,7 @@ def with_script(page: str, more: str) -> str:
 
 
 def crowded() -> RunRecord:
-    """Ten minutes with five nodes, hundreds of faults, and more frames than anybody can draw."""
+    """Ten minutes with five nodes, hundreds of faults, and more frames than can be drawn."""
     duration_ms = 600_000.0
     links = [f"{one}>{two}" for one in FIVE for two in FIVE if one != two]
     kinds = ("partition", "jitter", "drop", "pause", "clock", "slow-disk", "remove", "something-new")
@@ -136,7 +136,7 @@ def test_record_content_is_displayed_and_never_executed(tmp_path: Path) -> None:
 
 
 def test_the_slider_moves_through_the_run_and_updates_the_link_matrix(tmp_path: Path) -> None:
-    """The page's own script, and one more that does what a hand does."""
+    """Runs the page's own script, and another that simulates user input."""
     found = opened(with_script(render(passed()), SQUARE), tmp_path)
     assert ([], []) == (found.errors, found.violations)
     said = re.search(r"moments (\[.*\]) end", found.text)

@@ -1,4 +1,4 @@
-"""The page of `quorate compare` in a real browser: it fetches nothing, and all its words have room."""
+"""The page of `quorate compare` in a real browser: it fetches nothing, and all its text fits."""
 
 from pathlib import Path
 

@@ -63,7 +63,7 @@ def tab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Phone]:
 
 
 def show(tab: Phone, page: str, folder: Path) -> None:
-    """Without its script, which would ask a node that is not there."""
+    """Shows the page without its script, which would query a node that does not exist."""
     (file := folder / "phone.html").write_text(page[: page.rindex("<script>")], "utf-8")
     tab.open(file.as_uri())
 

@@ -1,4 +1,4 @@
-"""The page in a real browser: it runs without errors, fetches nothing, and all its words have room, also where histories are large."""
+"""The page in a real browser: it runs without errors, fetches nothing, and all its text fits, even for large histories."""
 
 from pathlib import Path
 
@@ -31,7 +31,7 @@ def checked(path: Path) -> tuple[History, Verdict]:
 
 
 def crowd() -> tuple[History, Verdict]:
-    """Fifty clients at once, long values, a long order, many that are stuck and many that never returned."""
+    """Fifty concurrent clients, long values, a long order, and many operations that are stuck or never returned."""
     operations = []
     for round_ in range(20):
         for client in range(50):
@@ -73,7 +73,7 @@ def test_an_operation_is_highlighted_everywhere_and_a_link_opens_its_table(tmp_p
     plain, linked = opened(page(stale_read()), tmp_path), opened(page(stale_read()), tmp_path, at="#h1-f1-0")
 
     assert (0, 1) == (plain.open, linked.open)
-    # Its bar, its step, its row in the table of all.
+    # The operation's bar, its step and its row in the full table.
     assert ["a", "tr", "tr"] == plain.lit
 
 

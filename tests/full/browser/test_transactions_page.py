@@ -1,4 +1,4 @@
-"""The page of unfinished transactions in a real browser: it fetches nothing, and has room for what a cluster may tell."""
+"""The page of unfinished transactions in a real browser: it fetches nothing, and fits everything that a cluster may report."""
 
 from pathlib import Path
 

@@ -264,7 +264,7 @@ def test_data_survives_down_and_up(own: Terminal) -> None:
 
 
 def voters(terminal: Terminal) -> list[str]:
-    """As the node that leads knows them."""
+    """Returns the voters according to the leader."""
     said = [status.groups["default"] for status in LocalCluster.open(terminal.directory).statuses().values() if status is not None]
     return [member.name for group in said if group.role == "leader" for member in group.members if member.voter]
 

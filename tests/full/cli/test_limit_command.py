@@ -18,7 +18,7 @@ from tests.support.waiting import until
 __all__ = ["shell"]
 
 RATE = 60
-"""In a second: less than three processes ask for, also where each write is slow."""
+"""The rate per second. Three processes request more, even if each write is slow."""
 USE = f"""
 import asyncio, os, sys, time
 from contextlib import suppress
@@ -41,7 +41,7 @@ asyncio.run(main())
 
 
 class Use(NamedTuple):
-    """It was allowed at some moment between `asked_s` and `answered_s`."""
+    """A request that was allowed at some moment between `asked_s` and `answered_s`."""
 
     pid: float
     asked_s: float

@@ -88,7 +88,7 @@ def test_the_next_candidate_leads_when_the_leader_dies(shell: Terminal) -> None:
     assert int(out.split()[1]) > first.fence
     assert not is_alive(child)
     while watching.stdout.readline().split()[0] != out.split()[1]:
-        pass  # nobody leads
+        pass  # there is no leader
     watching.send_signal(signal.SIGINT)
     watching.communicate(timeout=RUN_S)
     assert 0 == watching.returncode

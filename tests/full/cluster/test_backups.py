@@ -1,4 +1,4 @@
-"""Backups of a real cluster: whole, or an error and no file."""
+"""A backup of a real cluster is either complete, or fails and leaves no file."""
 
 import json
 import os

@@ -1,6 +1,6 @@
-"""Coming, staying away and going: a node that was away catches up by snapshot, one that stops in good order is not missed.
+"""Nodes that start, fail and stop: a node that was down catches up by snapshot, and a graceful stop causes no disruption.
 
-Real processes; the log of each node is the witness.
+The tests use real processes and inspect the log of each node.
 """
 
 import asyncio

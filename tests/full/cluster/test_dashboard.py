@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 
 async def line_about(cluster: LocalCluster, subject: str, beginning: str) -> str:
-    """Waits until the line of this subject on the page of n1 begins so."""
+    """Waits until the line of this subject on the page of n1 has the given beginning."""
     line = ""
 
     def is_there() -> bool:

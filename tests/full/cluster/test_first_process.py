@@ -1,4 +1,4 @@
-"""As the first process of a container: it ends upon signals from its first moment, and can kill itself."""
+"""A node that runs as PID 1 of a container exits on signals from the start, and can kill itself."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Frames whose bits were changed and whose checksums are right, as only a node that lies sends them, on a cluster of real nodes."""
+"""A real cluster receives frames with changed bits and valid checksums, as only a malicious node would send them."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -12,11 +12,11 @@ from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until
 
 FORGED = 50
-"""Frames: enough for one of most types."""
+"""Enough frames to include most message types."""
 
 
 def heard_enough(view: ClusterView) -> bool:
-    """So many forged frames, or one that stopped a replica: of three that stop nobody sends any more."""
+    """Whether enough frames were forged, or one has stopped a replica. Stopped replicas send no more frames."""
     stopped = any(has_stopped(node.status) for node in view.nodes.values() if node.status is not None)
     return stopped or sum(link.counts["corrupted"] for link in view.links.values()) >= FORGED
 

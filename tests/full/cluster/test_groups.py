@@ -1,6 +1,7 @@
-"""Many groups in one process, and what JRaft is liked for on our Raft, shown working together on real processes.
+"""Many groups in one process, with the features that JRaft is known for, working together on real processes.
 
-Priority election, batched ReadIndex and lease reads, learners, many groups with coalesced heartbeats, pipelined replication, transfer.
+The features are priority elections, batched ReadIndex and lease reads, learners, coalesced heartbeats, pipelined replication and leadership
+transfers.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from tests.support.cluster.processes import running_cluster
 from tests.support.waiting import PATIENCE_S, until, wait_until
 
 FAVOURITES = {"orders": "n1", "users": "n2", "stock": "n3", "g1": "n1", "g2": "n1", "g3": "n1"}
-"""Whom each group wants: rank 100. The others have rank 1, and stand back for about three election timeouts."""
+"""The preferred leader of each group has priority 100. The others have priority 1 and wait for about three election timeouts."""
 GROUPS = ("default", *FAVOURITES)
 IN_FLIGHT = 200
 
@@ -37,12 +38,12 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def configured(said: NodeStatus | None) -> dict[str, GroupStatus]:
-    """The groups of a node without those that services bring."""
+    """The groups of a node without those of services."""
     return {} if said is None else {group: status for group, status in said.groups.items() if not group.startswith(OWN_GROUP)}
 
 
 def leaders(cluster: LocalCluster) -> dict[str, str]:
-    """By group: who says that it leads, in the highest term."""
+    """Returns, for each group, the node that claims leadership in the highest term."""
     found: dict[str, tuple[int, str]] = {}
     for name, said in cluster.statuses(timeout_s=PATIENCE_S).items():
         for group, status in configured(said).items():
@@ -71,7 +72,7 @@ async def check_everywhere(client: Client, round_: int, consistency: Consistency
 async def test_priorities_lease_reads_learners_and_multiple_groups_work_together(cluster: LocalCluster) -> None:
     cluster.start()
     await asyncio.to_thread(cluster.wait_ready)
-    # Priority election: each group is led by whom it wants.
+    # Priority election: each group is led by its preferred node.
     assert FAVOURITES == {group: name for group, name in leaders(cluster).items() if group != "default"}
 
     async with connect(cluster.endpoints, timeout=2 * PATIENCE_S) as client:
@@ -93,7 +94,7 @@ async def test_priorities_lease_reads_learners_and_multiple_groups_work_together
         assert {"n1"} == {leader for group, leader in leaders(cluster).items() if group != "default"}
         await write_everywhere(client, 2)
 
-        # The node that leads nearly everything is lost: every group finds a successor, and nothing that was acknowledged is.
+        # The node that leads almost all groups fails. Every group elects a successor, and no acknowledged write is lost.
         cluster.kill("n1")
         await check_everywhere(client, 2, Consistency.LINEARIZABLE)
         await write_everywhere(client, 3)

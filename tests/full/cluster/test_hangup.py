@@ -1,4 +1,4 @@
-"""SIGHUP to real processes: nodes and other servers go on and reopen their logs."""
+"""SIGHUP to real processes: nodes and other servers keep running and reopen their logs."""
 
 import json
 import os

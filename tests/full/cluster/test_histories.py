@@ -50,7 +50,7 @@ async def work(client: RecordedClient, number: int, half_way: asyncio.Event) -> 
                 case _:
                     await client.get(key, timeout=3)
         except QuorateError:
-            continue  # it is in the history
+            continue  # the history has recorded the error
 
 
 @pytest.mark.every_engine

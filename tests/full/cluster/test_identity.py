@@ -1,4 +1,4 @@
-"""Who a node is: its disk, its cluster, its formats. A wiped node does not vote under its old name."""
+"""A node's identity: its disk, its cluster, its formats. A wiped node does not vote under its old name."""
 
 import asyncio
 import json
@@ -36,7 +36,7 @@ def last_reason(cluster: LocalCluster, name: str) -> str:
 
 
 async def peer_says(address: str, request: list[object]) -> object:
-    """Dial a peer port as a stranger; the error or result of its answer, None if it hangs up without one."""
+    """Connects to a peer port as an unknown node. Returns the error or result, or None if the node disconnects without a reply."""
     host, port = address.rsplit(":", 1)
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(msgpack.packb(request))
@@ -52,10 +52,9 @@ async def peer_says(address: str, request: list[object]) -> object:
 @pytest.mark.every_engine
 @pytest.mark.failover
 async def test_a_wiped_node_does_not_vote_and_comes_back_by_replacement(cluster: LocalCluster) -> None:
-    """
-    1. n2's disk is wiped; under its old name it is refused, and says what to do.
+    """1. n2's disk is wiped; under its old name it is refused, and says what to do.
     2. With n1 gone, n3 and the wiped n2 elect nobody: n2's vote does not count.
-    3. n1 is back; `member replace` takes n2 in as a learner, which is promoted; now n1 may go.
+    3. n1 is back; `member replace` adds n2 as a learner, which is promoted; now n1 may go.
     """
     async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("x", "before")
@@ -108,7 +107,7 @@ async def test_a_fourth_node_is_added_as_a_learner_promoted_and_removed(cluster:
 
 
 async def test_an_empty_directory_does_not_bootstrap_a_second_cluster(cluster: LocalCluster) -> None:
-    """Even with a majority of the initial members wiped and alone: the third might know the cluster, so nobody begins anew."""
+    """This holds even if a majority of the initial members is wiped, because the absent third member might know the cluster."""
     cluster.kill()
     for name in ("n1", "n2"):
         cluster.wipe(name)

@@ -1,4 +1,4 @@
-"""Log shipping on real nodes: what works without a failover, what a promotion by hand loses, and that the checker finds it."""
+"""Log shipping on real nodes: what works without a failover, what a manual promotion loses, and that the checker finds it."""
 
 import asyncio
 import io
@@ -31,7 +31,7 @@ from tests.support.workload import Workload
 CLIENTS = 6
 KEYS = 4
 AFTER_THE_CUT = 60
-"""Acknowledged writes that no replica hears of."""
+"""Acknowledged writes that no replica receives."""
 
 
 @pytest.fixture(params=["semisync", "async"])
@@ -41,7 +41,7 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalClu
 
 
 def values(cluster: LocalCluster, name: str, prefix: bytes) -> dict[str, str]:
-    """What that very node has applied."""
+    """Returns the values that this particular node has applied."""
     query = commands.encode(commands.range(*commands.prefix(prefix)))
     answer = cluster.call(name, "query", "default", int(Consistency.LOCAL), query, timeout_s=PATIENCE_S)
     assert isinstance(answer, bytes)
@@ -49,7 +49,7 @@ def values(cluster: LocalCluster, name: str, prefix: bytes) -> dict[str, str]:
 
 
 async def until_applied(cluster: LocalCluster, name: str, key: str) -> None:
-    """It answers, and its own copy has the key."""
+    """Waits until the node responds and its local state has the key."""
     await asyncio.to_thread(cluster.wait_ready, name)
     await until(lambda: key in values(cluster, name, key.encode()), f"{name} has applied {key}", blocking=True)
 
@@ -65,7 +65,7 @@ async def test_the_whole_service_works_without_a_promotion(cluster: LocalCluster
         assert then.succeeded
         await load.progress(200)
 
-        # A replica is away meanwhile, and catches up.
+        # A replica is down meanwhile, and catches up.
         await asyncio.to_thread(cluster.kill, replica)
         await load.progress(200)
         await client.put("while-away", "yes")
@@ -79,7 +79,7 @@ async def test_the_whole_service_works_without_a_promotion(cluster: LocalCluster
         assert primary == await asyncio.to_thread(cluster.wait_leader)
         await load.progress(100)
 
-        # In good order another takes over.
+        # Another node takes over gracefully.
         await client.transfer_leadership(to=replica)
         assert replica == await asyncio.to_thread(cluster.wait_leader, other_than=primary)
         await load.progress(100)
@@ -89,7 +89,7 @@ async def test_the_whole_service_works_without_a_promotion(cluster: LocalCluster
 
 
 async def work(client: RecordedClient, number: int, acknowledged: list[str], over: asyncio.Event) -> None:
-    """Writes and reads until it is over."""
+    """Writes and reads until the test stops it."""
     rng = Random(number)
     step = 0
     while not over.is_set():
@@ -102,11 +102,11 @@ async def work(client: RecordedClient, number: int, acknowledged: list[str], ove
             else:
                 await client.get(key, timeout=2)
         except QuorateError:
-            continue  # it is in the history
+            continue  # the history has recorded the error
 
 
 async def cut_off(cluster: LocalCluster, node: str) -> None:
-    """From all other nodes, both ways; its clients reach it still."""
+    """Isolates a node from its peers in both directions. Clients can still reach it."""
     proxy = cluster.record.proxy
     assert proxy is not None
     faults = {"id": "alone", "ttl_s": 120, "seed": 1, "faults": [{"shape": {"kind": "isolate", "node": node}}]}
@@ -122,7 +122,7 @@ async def heal(cluster: LocalCluster) -> None:
 
 
 def promote_by_hand(cluster: LocalCluster, node: str) -> str:
-    """As a person types it."""
+    """Promotes a node through the command line."""
     told = io.StringIO()
     with redirect_stdout(told):
         invocation = Invocation(environment={"QUORATE_ENDPOINTS": cluster.endpoints, "HOME": str(cluster.directory.path)})
@@ -135,10 +135,9 @@ def promote_by_hand(cluster: LocalCluster, node: str) -> str:
 async def test_acknowledged_writes_are_lost_by_a_manual_failover_and_the_checker_finds_it(
     tmp_path: Path, frozen: bool, dropped: str
 ) -> None:
-    """
-    1. Clients write to the primary and read from it. 2. It is cut off from its replicas, and acknowledges more; a snapshot of that may be
-    taken. 3. It is killed, under load. 4. A replica is promoted by hand. 5. Clients read on. 6. The former primary comes back, and drops
-    what it acknowledged: it truncates, or must begin anew where its snapshot holds it.
+    """1. Clients write to the primary and read from it. 2. It is isolated from its replicas, acknowledges more writes, and may take a
+    snapshot of them. 3. It is killed under load. 4. A replica is promoted manually. 5. Clients keep reading. 6. The former primary returns
+    and discards those writes: it truncates its log, or starts from scratch if its snapshot contains them.
     """
     settings = {"log": {"keep_mib": 0}}
     with running_cluster(tmp_path / "cluster", engine="logship", settings=settings, proxied=True) as cluster:
@@ -158,7 +157,7 @@ async def test_acknowledged_writes_are_lost_by_a_manual_failover_and_the_checker
                 )
                 if frozen:
                     await asyncio.to_thread(cluster.call, primary, "snapshot", "default", timeout_s=PATIENCE_S)
-                    # What is acknowledged now lies behind the snapshot's mark in the log.
+                    # Writes that are acknowledged now follow the snapshot's mark in the log.
                     marked = len(acknowledged) + 2 * CLIENTS
                     await until(lambda: len(acknowledged) > marked, "writes are acknowledged after the snapshot", blocking=True)
                 await asyncio.to_thread(cluster.kill, primary)

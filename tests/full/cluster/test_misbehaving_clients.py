@@ -1,4 +1,4 @@
-"""Whatever arrives at its ports, a node answers with an error or hangs up, and goes on serving the others."""
+"""A node answers malformed or abusive traffic with an error or a disconnect, and keeps serving other clients."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ def frame(*fields: object) -> bytes:
 
 
 async def send(address: str, data: bytes, *, wait_for_end: bool) -> bytes:
-    """What the node says; with `wait_for_end`, everything until it hangs up."""
+    """Sends data and returns the node's response. With `wait_for_end`, it reads until the node disconnects."""
     host, port = address.rsplit(":", 1)
     reader, writer = await asyncio.open_connection(host, int(port))
     with contextlib.suppress(ConnectionError):
@@ -48,7 +48,7 @@ async def send(address: str, data: bytes, *, wait_for_end: bool) -> bytes:
 
 
 async def serves(cluster: LocalCluster) -> None:
-    """The proof after each rudeness: a write and a read on every node."""
+    """Checks that a write and a read succeed on every node."""
     async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("alive", "yes")
     for name in cluster.names:
@@ -126,7 +126,7 @@ async def test_thousands_of_idle_connections_do_no_harm(cluster: LocalCluster) -
 
 
 async def test_a_client_that_never_reads_replies_does_not_grow_the_nodes_memory(cluster: LocalCluster) -> None:
-    """It asks for 4 GiB of replies and takes none of them; a watcher that reads nothing does the same with events."""
+    """The client requests 4 GiB of replies and reads none of them; a watcher that reads nothing does the same with events."""
     async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("large", b"x" * 1_000_000)
         host, port = cluster.client_address("n1").rsplit(":", 1)

@@ -1,4 +1,4 @@
-"""Losses that take an operator: a majority of the disks, and a disk together with its address."""
+"""Losses that need an operator: a majority of the disks, and a disk together with its address."""
 
 import asyncio
 import json
@@ -40,7 +40,7 @@ def revision_at(cluster: LocalCluster, node: str, group: str) -> int:
 
 
 def with_uncertain_tail(history: Path, phase: str) -> Path:
-    """The same history, in which the writes of this phase have no known outcome; each is then that of a process of its own."""
+    """Returns the history with unknown outcomes for this phase's writes, each of which gets a process of its own."""
     events = [json.loads(line) for line in history.read_text().splitlines()]
     renumbered: dict[int, int] = {}
     for number, event in enumerate(events[1:], 1000):
@@ -109,7 +109,7 @@ async def test_merged_survivors_have_every_write_that_one_of_them_had(tmp_path: 
             quorate.json("backup", str(tmp_path / name), "--data", str(cluster.data_path(name)))
             cluster.configure(name, {"groups": list(furthest)})
         quorate.json("backup", "merge", merged, *(str(tmp_path / name) for name in furthest.values()))
-        cluster.start()  # which writes the settings
+        cluster.start()  # this writes the settings
         cluster.kill()
         for name in cluster.names:
             cluster.wipe(name)

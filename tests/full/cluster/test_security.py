@@ -140,7 +140,7 @@ def test_permissions_hold_without_a_quorum_and_a_node_that_missed_a_removal_is_n
 
 
 def begin_handshakes(address, count):
-    """All at once, and at almost no cost to this process. Gives the first bytes of the answers."""
+    """Starts all handshakes at once, at almost no cost to this process. Returns the first bytes of the answers."""
     outgoing = ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()

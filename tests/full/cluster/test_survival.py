@@ -45,15 +45,14 @@ async def test_clocks_that_jump_break_neither_order_nor_reads(cluster: LocalClus
 
 
 async def test_a_clock_jump_on_the_leader_only_shifts_lease_expiry_by_the_jump(cluster: LocalCluster) -> None:
-    """
-    1. Ahead: a lease with ten minutes to live ends at once, its key goes, and its owner is told; nothing else is lost.
+    """1. Ahead: a lease with ten minutes to live ends at once, its key is deleted, and its owner is notified; nothing else is lost.
     2. Back by 3 s: a lease that nobody keeps alive still ends, later by the jump.
     """
     async with connect(cluster.endpoints, timeout=PATIENCE_S) as client:
         await client.put("plain", "stays")
         kept = await client.lease(ttl=600)
         put = await client.put("kept", "x", lease=kept)
-        await kept.keep_alive()  # now the leader has set its deadline, by the clock as it is
+        await kept.keep_alive()  # now the leader has set its deadline, by the current clock
         await asyncio.to_thread(cluster.call, cluster.wait_leader(), "fault_clock", 1_200_000, 0, 0, "", timeout_s=PATIENCE_S)
         async with asyncio.timeout(PATIENCE_S), client.watch("kept", from_revision=put.revision) as changes:
             async for change in changes:

@@ -72,7 +72,7 @@ def formats(cluster: LocalCluster) -> list[int]:
 
 
 def hosts(cluster: LocalCluster, *groups: str) -> bool:
-    """Whether exactly these work on every node."""
+    """Whether exactly these groups run on every node."""
     working = [
         status and {name for name, group in status.groups.items() if group.leader and group.role != "failed"}
         for status in cluster.statuses().values()
@@ -112,7 +112,7 @@ async def test_a_cluster_is_upgraded_downgraded_and_upgraded_again_under_load(tm
         cluster.start(name, environment=release)
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), f"{name} takes part", blocking=True)
         await until(lambda: cluster.leader() == name or not quorate("leader", "transfer", name).code, f"{name} leads", blocking=True)
-        await client.put("leader", name)  # so that this client knows it
+        await client.put("leader", name)  # so that this client knows the leader
         await load.progress(50)
 
     with LocalCluster.create(tmp_path, engine=engine, settings={"log": {"segment_mib": 1}}) as cluster:

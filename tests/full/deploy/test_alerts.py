@@ -1,4 +1,4 @@
-"""The alerts in the program that reads them, and their metrics among those that nodes tell."""
+"""The alert rules are tested with Prometheus's own tools, and use only metrics that nodes export."""
 
 import shutil
 import subprocess

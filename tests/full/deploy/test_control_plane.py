@@ -22,7 +22,7 @@ ENDPOINT_SLICES = "/apis/discovery.k8s.io/v1/namespaces/quorate/endpointslices"
 
 @pytest.fixture
 async def plane(control_plane: ControlPlane) -> ControlPlane:  # noqa: F811
-    """After the installation, with two machines. No pod is ready."""
+    """The control plane after the installation, with two machines. No pod is ready."""
     for name in ("a", "b"):
         control_plane.add_machine(name)
     for name in PODS:
@@ -34,7 +34,7 @@ async def plane(control_plane: ControlPlane) -> ControlPlane:  # noqa: F811
 
 
 def type_commands(plane: ControlPlane, commands: str) -> None:
-    """Without `set -e`, as in an operator's shell. kubectl asks for strict field validation by default."""
+    """Runs commands without `set -e`, as in an operator's shell. kubectl asks for strict field validation by default."""
     output = plane.tour.run(commands, codes=[0])
     assert "Warning" not in output, output
 
@@ -48,7 +48,8 @@ def machines(plane: ControlPlane) -> list[str]:
 
 
 def report_running(plane: ControlPlane, *, ready: bool) -> None:
-    """As the kubelets would. Kubernetes publishes no loopback addresses; these are for documentation (RFC 5737), and nothing dials them."""
+    """Reports the pods as running, as the kubelets would. Kubernetes publishes no loopback addresses; these are for documentation (RFC
+    5737), and nothing dials them."""
     for number, name in enumerate(PODS, 1):
         status = {"phase": "Running", "podIP": f"192.0.2.{number}", "conditions": [{"type": "Ready", "status": str(ready)}]}
         plane.set_status(f"{NAMESPACE}/pods/{name}", status)
@@ -71,7 +72,7 @@ def volume(plane: ControlPlane, pod: str, kind: str) -> dict:
 
 
 def evict(plane: ControlPlane, pod: str) -> httpx.Response:
-    """As `kubectl drain` does."""
+    """Evicts a pod as `kubectl drain` does."""
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
     return plane.api.post(f"{NAMESPACE}/pods/{pod}/eviction", json=eviction)
 

@@ -37,7 +37,7 @@ def fields(value: object, path: str = "") -> set[tuple[str, object]]:
 
 
 def test_every_dashboard_field_is_in_the_grafana_model() -> None:
-    """It drops what it does not know."""
+    """The model drops unknown fields."""
     register_default_plugins()
     read = json.loads(JSONEncoder().encode(Dashboard.from_json(DASHBOARD)))
 
@@ -55,7 +55,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def prometheus(cluster: LocalCluster, tmp_path: Path) -> Iterator[httpx.Client]:
-    """With the job that docs/operations/deployment.md describes."""
+    """A Prometheus with the job that docs/operations/deployment.md describes."""
     job = {
         "job_name": "quorate",
         "scrape_interval": "2s",
@@ -88,7 +88,7 @@ def scraped_count(prometheus: httpx.Client) -> int:
 
 
 def chosen_variables(prometheus: httpx.Client) -> dict[str, str]:
-    """As when the dashboard is opened: the saved value of each, else its first."""
+    """Returns the variables of a newly opened dashboard: the saved value of each, or else its first value."""
     chosen = {"__rate_interval": "5m"}
     for variable in DASHBOARD["templating"]["list"]:
         if variable["type"] == "query":
@@ -101,7 +101,8 @@ def chosen_variables(prometheus: httpx.Client) -> dict[str, str]:
 
 
 def has_data(prometheus: httpx.Client, target: dict, variables: dict[str, str]) -> bool:
-    """Numbers, with the labels that the legend names. A constant that stands in for missing series does not count."""
+    """Whether a query returns numbers with the labels that the legend names. A constant that stands in for missing series
+    does not count."""
     query = Template(target["expr"]).substitute(variables).removesuffix(" or vector(0)")
     series = ask(prometheus, "query", {"query": query})["result"]
     labels = set(re.findall(r"{{(\w+)}}", target.get("legendFormat", "")))

@@ -1,4 +1,4 @@
-"""The unit that a node prints, in the program that reads it, and the notice that the node serves."""
+"""The unit that a node prints is checked with systemd's own tools, and the node sends its readiness notification."""
 
 import shutil
 import socket

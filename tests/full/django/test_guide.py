@@ -1,4 +1,4 @@
-"""The code of the Django guide works as it stands, in a project that Django's own commands create."""
+"""The code of the Django guide works as written, in a project that Django's own commands create."""
 
 import os
 import subprocess

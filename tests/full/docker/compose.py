@@ -14,9 +14,9 @@ from tests.support.waiting import TimedOut, wait_until
 
 NODES = ("n1", "n2", "n3")
 HEALTHY_S = 90.0
-"""Two cores shared with a whole test run; a quiet machine needs five seconds."""
+"""This allows for two cores that are shared with a whole test run. An idle machine needs five seconds."""
 TEST_S = 900
-"""For a test that may have to build the image first."""
+"""The time limit of a test that may have to build the image first."""
 
 
 def compose_command() -> list[str] | None:
@@ -29,7 +29,7 @@ def compose_command() -> list[str] | None:
 
 
 def missing() -> str:
-    """What keeps this machine from running containers, or an empty string."""
+    """The reason why this machine cannot run containers, or an empty string."""
     if not shutil.which("docker"):
         return "no docker command"
     if subprocess.run(["docker", "info"], capture_output=True).returncode:
@@ -38,7 +38,7 @@ def missing() -> str:
 
 
 def inspect_state(container: str) -> dict[str, object]:
-    """What Docker tells of a container; empty if there is none."""
+    """Returns Docker's state of a container, which is empty if the container does not exist."""
     done = subprocess.run(["docker", "inspect", container], capture_output=True, text=True)
     state: dict[str, object] = json.loads(done.stdout)[0]["State"] if done.returncode == 0 else {}
     return state
@@ -87,13 +87,13 @@ class Compose:
         return done.stdout
 
     def container(self, name: str) -> str:
-        """Its id, or an empty string. Asked of the engine: Compose 1.29 needs a second for the same answer."""
+        """Returns the container's ID, or an empty string. This queries the engine, because Compose 1.29 needs a second for it."""
         labels = [f"com.docker.compose.project={self.project}", f"com.docker.compose.service={name}"]
         filters = [word for label in labels for word in ("--filter", f"label={label}")]
         return subprocess.run(["docker", "ps", "--all", "--quiet", *filters], capture_output=True, text=True, check=True).stdout.strip()
 
     def health(self, name: str) -> str:
-        """Docker's word for one node: starting, healthy, unhealthy; or gone."""
+        """Docker's health status of one node: starting, healthy, unhealthy; or gone."""
         container = self.container(name)
         match inspect_state(container) if container else {}:
             case {"Running": True, "Health": {"Status": str(word)}}:
@@ -101,7 +101,7 @@ class Compose:
         return "gone"
 
     def wait_healthy(self, *names: str) -> None:
-        """Until all of them (all services, where none is named) are healthy; fails with their logs."""
+        """Waits until the named services, by default all, are healthy. A failure shows their logs."""
         for name in names or self.services:
             self.wait_until(lambda name=name: self.health(name) == "healthy", f"{name} is healthy")
 
@@ -118,17 +118,17 @@ class Compose:
         self.wait_healthy()
 
     def replace(self, name: str, image: str) -> None:
-        """One node goes on with its volume in a container of that image."""
+        """Restarts one node with its volume in a container of the given image."""
         self._environment["QUORATE_IMAGE"] = image
         self.run("up", "--detach", "--no-build", name)
         self.wait_healthy()
 
     def build(self, *services: str) -> None:
-        """Their images; the first service's, where none is named."""
+        """Builds the images of the named services, by default that of the first service."""
         self.run("build", *(services or self.services[:1]), timeout_s=600)
 
     def kill(self, name: str) -> None:
-        """SIGKILL to the node, as a crash of its machine's process would."""
+        """Sends SIGKILL to the node."""
         subprocess.run(["docker", "kill", self.container(name)], check=True, capture_output=True)
 
     def destroy(self) -> None:

@@ -1,4 +1,4 @@
-"""One image for all tests of a session: to build it takes longer than most of what they do with it."""
+"""All tests of a run share one image, because building it takes longer than most of them."""
 
 import fcntl
 from collections.abc import Iterator
@@ -11,7 +11,7 @@ from tests.support.paths import ROOT
 
 @pytest.fixture(scope="session")
 def image() -> Iterator[str]:
-    """Its tag; built from the checkout as it is, and gone with the session."""
+    """Builds an image from the current checkout, yields its tag, and removes it after the run."""
     compose = Compose()
     try:
         with (ROOT / "Dockerfile").open() as lock:  # one worker builds the layers, and the others find them cached

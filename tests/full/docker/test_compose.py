@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.timeout(TEST_S), pytest.mark.skipif(bool(reason := mis
 
 @pytest.fixture
 def compose(image: str) -> Iterator[Compose]:
-    """Up, every node healthy."""
+    """A running project whose nodes are all healthy."""
     compose = Compose(image=image)
     try:
         compose.up()

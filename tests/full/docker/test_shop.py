@@ -1,4 +1,4 @@
-"""The example shop: each of its containers is killed while customers order in every way, and no order happens by halves."""
+"""The example shop: each of its containers is killed while customers order in every way, and every order stays atomic."""
 
 import json
 import subprocess
@@ -19,7 +19,7 @@ pytestmark = [
 
 @pytest.fixture
 def compose() -> Iterator[Compose]:
-    """Its images stay, as with a person who tries the example: the databases' takes a minute to build."""
+    """The example's images are kept, as they are for a user, because the database image takes a minute to build."""
     compose = Compose("examples/shop/docker-compose.yml", PARTS)
     try:
         compose.build("shop", "postgresql")
@@ -36,7 +36,7 @@ def docker(*arguments: str) -> str:
 
 
 def wait_for_orders(compose: Compose) -> None:
-    """Until there are more of each way than at the call."""
+    """Waits until the number of orders has grown in every mode."""
     before: dict[str, int] = {}
 
     def has_more() -> bool:
@@ -60,7 +60,7 @@ def test_each_order_is_atomic_whichever_container_is_killed(compose: Compose) ->
         compose.kill(part)
         compose.run("start", part)
         wait_for_orders(compose)
-    compose.wait_healthy()  # orders go on without the broker, but their messages can only arrive once it is back
+    compose.wait_healthy()  # orders continue without the broker, but their messages can only arrive once it is back
     docker("kill", "--signal", "INT", customers)
     code = docker("wait", customers)
     table = docker("logs", customers)

@@ -1,5 +1,5 @@
-"""Every block of docs/operations/runbooks.md, typed twice into a plain shell, on one cluster with TLS that meets one trouble after the
-other.
+"""Every block of docs/operations/runbooks.md, typed twice into a plain shell, on one cluster with TLS that goes through one incident after
+another.
 """
 
 import json
@@ -108,7 +108,7 @@ async def an_administrator_is_replaced(operator: Operator) -> None:
     operator.follow(title)
     for name in cluster.names:
         operator.follow(title, 1, node=name)
-        # A local cluster writes the file anew at each start.
+        # A local cluster rewrites the file at each start.
         cluster.configure(name, {"access": tomllib.loads(cluster.directory.config_path(name).read_text())["access"]})
         cluster.restart(name)
         cluster.wait_ready()
@@ -132,7 +132,7 @@ async def nodes_fail(operator: Operator) -> None:
     await operator.wait_for("quorate status", "other disk")
     operator.follow("One disk is lost", again=5)
     await operator.wait_for("quorate status", "1 more can fail")
-    operator.follow("Low on disk")  # tests/full/cluster/test_low_disk.py has disks that are
+    operator.follow("Low on disk")  # tests/full/cluster/test_low_disk.py uses disks that are really low
     operator.run("quorate put cache/1 x", codes=[0])
     operator.follow("Low on disk", 1)
     assert 'quorate_group_data_bytes{group="default"}' in operator.follow("The storage quota is exceeded")
@@ -152,7 +152,7 @@ async def two_disks_are_lost(operator: Operator) -> None:
     cluster.wipe("n1")
     cluster.wipe("n2")
 
-    for stale in ("survivor-n3.backup", "merged.backup"):  # of an earlier incident, without the key x
+    for stale in ("survivor-n3.backup", "merged.backup"):  # left by an earlier incident, without the key x
         shutil.copy(min(operator.folder.glob("cluster-*.backup")), operator.folder / stale)
     assert "Acknowledged writes that only the lost nodes had are missing" in operator.follow("A majority is lost", node="n3")
     assert "survivor-n3.backup" in operator.follow("A majority is lost", 1)

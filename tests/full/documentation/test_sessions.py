@@ -21,9 +21,9 @@ from tests.support.documentation.tours import Tour, shape, steps
 from tests.support.testkit.chaos.made_records import passed
 
 FIXED_ADDRESS = "127.0.0.1:7001"
-"""What pages write for an address of the reader's cluster."""
+"""The placeholder that pages use for an address of the reader's cluster."""
 FIXED_CONTROL = "localhost:8474"
-"""What they write for that of its fault proxy; also the default of Toxiproxy's clients."""
+"""The placeholder for the fault proxy's address, which is also the default of Toxiproxy's clients."""
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from tests.support.waiting import wait_until
 __all__ = ["mariadb", "postgresql"]
 
 SERVICE = "warehouse.py"
-"""Runs while the others do."""
+"""This program runs in the background while the others run."""
 FIXED_PORT = "8080"
 ACCOUNT = "CREATE TABLE account (id INT PRIMARY KEY, balance INT NOT NULL CHECK (balance >= 0))", "INSERT INTO account VALUES (1, 1000)"
 
@@ -77,13 +77,13 @@ def test_a_service_takes_part_as_the_page_shows(tour: Tour) -> None:
 
 
 class Unprepared(PostgreSQL):
-    """With PostgreSQL's default."""
+    """A server with PostgreSQL's default, which disables prepared transactions."""
 
     prepared_count_max = 0
 
 
 class Mistakes:
-    """Those of the table, by the first words of their rows."""
+    """The mistakes in the page's table, named by the first words of their rows."""
 
     def __init__(self, folder: Path, server: Server, database: str) -> None:
         self._folder = folder

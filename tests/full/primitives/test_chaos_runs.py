@@ -30,7 +30,7 @@ async def test_primitive_workloads_stay_correct_when_the_leader_is_killed(tmp_pa
         workloads = [kind(LOAD, addresses, recorder, clock, 1) for kind, recorder in zip(WORKLOADS, recorders, strict=True)]
 
         async def wait_for_progress() -> None:
-            """Until all have done something more."""
+            """Waits until all workloads have made progress."""
             goals = [workload.meter.acknowledged + USES for workload in workloads]
             for workload, goal in zip(workloads, goals, strict=True):
                 await until_acknowledged(workload, goal)

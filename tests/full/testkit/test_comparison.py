@@ -36,7 +36,7 @@ def test_live_nodes_are_measured_in_turns_and_end_with_the_command(tmp_path: Pat
     for in_flight in (1, 16, 64, 256):
         assert rows[f"live.rate.{in_flight}"]["engines"]["raft"]["median"] > 0
         assert rows[f"live.p99.{in_flight}"]["engines"]["zab"]["median"] >= rows[f"live.p50.{in_flight}"]["engines"]["zab"]["median"]
-    # Heartbeats add to each figure, and the more the slower the machine is: only what a majority needs for a write of 100 bytes is certain.
+    # Heartbeats add to each figure, more so on a slow machine. Only the cost of a 100-byte write on a majority is a safe bound.
     for cost, least in (("fsyncs", 2), ("messages", 2), ("bytes", 100), ("log", 2 * 100)):
         assert least <= rows[f"live.{cost}.1"]["engines"]["raft"]["median"]
     for shared in ("fsyncs", "messages"):
@@ -59,7 +59,7 @@ def test_live_nodes_are_measured_under_the_workload_of_a_service(tmp_path: Path)
 @pytest.mark.timeout(600)
 def test_every_mode_makes_the_same_transfer_and_money_is_lost_only_without_a_transaction() -> None:
     with TemporaryDirectory() as folder:
-        Path(folder).chmod(0o755)  # the database server is another user's
+        Path(folder).chmod(0o755)  # the database server runs as another user
         rows = compared(Path(folder), "compare", "--transactions", "--rounds", "1", "--trials", "1", "--seconds", "0.5")
 
     kinds = {"xa", "3pc", "tcc", "saga", "at", "outbox", "messages"}

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support.waiting import wait_until
 
 ENDS_S = 60.0
-"""Far more than an end takes."""
+"""Far longer than a shutdown takes."""
 
 
 def children(pid: int) -> list[int]:
@@ -31,16 +31,16 @@ def start_many() -> "subprocess.Popen[str]":
 
 
 def workers_of(command: "subprocess.Popen[str]") -> list[int]:
-    """Its processes, once it has some: workers, and one that multiprocessing keeps for itself."""
+    """Waits for and returns the child processes: the workers, and a helper process of multiprocessing."""
     wait_until(lambda: len(children(command.pid)) > 1, "workers run")
     return children(command.pid)
 
 
 def test_ctrl_c_ends_with_what_was_found_so_far_and_leaves_no_process() -> None:
-    """At any moment: also while workers are still being started."""
+    """The signal may come at any moment, even while workers are starting."""
     with start_many() as command:
         workers = workers_of(command)
-        # As a terminal does it: to every process.
+        # Like a terminal, send the signal to every process.
         for pid in (*workers, command.pid):
             os.kill(pid, signal.SIGINT)
         out, err = command.communicate(timeout=ENDS_S)

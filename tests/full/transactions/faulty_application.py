@@ -1,5 +1,4 @@
-"""An application of the bank that never commits what it has prepared in a database, and says that it did. FAULT: what it does
-instead."""
+"""A bank application that claims to commit its prepared branches but never does. FAULT selects what it does instead."""
 
 import os
 from collections.abc import Mapping

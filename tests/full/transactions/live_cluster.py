@@ -33,7 +33,7 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 
 async def http_addresses(endpoints: str) -> list[str]:
-    """That of the coordinator's leader first."""
+    """Returns the HTTP addresses, starting with that of the coordinator's leader."""
     async with connect(endpoints, group="_transactions") as client:
         leader = (await client.status()).node
         addresses = {member.name: (await client.status(member.name)).http_address for member in await client.members()}
@@ -71,7 +71,7 @@ class Node:
         return str(body["gid"])
 
     async def until(self, path: str, is_it: Callable[[dict[str, object]], object]) -> dict[str, object]:
-        """What the node answers, once that is as wanted."""
+        """Polls until the node's response meets the condition, and returns it."""
 
         async def wanted_answer() -> dict[str, object] | None:
             _, told = await self.get(path)
@@ -83,7 +83,7 @@ class Node:
         return await self.until(f"/transactions/{gid}", is_it)
 
     async def finished(self, gid: str) -> dict[str, object]:
-        """Once every branch has done what was decided."""
+        """Waits until every branch has applied the decision."""
         return await self.told(gid, lambda told: told.get("finished"))
 
 

@@ -7,7 +7,7 @@ NOW_MS = 1_700_000_000_000
 
 
 def survey(count: int, *, database: str = "bank", error: str = "") -> StatusReport:
-    """In turn one for an operator, one that is awaited and one that is undecided."""
+    """The transactions alternate between needing an operator, waiting for a participant, and being undecided."""
     return StatusReport(NOW_MS, count, tuple(_made(number, database, error) for number in range(min(count, 200))))
 
 

@@ -40,7 +40,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 async def business(
     kind: type[TransactionsWorkload], cluster: LocalCluster, *, transactions: int, disturbed_s: float = 0.0
 ) -> list[Verdict]:
-    """So many transactions, with faults meanwhile; then the verdicts of the audit and of the history's checker."""
+    """Runs the given number of transactions under faults, and returns the verdicts of the audit and the history checker."""
     clock = BootClock()
     addresses = {name: cluster.client_address(name) for name in cluster.names}
     with Recorder(now_ns=clock.now_ns, facts=kind.facts()) as recorder:
@@ -112,7 +112,7 @@ class GivenDatabase(BankWorkload):
 
 @pytest.fixture
 def postgresql() -> Iterator[Server]:
-    """Not the shared server, in which other tests make databases meanwhile."""
+    """A private server, because other tests create databases in the shared one."""
     with running(PostgreSQL, "") as server:
         yield server
 

@@ -39,7 +39,7 @@ def undecided(world: World) -> str:
 
 @pytest.fixture
 def stuck(world: World, typed: Command) -> Iterator[str]:
-    """Committed, and no process runs that has declared the database."""
+    """A committed transaction whose database no running process has declared."""
     gid = asyncio.run(_left(world.cluster.endpoints, decide=True))
     yield gid
     typed("resolve", gid, "bank", "committed", "--reason", "the test is over")

@@ -41,7 +41,7 @@ class Bank(NamedTuple):
     endpoints: str
 
     async def leave(self, *, is_registered: bool) -> str:
-        """Prepare a branch that makes the balance 5, and go away; committed, if the log is to know it. The transaction's id."""
+        """Prepares and abandons a branch that sets the balance to 5, optionally logs its commit, and returns the transaction's ID."""
         async with connect(self.endpoints) as client:
             log = Administration(client)
             await log.open()

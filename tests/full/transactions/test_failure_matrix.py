@@ -39,10 +39,10 @@ async def test_a_transaction_continues_when_the_leader_dies_during_the_votes(ban
 async def test_the_next_leader_determines_the_outcome_of_an_unreplicated_decision(
     bank: Bank, survives: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody is told of it before. If the next leader does not have it, the caller asks again."""
+    """The decision is not reported before it is replicated. If the next leader lacks it, the caller retries."""
     monkeypatch.setattr(
         "quorate.transactions.client.transaction.DECIDE_TIMEOUT_S", LASTS_S
-    )  # two nodes may take longer to start than it would ask
+    )  # two nodes may take longer to start than the caller would keep retrying
     leader = await bank.leader()
     others = [name for name in bank.cluster.names if name != leader]
 
@@ -50,7 +50,7 @@ async def test_the_next_leader_determines_the_outcome_of_an_unreplicated_decisio
         await asyncio.to_thread(bank.cluster.kill, *others)
 
     def is_proposed() -> bool:
-        """Or can no longer be, on a machine that took longer than an election for it."""
+        """Whether the decision is proposed, or can no longer be because a slow machine has outlasted an election."""
         group = bank.cluster.status(leader, timeout_s=PATIENCE_S).groups[GROUP]
         return group.last > group.commit or group.role != "leader"
 
@@ -78,7 +78,7 @@ async def test_an_applied_decision_is_safely_applied_again(bank: Bank) -> None:
 
 
 async def test_a_deposed_leader_that_resumes_changes_nothing(bank: Bank) -> None:
-    """It is asked for a rollback of what its successor commits."""
+    """The deposed leader receives a rollback request for a transaction that its successor commits."""
     leader = await bank.leader()
     asked: list[asyncio.Task[tuple[Outcome, str]]] = []
     async with connect(bank.cluster.client_address(leader)) as client:

@@ -145,7 +145,7 @@ async def test_a_service_in_another_language_takes_part_in_the_transaction_of_a_
     called = []
 
     async def answer(request: web.Request) -> web.Response:
-        """As docs/reference/transactions-http-api.md tells such a service to do."""
+        """Responds as docs/reference/transactions-http-api.md requires of such a service."""
         gid = request.headers["Quorate-Transaction"].partition(";")[0]
         called.append(request.path)
         if request.path != "/order":
@@ -170,7 +170,7 @@ async def test_without_a_leader_a_node_shows_its_local_state(world: World, nodes
     await node.told(gid, lambda told: told.get("branches"))
     await asyncio.to_thread(world.cluster.kill, *others)
     try:
-        listed = await node.until("/transactions", lambda told: told["stale"])  # one that led needs a moment to notice
+        listed = await node.until("/transactions", lambda told: told["stale"])  # a former leader needs a moment to notice
         page = await node.page()
     finally:
         await asyncio.to_thread(world.cluster.start, *others)

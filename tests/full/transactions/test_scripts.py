@@ -19,7 +19,7 @@ RUN_S = 120.0
 
 
 def play(name: str, *words: str) -> dict[str, list[str]]:
-    """The printed table: the cells of each row, by the first."""
+    """The printed table: the cells of each row, keyed by the first cell."""
     done = subprocess.run([sys.executable, str(FOLDER / f"{name}.py"), *words], capture_output=True, text=True, timeout=RUN_S, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     rows = [re.split(r" {2,}", line.strip()) for line in done.stdout.splitlines()]

@@ -1,4 +1,4 @@
-"""A service in another language, as far as the nodes can see: it answers over HTTP what a test tells it to, and notes who called."""
+"""A stand-in for a service in another language, which returns scripted HTTP responses and records its calls."""
 
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,7 +16,7 @@ class Call(NamedTuple):
 
 
 class WebService:
-    """200 to everything, unless `answers` has other statuses for a path: the next calls get these, one each."""
+    """Responds with 200, unless `answers` lists other statuses for a path, which the next calls get one by one."""
 
     def __init__(self) -> None:
         self.calls: list[Call] = []

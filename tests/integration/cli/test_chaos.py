@@ -1,4 +1,4 @@
-"""`quorate chaos` without a cluster: every fault is a command, mistakes are told before anything is looked for, links in words."""
+"""`quorate chaos` without a cluster: every fault is a command, usage errors are reported first, and links are described."""
 
 import json
 from pathlib import Path
@@ -55,7 +55,7 @@ def test_a_usage_error_is_reported_before_the_cluster_is_looked_up(quorate: Comm
 
 
 def test_a_negative_clock_offset_is_not_parsed_as_an_option(quorate: Command) -> None:
-    """-1h is no help, and -300ms no options; so only the cluster is missing."""
+    """-1h and -300ms must not be parsed as options, so the only error is the missing cluster."""
     for offset in ("-1h", "-300ms", "-5s"):
         ran = quorate("chaos", "clock", "n1", offset)
 

@@ -1,4 +1,4 @@
-"""`quorate chaos run` and `scenarios` without a cluster: mistakes end with 64 before anything starts, for 2 is a verdict."""
+"""`quorate chaos run` and `scenarios` without a cluster: usage errors exit with 64 before anything starts, because 2 is a verdict."""
 
 import json
 from pathlib import Path

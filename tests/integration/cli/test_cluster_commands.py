@@ -97,7 +97,7 @@ def test_a_node_that_still_has_its_disk_is_not_replaced(typed: Command, served: 
 def test_a_replacement_that_failed_between_its_two_changes_says_what_to_run(
     typed: Command, served: Served, knows: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The removal is made; then n2 is refused as a learner, and with `knows=False` nobody leads who could say how far it came."""
+    """The removal succeeds, and then n2 is refused as a learner. With `knows=False`, there is no leader to report the progress."""
     cluster = served.cluster
 
     def reconfigure(connection: ServerConnection, id: int, group: str, change: list[object]) -> None:

@@ -35,7 +35,7 @@ def test_elections_are_compared_with_and_without_a_log(quorate: Command, tmp_pat
     assert [["logship", "an operator promotes its next leader"]] == [list(each.values()) for each in told["not_measured"]]
     assert "two leaders at once (bully, chang-roberts, hirschberg-sinclair): yes" in ran.out
     assert "two leaders at once (raft): no" in ran.out
-    # Of the four that are left each asks all above it, the dead one too; all but the highest are answered; the winner tells all.
+    # Each of the four survivors queries all higher nodes, including the dead one. All but the highest get replies. The winner notifies all.
     assert (4 + 3 + 2 + 1) + (3 + 2 + 1) + 4 == told["rows"]["succession.messages.5"]["engines"]["bully"]["median"]
     assert "Time until all nodes agree on the next leader" in page.read_text()
 

@@ -1,4 +1,4 @@
-"""Exit codes, errors in words, and which cluster a command means."""
+"""Exit codes, error messages, and the selection of a command's cluster."""
 
 import os
 import subprocess
@@ -58,7 +58,7 @@ def test_the_exit_code_says_what_kind_of_error_it_was(error: QuorateError, code:
 
 def test_only_indefinite_errors_are_reported_as_uncertain() -> None:
     for kind in REGISTRY.values():
-        error = kind.__new__(kind)  # some kinds take more than words
+        error = kind.__new__(kind)  # some constructors need more than a message
         QuorateError.__init__(error, "it broke")
         assert kind.definite == explain(error).startswith("error: it broke")
         assert kind.definite == (exit_code(error) is not Exit.UNCERTAIN)
@@ -183,7 +183,7 @@ def test_numbers_are_right_aligned() -> None:
 
 
 def _command(*words: str, **more: object) -> "subprocess.CompletedProcess[bytes]":
-    """In a process of its own, because it is about what a process inherits."""
+    """Runs the command in its own process, because these tests concern what a process inherits."""
     return subprocess.run([sys.executable, "-m", "quorate.cli.main", *words], stderr=subprocess.PIPE, check=False, **more)  # type: ignore[call-overload, no-any-return]
 
 

@@ -1,4 +1,4 @@
-"""A command ends before somebody else may get in, whatever it does about signals. Its lease is made up; its processes are real."""
+"""A command ends before another holder can acquire, however it handles signals. The lease is a fake, and the processes are real."""
 
 import asyncio
 import os

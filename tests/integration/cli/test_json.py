@@ -1,4 +1,4 @@
-"""`--json`: every command speaks to machines too, under names that stay."""
+"""`--json`: every command has machine-readable output with stable field names."""
 
 import json
 from collections.abc import Iterator

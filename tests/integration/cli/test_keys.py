@@ -1,4 +1,4 @@
-"""Keys by hand: what is printed and which exit code says so, against a real state machine over TCP."""
+"""The output and exit codes of the key commands, against a real state machine over TCP."""
 
 import io
 import json
@@ -173,7 +173,7 @@ def test_a_write_without_an_answer_is_uncertain(typed: Command, served: Served) 
     node = served.cluster["n1"]
 
     def propose(connection: ServerConnection, id: int, group: str, command: bytes) -> None:
-        if command[0] != IN_SESSION:  # the session opens and closes as ever
+        if command[0] != IN_SESSION:  # the session opens and closes normally
             connection.reply(id, served.cluster.apply(command))
 
     served.do(lambda: node.handlers.update(propose=propose))
@@ -188,7 +188,7 @@ def test_a_write_without_an_answer_is_uncertain(typed: Command, served: Served) 
 
 
 def test_a_local_read_asks_the_named_node_and_no_other(served: Served, quorate: Command) -> None:
-    """Also one that knows no leader."""
+    """This includes a node that knows no leader."""
     served.do(lambda: served.cluster.apply(plain(encode(put(b"x", b"1")))))
     served.do(lambda: served.cluster.lead(None))
     n2 = served.cluster["n2"]

@@ -1,4 +1,4 @@
-"""What is shown of a cluster, and the sentence under it: what is wrong and what to do."""
+"""The cluster status table and its summary, which names problems and remedies."""
 
 import json
 from dataclasses import replace

@@ -13,7 +13,7 @@ from tests.support.cli.command import Command, Served
 
 
 def fill(served: Served, count: int) -> list[str]:
-    """Write so many keys, u/00000 and on."""
+    """Writes the given number of keys, starting with u/00000."""
     names = [f"u/{number:05}" for number in range(count)]
 
     def write() -> None:
@@ -25,7 +25,7 @@ def fill(served: Served, count: int) -> list[str]:
 
 
 def change_after_the_first_reply(served: Served, *changes: commands.Operation) -> None:
-    """The cluster carries these out between the first reply that holds keys and the next."""
+    """The cluster applies these commands between the first reply that holds keys and the next."""
     left = [plain(commands.encode(change)) for change in changes]
 
     def answer(connection: ServerConnection, id: int, group: str, consistency: int, query: bytes) -> None:

@@ -33,7 +33,7 @@ def test_the_package_lists_its_public_names_and_has_no_others() -> None:
 
 
 def interrupt_in(module: str, directory: Path) -> None:
-    """Put a module before the real one: in the middle of its import Ctrl-C is pressed; then the real one is imported."""
+    """Shadows a module with one that sends Ctrl-C during its import and then imports the real module."""
     text = f"""import os, signal, sys
 os.kill(os.getpid(), signal.SIGINT)
 sys.path.remove({str(directory)!r})
@@ -53,7 +53,7 @@ def test_ctrl_c_while_the_command_or_the_client_is_imported_ends_it_quietly(tmp_
 
 
 def test_ctrl_c_while_the_client_looks_for_a_node_ends_it_quietly() -> None:
-    """The node accepts the connection and says nothing."""
+    """The node accepts the connection and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         endpoint = f"127.0.0.1:{server.getsockname()[1]}"
         words = [sys.executable, "-m", "quorate.cli.main", "get", "k", "--endpoints", endpoint, "--timeout", "60"]

@@ -1,4 +1,4 @@
-"""The words of a transaction, and what `quorate txn` prints."""
+"""The syntax of a transaction, and what `quorate txn` prints."""
 
 import io
 import json

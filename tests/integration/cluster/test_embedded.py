@@ -159,7 +159,7 @@ async def test_an_embedded_node_opens_no_port_and_changes_no_setting_of_the_proc
 
 
 async def test_an_embedded_node_hosts_and_leads_the_groups_of_installed_services(tmp_path: Path) -> None:
-    """At the first start they are founded when the default group has its leader."""
+    """At the first start the groups are created when the default group has its leader."""
     wanted = dict.fromkeys(["default", *groups_of_services().keys() - {"_access"}], "leader")
 
     async def leads_all() -> bool:

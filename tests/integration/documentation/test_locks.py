@@ -1,4 +1,4 @@
-"""The examples of locks in other people's servers, each against a real one."""
+"""The examples of locks on third-party servers, each run against a real server."""
 
 import pytest
 

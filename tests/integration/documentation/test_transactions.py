@@ -1,4 +1,4 @@
-"""The pages about transactions are true: their programs run as they stand, on a real cluster, PostgreSQL and MariaDB, and print what the
+"""The pages about transactions are true: their programs run as written, on a real cluster, PostgreSQL and MariaDB, and print what the
 pages show."""
 
 from pathlib import Path

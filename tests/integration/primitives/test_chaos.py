@@ -1,5 +1,4 @@
-"""Workloads of chaos runs with locks, semaphores and queues: their checkers pass what is right, also on live nodes whose leader is killed,
-and refuse what is not."""
+"""The chaos workloads for locks, semaphores and queues: their checkers accept correct primitives and reject broken ones."""
 
 import asyncio
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -26,7 +25,7 @@ FAST = Load(clients=12, rate=20_000, keys=3)
 
 
 class YieldingStore(MemoryStore):
-    """As in a cluster, others get their turn before a transaction is carried out."""
+    """A store that yields to other tasks before each transaction, as a cluster would."""
 
     async def transaction(
         self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
@@ -36,7 +35,7 @@ class YieldingStore(MemoryStore):
 
 
 class UncheckedStore(YieldingStore):
-    """It gives a job to whoever asks, whether another has it or not."""
+    """A store that gives a job to any worker, even if another holds it."""
 
     async def transaction(
         self, comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None
@@ -46,7 +45,7 @@ class UncheckedStore(YieldingStore):
 
 
 async def verdict_of(kind: type[PrimitivesWorkload], store: MemoryStore) -> Verdict:
-    """Of a run on this store."""
+    """Returns the verdict of a run on this store."""
 
     class InMemory(kind):  # type: ignore[misc, valid-type]
         def _connect(self, address: str) -> AbstractAsyncContextManager[Backend]:

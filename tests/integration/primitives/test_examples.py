@@ -1,4 +1,4 @@
-"""The shortest ways to use what needs no cluster, as people type them."""
+"""Minimal examples of the primitives that need no cluster."""
 
 from quorate import Balancer, CircuitBreaker, Guard, HashRing
 

@@ -1,4 +1,4 @@
-"""scripts/bench: its rows are what others read, and its ledger is what would notice a lost write."""
+"""scripts/bench: the result rows that other tools read, and the ledger that detects lost writes."""
 
 import importlib
 import re
@@ -147,7 +147,7 @@ def test_an_uncertain_write_stays_possible_and_a_refused_one_never_is() -> None:
 
 
 def test_the_gap_of_a_failover_is_the_longest_pause_around_the_kill() -> None:
-    before, after = [1.0, 5.0, 9.4, 10.0], [10.7 + n / 10 for n in range(93)]  # the pause from 5.0 on is not the kill's
+    before, after = [1.0, 5.0, 9.4, 10.0], [10.7 + n / 10 for n in range(93)]  # the pause from 5.0 on is not caused by the kill
 
     assert 700.0 == cluster.longest_gap_ms(before + after, killed_at=10.0, ended_at=20.0)
 

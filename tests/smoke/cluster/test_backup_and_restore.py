@@ -62,7 +62,7 @@ def test_a_backup_becomes_a_new_cluster_beside_the_old_one(tmp_path: Path, engin
         lease, revision = asyncio.run(write_old(old))
         assert 0 == shell(old, f"{QUORATE} backup {backup}").returncode
         new.configure_all({"cluster": old.record.cluster})
-        new.start()  # which writes the settings
+        new.start()  # this writes the settings
         new.kill()
         for name in new.names:
             new.wipe(name)

@@ -38,7 +38,7 @@ asyncio.run(main())
 
 
 def start(program: str, folder: Path) -> subprocess.Popen[str]:
-    """With the warnings about what is left open."""
+    """Starts the program with warnings about unclosed resources enabled."""
     return subprocess.Popen(
         [sys.executable, "-W", "always::ResourceWarning", "-c", program],
         cwd=folder,

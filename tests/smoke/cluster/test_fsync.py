@@ -34,7 +34,7 @@ asyncio.run(main())
 
 
 def killed_writer(directory: Path, disk: str) -> tuple[int, int]:
-    """A process writes until it is killed with -9: the last batch it was told of, and the last that is there."""
+    """Kills a writing process with SIGKILL. Returns the last acknowledged batch and the last recovered batch."""
     with subprocess.Popen([sys.executable, "-c", WRITER, str(directory), disk], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         acknowledged = [int(process.stdout.readline()) for _ in range(300)]

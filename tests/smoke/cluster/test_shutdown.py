@@ -44,7 +44,7 @@ async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_
 
 
 async def test_nodes_stopped_in_turn_shut_down_cleanly_and_restart(cluster: LocalCluster) -> None:
-    """The last ones have nobody to hand over to, and no quorum: they must not wait for it."""
+    """The last nodes have no successor and no quorum, and must not wait for either."""
     await put_many(cluster, "stopped-", 20)
     await asyncio.to_thread(cluster.stop)
     codes = {name: cluster.exit_code(name) for name in cluster.names}

@@ -1,4 +1,4 @@
-"""What must survive: nodes killed and stopped under load lose nothing, apply nothing twice, and read nothing stale.
+"""Nodes that are killed and stopped under load lose nothing, apply nothing twice, and read nothing stale.
 
 Every crash runs on the faulty layer, which keeps what is not synced in the process, so that it dies with it. On real files kill -9 keeps
 the page cache, and so proves little about fsync.
@@ -54,7 +54,7 @@ async def test_killing_every_node_at_once_loses_no_write(cluster: LocalCluster) 
 
 
 async def test_without_fdatasync_killing_all_nodes_loses_acknowledged_writes(cluster: LocalCluster) -> None:
-    """The control: the same crash with the safeguard off must be seen, or the tests above would prove nothing."""
+    """A negative control: without the safeguard, the same crash must lose writes, or the tests above would prove nothing."""
     async with Workload(cluster.endpoints) as load:
         await load.progress(100)
         for name in cluster.names:
@@ -72,9 +72,8 @@ async def test_without_fdatasync_killing_all_nodes_loses_acknowledged_writes(clu
 @pytest.mark.every_engine
 @pytest.mark.failover
 async def test_a_paused_leader_gives_no_stale_read_and_loses_no_acknowledged_write(cluster: LocalCluster) -> None:
-    """
-    1. The leader stands still (SIGSTOP) for longer than the election timeout; another is elected and takes writes.
-    2. It goes on (SIGCONT) with all the requests that waited in its sockets, believing that it leads.
+    """1. The leader is paused (SIGSTOP) for longer than the election timeout, and another is elected and accepts writes. 2. The old leader
+    resumes (SIGCONT) with requests waiting in its sockets, and still considers itself the leader.
     """
     async with Workload(cluster.endpoints) as load:
         for _ in range(2):

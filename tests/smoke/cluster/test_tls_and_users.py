@@ -16,7 +16,7 @@ __all__ = ["cluster", "strangers", "terminal"]
 def test_each_port_accepts_or_refuses_openssl_according_to_its_certificate(cluster, strangers):
     node = cluster.record.nodes["n1"]
     hello = [5, cluster.record.cluster, "n2", "n1", 1, "disk", [], node.peer, "raft", {}]
-    ports = {  # what is no request makes the node close the connection
+    ports = {  # invalid input makes the node close the connection
         node.client: (pack((0, 1, "status", [])) + b"\xc1", b"Forbidden", b"uptime_ms"),
         node.http: (b"GET / HTTP/1.0\r\nHost: localhost\r\n\r\n", b"401 Unauthorized", b"200 OK"),
         node.peer: (pack((0, 0, "hello", hello)), b"", b"presented a certificate for user admin"),

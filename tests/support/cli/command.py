@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Ran(NamedTuple):
-    """What one run of the command gave."""
+    """The result of one run of the command."""
 
     code: int
     out: str

@@ -8,7 +8,7 @@ from tests.support.workload import Workload
 
 
 async def disk_fails_under_load(cluster: LocalCluster, faults: dict[str, int], word: str) -> None:
-    """Whatever fails: the leader steps down, says why, acknowledges nothing more; a restart with a sound disk brings it back."""
+    """After any disk failure, the leader must step down, report why and acknowledge nothing more. It recovers with a healthy disk."""
     async with Workload(cluster.endpoints) as load:
         await load.progress(200)
         leader = await asyncio.to_thread(cluster.wait_leader)

@@ -26,7 +26,7 @@ def running_cluster(directory: Path, **options: object) -> Iterator[LocalCluster
 
 
 def wait_complete(cluster: LocalCluster) -> None:
-    """Waits until every node is ready and knows a leader of each service's group, which a new cluster founds only after it is ready."""
+    """Waits until every node is ready and knows a leader of each service's group, which a new cluster creates only after it is ready."""
     groups = () if cluster.record.engine in UNSAFE else SERVICE_GROUPS  # log shipping hosts no services
 
     def is_complete(status: NodeStatus | None) -> bool:

@@ -18,7 +18,7 @@ def done(terminal, line, typed=b""):
 
 
 def add_shop(terminal, name="shop"):
-    """The file of its token."""
+    """Adds the user of the shop and returns its token file."""
     done(terminal, "role allow app read,write --prefix app/")
     done(terminal, f"user add {name} --role app")
     (file := terminal.directory.with_name(f"{name}.token")).write_text(done(terminal, f"user token {name}"))
@@ -43,7 +43,7 @@ def cluster(terminal):
 
 @pytest.fixture
 def strangers(cluster, tmp_path):
-    """Certificates, without the ending of their files."""
+    """Creates untrusted certificates and returns their paths without the extension."""
     authority.create(tmp_path / "foreign", nodes={}, users=["admin"])
     authority.create(tmp_path / "ended", nodes={}, users=["admin"], life=-timedelta(minutes=1), signed_by=cluster.record.certificates)
     return {

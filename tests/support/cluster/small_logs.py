@@ -16,7 +16,7 @@ from tests.support.cluster.processes import STEADY, running_cluster
 from tests.support.waiting import PATIENCE_S, until
 
 SMALL_LOGS = {"log": {"segment_mib": 1, "snapshot_mib": 1, "keep_mib": 0}, "logging": {"format": "json"}}
-"""A snapshot for every MiB, and no log below it: whoever was away for longer needs one."""
+"""A snapshot for every MiB, with no log kept below it, so that a node that has missed more needs a snapshot."""
 VALUE = b"v" * 4_000
 
 
@@ -27,7 +27,7 @@ def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
 
 
 def log_events(cluster: LocalCluster, name: str, event: str) -> list[dict[str, object]]:
-    """The log lines of one node with this event, oldest first; of groups only the default one's."""
+    """The log lines of one node with this event, oldest first; groups other than the default group are ignored."""
     lines = [json.loads(line) for line in cluster.log_path(name).read_text().splitlines() if line.startswith("{")]
     return [line for line in lines if line["event"] == event and line.get("group", "default") == "default"]
 
@@ -54,7 +54,7 @@ def state(cluster: LocalCluster, name: str) -> dict[bytes, tuple[bytes, int]]:
 
 
 async def settled(cluster: LocalCluster) -> None:
-    """Every node has applied what any has, and nobody writes."""
+    """Waits until all nodes have applied the same entries. No client may write meanwhile."""
 
     def is_so() -> bool:
         groups = [cluster.status(name, timeout_s=PATIENCE_S).groups["default"] for name in cluster.names]

@@ -27,14 +27,14 @@ SESSIONS = (
     "docs/testing/fault-proxy.md",
 )
 COMMANDS = ("docs/reference/errors.md",)
-"""Pages whose commands ask a cluster that runs."""
+"""Pages whose commands need a running cluster."""
 PRINTED = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 ELSEWHERE = re.compile(r"\b(Redis|ZooKeeper)Backend\(")
-"""In examples that need a server of somebody else: test_locks has one."""
+"""Marks examples that need a third-party server, which test_locks provides."""
 
 
 async def run(code: str, names: dict[str, object]) -> str:
-    """What the code prints; it may await at its top level, as in `python -m asyncio`."""
+    """Runs the code and returns its output. The code may await at its top level, as in `python -m asyncio`."""
     printed = io.StringIO()
     compiled = compile(code, "the page", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     with redirect_stdout(printed):
@@ -48,7 +48,7 @@ EMBEDDED = (
     "docs/start/first-transaction.md",
     *(f"docs/guides/transactions/{name}.md" for name in ("overview", "at", "tcc", "saga", "messages", "outbox", "databases")),
 )
-"""Their programs need no server."""
+"""Pages whose programs need no server."""
 ON_A_CLUSTER = (
     "docs/guides/transactions/xa.md",
     "docs/guides/transactions/keys.md",

@@ -24,7 +24,7 @@ class Block(NamedTuple):
 
 
 def blocks(text: str, *languages: str) -> Iterator[Block]:
-    """All of a page, or those in these languages, in their order."""
+    """Returns a page's blocks in order, optionally only those in the given languages."""
     for found in FENCE.finditer(text):
         if not languages or found["language"] in languages:
             yield Block(found["language"], found["body"], bool(found["varies"]))

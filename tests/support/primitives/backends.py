@@ -17,7 +17,7 @@ from tests.support.waiting import PATIENCE_S, until
 
 
 class RelayedWorld:
-    """Each place reaches its servers through relays of its own."""
+    """Each backend reaches its servers through relays of its own."""
 
     def __init__(self, entered: AsyncExitStack) -> None:
         self.entered = entered

@@ -1,4 +1,4 @@
-"""Counts what operations cost a backend, and checks that the cost does not grow with the crowd."""
+"""Counts what operations cost a backend, and checks that the cost does not grow with the number of participants."""
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
@@ -44,7 +44,7 @@ def assert_no_growth(small: Cost, large: Cost) -> None:
 
 
 async def assert_constant_cost(measure: Callable[[int], Awaitable[Cost]]) -> None:
-    """`measure(count)` returns the cost per operation in a crowd of that size."""
+    """`measure(count)` returns the cost per operation with that many participants."""
     assert_no_growth(*[await measure(count) for count in CROWDS])
 
 
@@ -102,7 +102,7 @@ def counting_on_nodes() -> Iterator[Cost]:
 
 @contextmanager
 def counting_in_memory() -> Iterator[Cost]:
-    """The running totals of every Here() in this process: what would be sent to a cluster and received from it."""
+    """The running totals of every InMemoryBackend in this process: what would be sent to a cluster and received from it."""
     total = Cost()
     apply, query = KeyValueMachine.apply, KeyValueMachine.query
 

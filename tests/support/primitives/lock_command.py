@@ -11,7 +11,7 @@ from tests.support.terminal import RUN_S, Terminal
 from tests.support.waiting import TimedOut
 
 FOREVER = "echo in $QUORATE_FENCE; sleep 600 & echo $!; wait"
-"""What runs is a child of the command: it has to end too."""
+"""The work runs in a child of the command, which must be terminated too."""
 NOT_HELD = 125
 """The exit code of `quorate lock` when it cannot acquire or keep the lock."""
 
@@ -23,14 +23,14 @@ def shell(tmp_path: Path) -> Iterator[Terminal]:
 
 
 class Holder:
-    """A command that runs in the background until the test is over."""
+    """A command that runs in the background until the test ends."""
 
     def __init__(self, shell: Terminal, *words: str, script: str = FOREVER) -> None:
         self.process = shell.begin(*words, "--", "sh", "-c", script)
 
     @cached_property
     def fence(self) -> int:
-        """Once it is in."""
+        """Waits until the command holds the lock, and returns its fencing token."""
         return int(self._read_line().split()[1])
 
     @cached_property
@@ -47,7 +47,7 @@ class Holder:
         raise TimedOut(f"the lock was lost, or the cluster did not answer, before the command had started: {said}")
 
     def end(self) -> tuple[int, str]:
-        """Its exit code, and what it said of errors."""
+        """Returns the command's exit code and error output."""
         _, said = self.process.communicate(timeout=RUN_S)
         return self.process.returncode, said
 

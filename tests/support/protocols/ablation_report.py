@@ -1,6 +1,7 @@
-"""The tables of ablations as documentation: docs/internals/ablations.md is what `document` gives, and a test says so.
+"""The tables of ablations as documentation: docs/internals/ablations.md is what `document` returns, which a test checks.
 
-Every figure comes from a run of the row at its pinned seed, none from memory."""
+Every figure comes from a run of the row at its pinned seed, none from memory.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 
@@ -24,7 +25,7 @@ without any hand-picked faults. The same seed passes when the safeguard is in pl
 """
 
 Run = Callable[[Row], Result]
-"""What became of a row at its seed."""
+"""The outcome of an ablation at its seed."""
 
 
 def hunt(row: Row, seeds: Iterable[int], steps: int = STEPS) -> Result | None:
@@ -39,7 +40,7 @@ def at_its_seed(row: Row) -> Result:
 
 
 def table(rows: Sequence[Row], run: Run = at_its_seed) -> list[str]:
-    """The lines of one engine's table. ValueError if a row holds at its seed."""
+    """The lines of one engine's table. ValueError if an ablation's seed does not fail."""
     lines = ["| Ablation | Removed safeguard | Source | Kind | Seed | Violated invariant | Events |", "|---|---|---|---|--:|---|--:|"]
     for row in rows:
         if row.seed is not None:

@@ -260,7 +260,8 @@ def _act(world: FuzzedWorld, node: Node) -> None:
 
 
 def _next_frame(core: Core, sender: NodeId, message: Message) -> Message:
-    """ZAB acts only upon what stands next on the sender's link: this message there. Any other engine's is as it was."""
+    """ZAB acts only on the next frame of the sender's link, so this numbers the message accordingly. Other engines' messages
+    are unchanged."""
     if not isinstance(core, Zab) or not hasattr(message, "link"):
         return message
     role = core.state.role

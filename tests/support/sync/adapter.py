@@ -193,7 +193,7 @@ class MemoryWorld:
 
 
 class ServerWorld(RelayedWorld):
-    """Gives each place a synchronous client or backend of its own. `kind` is "cluster", "redis" or "zookeeper"."""
+    """Gives each simulated process a synchronous client or backend of its own. `kind` is "cluster", "redis" or "zookeeper"."""
 
     def __init__(self, entered: AsyncExitStack, kind: str, *ports: int) -> None:
         super().__init__(entered)

@@ -14,7 +14,7 @@ class Lists:
 
     ACTS_MAX = 4
     APPENDS_MAX = 40
-    """After so many a new list replaces the key's: every read carries the whole list."""
+    """After this many appends, a new list replaces the key's list, because every read carries the whole list."""
 
     def __init__(self) -> None:
         self._count = 0

@@ -8,7 +8,7 @@ from quorate.testkit.engine_simulator.world.application import Call
 
 
 class SimulationRecorder:
-    """Hand it to a Campaign as its `observer`; `history` when the run is over. Times are virtual."""
+    """Pass it to a Campaign as its `observer`, and call `history` after the run. Times are virtual."""
 
     def __init__(self) -> None:
         self._events = 0
@@ -31,7 +31,7 @@ class SimulationRecorder:
                 self._add(process, call, result, Outcome.OK, called, called_ns, self._position(), now_ns)
 
     def history(self, facts: Mapping[str, object] | None = None) -> History:
-        """All that was called; what is still open has an unknown outcome."""
+        """Returns all operations. Those that are still pending have an unknown outcome."""
         open_calls = [
             Operation(process, call.function, call.key, call.argument, None, Outcome.UNKNOWN, called, None, called_ns)
             for process, (called, called_ns, call) in self._open.items()

@@ -31,7 +31,7 @@ AMOUNT = 7
 
 
 class WatchedDatabase(SqlDatabase):
-    """A branch that comes to a point for which there is a fault meets it, once."""
+    """A database that triggers a configured fault once, when a branch reaches its fail point."""
 
     faults: dict[str, Fault]
 
@@ -58,7 +58,7 @@ class Bank:
         self.client = client
         self.faults: dict[str, Fault] = {}
         self.gid = ""
-        """Of the transfer."""
+        """The transaction ID of the transfer."""
         self.tx = Coordinator(client)
         self._accounts = [self._open(each) for each in books]
         self._audit = Audit(client, books, {name: cluster.client_address(name) for name in cluster.names})
@@ -71,7 +71,7 @@ class Bank:
         return DatabaseAccounts(database)
 
     async def transfer(self, before_the_end: Fault | None = None) -> list[str]:
-        """What is wrong afterwards, once every node runs again."""
+        """Runs a transfer and returns the violations that remain once every node runs again."""
         deal = self.tx.begin(timeout=LASTS_S)
         with suppress(InDoubt):
             async with deal:
@@ -99,7 +99,7 @@ class Bank:
         await asyncio.to_thread(self.cluster.kill, await self.leader())
 
     def start(self, *names: str) -> None:
-        """All that do not run, if none is named."""
+        """Starts the named nodes, by default all stopped nodes."""
         if down := [name for name in names or self.cluster.names if not self.cluster.is_running(name)]:
             self.cluster.start(*down)
 

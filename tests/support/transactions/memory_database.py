@@ -1,4 +1,5 @@
-"""A database in memory that prepares: the resource manager of tests in virtual time. It outlives the processes that work in it."""
+"""An in-memory database with prepared transactions: the resource manager of tests in virtual time. It outlives the processes that work in
+it."""
 
 import asyncio
 from collections.abc import Mapping
@@ -10,7 +11,7 @@ DELAY_S = 0.002
 
 
 class Server:
-    """What a crash of its clients leaves: committed values, and the writes and locks of prepared branches."""
+    """The state that survives a client crash: committed values, and the writes and locks of prepared branches."""
 
     def __init__(self, values: Mapping[str, int]) -> None:
         self.values = dict(values)
@@ -76,7 +77,7 @@ class MemoryDatabase(ResourceManager):
 
 
 class MemoryWork(Work):
-    """Its session is itself: `read` and `write` lock a key, or refuse."""
+    """A branch that is its own session. `read` and `write` lock a key or refuse."""
 
     def __init__(self, database: MemoryDatabase, branch: BranchId) -> None:
         self._database = database

@@ -66,7 +66,7 @@ async def rolled_back(coordinator: Coordinator, work) -> str:
 
 
 async def reason_of(cluster: Client, gid: str) -> str:
-    """Returns what an operator is told about an unfinished transaction."""
+    """Returns what an operator sees about an unfinished transaction."""
     [shown] = (await Administration(cluster).status(gid=gid, limit=1)).shown
     return shown.reason
 

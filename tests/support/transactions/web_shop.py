@@ -63,7 +63,7 @@ class WebShop:
             return list(await connection.scalars(text("SELECT id FROM orders ORDER BY id")))
 
     async def post(self, path: str) -> tuple[bool, list[int]]:
-        """Returns whether the caller was told of success, and the orders once everything has finished."""
+        """Returns whether the caller saw success, and the orders once everything has finished."""
         is_success = False
         if self.joins:
             with suppress(RolledBack, NotJoined):
@@ -83,7 +83,7 @@ class WebShop:
         return is_success, ids
 
     def application(self, *, middleware: str = "none", has_join: bool = True) -> Callable[..., Awaitable[None]]:
-        """`middleware`: whether an `@app.middleware("http")` is "inside" or "outside" Join, or "none"."""
+        """`middleware`: whether an `@app.middleware("http")` is "inside" or "outside" TransactionMiddleware, or "none"."""
         app, tx, database = FastAPI(), self.tx, self.database
 
         async def open_session() -> AsyncIterator[AsyncSession]:
@@ -193,7 +193,7 @@ class WebShop:
 
 
 async def check_scenarios(shop: WebShop) -> None:
-    """The caller is told of success exactly if the work is committed."""
+    """The caller sees success exactly if the work is committed."""
     expectations = {
         "/order": [1],
         "/order?then=add": [1, 2],

@@ -1,4 +1,4 @@
-"""Restoring: into an empty directory, all of it or nothing."""
+"""A backup is restored atomically into an empty directory."""
 
 import asyncio
 import os

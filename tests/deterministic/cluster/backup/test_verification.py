@@ -1,4 +1,4 @@
-"""A backup is whole, or refused with a sentence: wherever it was cut, and whichever byte is another."""
+"""A backup that is truncated or corrupted at any position is refused with an explanation."""
 
 from io import BytesIO
 from random import Random
@@ -19,7 +19,7 @@ HEADER = BackupHeader("c", "raft", "n1", "1.0", 1_700_000_000_000, is_of_disk=Fa
 
 
 def state(*values: bytes) -> bytes:
-    """Of a group in which these were written in a session."""
+    """Returns the state of a group in which the given data was written in a session."""
     machine = GroupMachine(KeyValueMachine())
     envelopes = [open_session(b"n" * 16, 60_000)]
     envelopes += [in_session(1, at, 0, commands.encode(commands.put(b"k%d" % at, value))) for at, value in enumerate(values, 1)]

@@ -1,4 +1,4 @@
-"""From what the nodes record to the series that the page draws."""
+"""The conversion of the nodes' recordings into the series that the page draws."""
 
 import asyncio
 from types import SimpleNamespace
@@ -21,7 +21,7 @@ from quorate.protocols.core import Progress
 from tests.support.clocks import VirtualClock
 
 NOW = 900_000_000
-"""A slot."""
+"""The current time, as a slot number."""
 
 
 def activity(node, slots, *, writes=0, clock_ahead=0, lags=None):

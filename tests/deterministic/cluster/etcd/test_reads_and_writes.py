@@ -1,4 +1,4 @@
-"""Reads and writes while leaders change: what is retried, what is waited for, and what the client is told."""
+"""Reads and writes while leaders change: what is retried, what is waited for, and which errors clients get."""
 
 import asyncio
 import json

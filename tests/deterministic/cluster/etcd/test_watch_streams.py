@@ -152,7 +152,7 @@ async def test_progress_is_not_reported_while_a_watch_is_paused(node):
     call = await node.watch(key=b"a")
     call.room_count = 0
     await node.do(commands.put("a", ""))
-    call.room_count = 5  # The stream has room, but has not been told yet.
+    call.room_count = 5  # The stream has room, but has not been notified yet.
     await call.request(PROGRESS)
 
     assert [] == call.responses

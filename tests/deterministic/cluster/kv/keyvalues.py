@@ -25,7 +25,7 @@ class World:
 
 
 def copied(machine: KeyValueMachine) -> KeyValueMachine:
-    """Through a snapshot."""
+    """Returns a copy of the machine, made through a snapshot."""
     copy = KeyValueMachine()
     restore(copy, list(machine.freeze()()))
     return copy

@@ -25,7 +25,7 @@ from quorate.errors import Compacted, LeaseNotFound, QuorateError
 
 State = dict[bytes, KeyValue]
 Answer = Callable[[int], PutResult | DeleteResult | GetResult | RangeResult]
-"""What an operation answers, once the revision is known."""
+"""Builds an operation's result once the revision is known."""
 
 DECODERS: dict[int, Callable[[bytes], object]] = {
     codes.PUT: decoding.decode_put,
@@ -67,10 +67,10 @@ class Refused(Exception):
 class Model:
     def __init__(self) -> None:
         self.states: list[State] = [{}]
-        """One per revision."""
+        """One state per revision."""
         self.compacted = 0
         self.leases: dict[int, tuple[int, int]] = {}
-        """Id: (ttl, granted)."""
+        """Maps each lease ID to (ttl, granted)."""
 
     @property
     def revision(self) -> int:
@@ -81,7 +81,7 @@ class Model:
         return self.states[-1]
 
     def outcome(self, operation: Operation, index: int = 0, term: int = 1) -> object:
-        """What carrying out a command or query gives; the state changes with it."""
+        """Executes a command or query, updates the state and returns the result."""
         try:
             return self._run(operation, index, term)
         except Refused as refused:
@@ -133,7 +133,7 @@ class Model:
                 return answer(self._commit(draft))
 
     def _operate(self, draft: State, operation: Operation) -> Answer:
-        """Do one operation to a draft."""
+        """Applies one operation to a draft."""
         match operation:
             case (codes.PUT, bytes() as key, bytes() as value):
                 self._put(draft, key, value, 0)
@@ -223,7 +223,7 @@ class Model:
         return LeaseRevoked(self._commit(draft), deleted)
 
     def _commit(self, draft: State) -> int:
-        """A new revision if anything was written."""
+        """Creates a new revision if anything was written."""
         if draft != self.now:
             self.states.append(draft)
         return self.revision

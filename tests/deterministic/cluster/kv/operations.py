@@ -1,4 +1,4 @@
-"""Operations to try, for hypothesis and for seeded runs: few keys, few values, few leases, so that they meet."""
+"""Operations for Hypothesis and for seeded runs. They use few keys, values and leases, so that they conflict."""
 
 from random import Random
 

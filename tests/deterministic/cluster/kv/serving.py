@@ -1,4 +1,4 @@
-"""A key-value replica with connections to it, on nobody's network: the test commits, answers barriers and takes replies."""
+"""A key-value replica with connections but no network. The test commits entries, answers barriers and reads replies."""
 
 import asyncio
 from pathlib import Path
@@ -16,7 +16,7 @@ from tests.support.cluster.node.world import World
 
 
 class Wire(asyncio.Transport):
-    """What was written; `unsent` is what the client has not taken."""
+    """Records written data. `unsent` is the amount that the client has not read."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class Client:
         self.ends: list[tuple[int, QuorateError]] = []
 
     def take(self) -> None:
-        """Read what has come."""
+        """Reads the data that has arrived."""
         self.connection.flush()
         for frame in self.wire.unpacker:
             match frame:
@@ -96,7 +96,7 @@ class Client:
 
 
 class Served:
-    """A replica of a KeyValueMachine that leads, unless told otherwise."""
+    """A replica of a KeyValueMachine, which is the leader by default."""
 
     def __init__(self, path: Path) -> None:
         self.machine = KeyValueMachine()
@@ -113,14 +113,14 @@ class Served:
         await self.world.commit(*entries)
 
     async def barrier(self) -> None:
-        """The read barriers asked for are passed at what is committed."""
+        """Completes the pending read barriers at the commit index."""
         effects = self.world.effects()
         await self.world.turn()
         effects.reads = [ReadReady(token, self.world.core.commit) for token in self._barriers()]
         await self.world.turn(effects)
 
     async def no_barrier(self) -> None:
-        """They are refused: this node no longer leads."""
+        """Refuses the pending read barriers, because this node is no longer the leader."""
         await self.world.turn()
         effects = self.world.effects()
         effects.refused = [RequestRefused(token, Reason.NOT_LEADER) for token in self._barriers()]

@@ -1,4 +1,4 @@
-"""History: whole revisions, in order, from any that is kept."""
+"""The history returns complete revisions in order, starting from any retained revision."""
 
 import pytest
 from hypothesis import given, settings
@@ -11,7 +11,7 @@ from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
 
 
 def record(history: History, *events: Event) -> None:
-    """As the store does it: one revision, then sealed if full."""
+    """Records one revision and seals the segment if it is full, as the store does."""
     history.tail += events
     history.tail_bytes += sum(map(event_size, events))
     if len(history.tail) >= SEGMENT_EVENTS or history.tail_bytes >= SEGMENT_BYTES:

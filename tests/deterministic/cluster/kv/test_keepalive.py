@@ -34,7 +34,7 @@ def expiries(served: Served) -> list[bytes]:
 
 
 async def expired(served: Served) -> None:
-    """The expiry that was proposed commits."""
+    """Commits the proposed expiry."""
     [command] = expiries(served)
     await served.world.commit(Entry(served.world.core.commit + 1, served.world.core.term, 0, Kind.COMMAND, command))
 
@@ -65,7 +65,7 @@ async def test_a_renewal_is_not_confirmed_before_the_read_barrier(served: Served
 
 
 async def test_a_deposed_leader_renews_nothing(served: Served, keep_alives: KeepAlives) -> None:
-    """Its successor may have ended the lease already: the barrier fails, and the client hears of no renewal."""
+    """Its successor may have ended the lease already: the barrier fails, and the client gets no confirmation."""
     client = Client()
     keep_alives.keep_alive(client.connection, 1, LEASE)
     await served.no_barrier()

@@ -40,7 +40,7 @@ class World:
         return list(self.machine.due(now_ms, term))
 
     def expire(self, now_ms: int, term: int = 1) -> list[object]:
-        """What is due is proposed and commits."""
+        """Proposes and commits the expiries that are due."""
         return [outcome(decode(command), self.commit(command, term)) for command in self.due(now_ms, term)]
 
     def renew(self, id: int, now_ms: int, term: int = 1) -> Renewal:
@@ -72,7 +72,7 @@ def test_the_keys_of_a_lease_are_deleted_in_one_revision_in_order(world: World) 
 
 
 def test_a_ttl_starts_when_the_leader_first_sees_the_lease(world: World) -> None:
-    """The machine has no clock: a lease granted between two looks lives from the later one."""
+    """The machine has no clock, so the TTL of a lease that is granted between two expiry checks starts at the later check."""
     world.due(0)
     world.grant(1_000)
 
@@ -101,7 +101,7 @@ def test_a_renewal_before_the_first_expiry_check_counts(world: World) -> None:
 
 
 def test_a_keep_alive_waits_for_the_outcome_once_an_expiry_is_proposed(world: World) -> None:
-    """1 the leader proposes the expiry; 2 a keep-alive comes; 3 the expiry commits; 4 the keep-alive is asked again."""
+    """1 the leader proposes the expiry; 2 a keep-alive comes; 3 the expiry commits; 4 the keep-alive is retried."""
     id = world.grant(1_000)
     world.due(0)
     [expiry] = world.due(1_000)
@@ -151,7 +151,7 @@ def test_a_former_leader_expires_no_lease(world: World) -> None:
 
 
 def test_an_expiry_does_not_end_a_later_lease_of_the_same_id(world: World) -> None:
-    """1 an expiry is proposed; 2 the lease is revoked and granted anew; 3 the expiry commits."""
+    """1 an expiry is proposed; 2 the lease is revoked and granted again; 3 the expiry commits."""
     own = CHOSEN_LEASE_ID_MIN
     world.do(commands.lease_grant(1_000, id=own))
     world.due(0)

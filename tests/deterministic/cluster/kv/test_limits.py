@@ -1,4 +1,4 @@
-"""Every bound of the service holds, and what is over it is refused."""
+"""The key-value service enforces each of its limits."""
 
 from collections.abc import Callable
 

@@ -1,6 +1,7 @@
-"""Transactions over several stores, step by step in the order that a seed chooses, judged as lists that they append to and read.
+"""Transactions over several stores, interleaved by a seed and checked as list-append histories.
 
-Callers die between any two steps; commands are repeated or come late, and stores are replaced by their snapshots."""
+Callers die between any two steps, commands are duplicated or delayed, and stores are replaced by their snapshots.
+"""
 
 from collections.abc import Iterator
 from itertools import count
@@ -22,7 +23,7 @@ STORES, KEYS, CALLERS, STEPS = 2, 2, 6, 1_500
 SEEDS = range(30)
 
 Steps = Iterator[None]
-"""What one caller does; others go on between two steps."""
+"""The steps of one caller. Other callers run between any two steps."""
 
 
 class Cluster:
@@ -34,9 +35,9 @@ class Cluster:
         self.recorder = Recorder(now_ns=count().__next__, model="list-append")
         self.numbers = count(1)
         self.undecided: dict[str, list[int]] = {}
-        """Of callers that died: the stores that each transaction asked to prepare."""
+        """For each transaction whose caller died, the stores that it asked to prepare."""
         self.late: list[tuple[int, Operation]] = []
-        """Preparations that are still on their way when their transaction has ended."""
+        """Prepare commands that are still in flight when their transaction has ended."""
         self.committed = 0
         self.is_on = True
 
@@ -74,7 +75,7 @@ class Cluster:
         return sum(len(store.machine.store.locks.branches) for store in self.stores)
 
     def do(self, store: int, operation: Operation) -> object:
-        """Sometimes twice: the second answer must be the first."""
+        """Applies a command, sometimes twice, in which case both results must be equal."""
         answer = self.stores[store].do(operation)
         if operation[0] in (codes.PREPARE, codes.FINISH) and self.rng.random() < 0.2 and not isinstance(answer, type):
             assert answer == self.stores[store].do(operation)
@@ -122,7 +123,7 @@ class Cluster:
             if rng.random() < 0.03:
                 self.undecided[id] = list(reads)
                 self.late.append((store, prepare))
-                process.fail()  # nobody decides it but roll_back_one
+                process.fail()  # only roll_back_one can decide it now
                 return
             votes.append(self.do(store, prepare) is None)
             yield
@@ -136,7 +137,7 @@ class Cluster:
             process.fail()
 
     def roll_back_one(self) -> Steps:
-        """What the coordinator does for a caller that died."""
+        """Rolls back the transaction of a dead caller, as the coordinator does."""
         id, stores = self.undecided.popitem()
         for store in stores:
             self.do(store, commands.finish(id, int(id[1:]), commit=False))

@@ -77,7 +77,7 @@ def test_a_machine_restored_while_it_is_frozen_does_not_disturb_the_view(machine
 
 
 def test_a_store_that_a_snapshot_replaces_is_freed_in_steps(machine: KeyValueMachine) -> None:
-    """To free millions of keys at once takes time in which no request is answered."""
+    """Freeing millions of keys at once would block all requests."""
     replaced = machine.store
     steps = machine.restore([image(KeyValueMachine())])
     while True:
@@ -101,7 +101,7 @@ def test_a_store_that_grows_copies_no_more_than_a_few_keys_at_once(machine: KeyV
 
 
 def test_snapshot_slices_do_not_depend_on_insertion_order(machine: KeyValueMachine) -> None:
-    """The lists of the index depend on the order of insertion; the bytes and their cuts must not."""
+    """The lists of the index depend on the order of insertion; the bytes and their slice boundaries must not."""
     copy = KeyValueMachine()
     restore(copy, [image(machine)])
 

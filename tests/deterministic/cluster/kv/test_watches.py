@@ -223,7 +223,7 @@ def test_watches_that_are_behind_take_turns(world: World) -> None:
 
 
 def test_a_revision_larger_than_a_batch_is_split_and_can_be_resumed_within(world: World) -> None:
-    """The events of a revision stand in one order everywhere: who saw n of them asks for that revision and skips n."""
+    """The events of a revision have the same order on every node, so a client that saw n of them requests that revision and skips n."""
     for number in range(3_500):
         world.do(commands.put(b"%04d" % number, b""))
     client, _ = world.watch(room=2)
@@ -289,7 +289,7 @@ def test_a_snapshot_that_keeps_too_little_history_ends_the_watch(world: World) -
 
 
 def test_a_state_rollback_ends_the_watches_that_saw_later_revisions(world: World) -> None:
-    """Log shipping: what was told never happened, and other changes will have those revisions."""
+    """With log shipping, delivered events can be rolled back, and other changes then reuse their revisions."""
     world.puts(3)
     image = list(world.machine.freeze()())
     told, _ = world.watch()

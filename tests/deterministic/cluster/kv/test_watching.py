@@ -93,7 +93,7 @@ async def test_a_watch_from_a_revision_that_does_not_exist_anywhere_is_refused(s
 
 
 async def test_a_watch_that_is_cancelled_before_its_barrier_does_not_begin(served: Served, watching: GroupWatches) -> None:
-    """As when its reader is cancelled: nobody would end it later."""
+    """This happens when the reader is cancelled. Nothing would cancel the watch later."""
     client = Client()
     watching.watch(client.connection, 1, 7, every())
     watching.unwatch(client.connection, 2, 7)
@@ -107,7 +107,7 @@ async def test_a_watch_that_is_cancelled_before_its_barrier_does_not_begin(serve
 
 
 async def test_a_watch_id_is_unique_per_connection_even_while_two_watches_are_starting(served: Served, watching: GroupWatches) -> None:
-    """The first would go on for ever, with nobody who could end it."""
+    """Otherwise the first watch would run forever, because no ID would refer to it."""
     client, other = Client(), Client()
     watching.watch(client.connection, 1, 7, every())
     with pytest.raises(BadRequest, match="in use"):
@@ -195,7 +195,7 @@ async def test_unwatch_cancels_one_watch_and_closing_a_connection_cancels_all_it
 
 
 async def test_watches_that_end_are_freed_without_the_garbage_collector(served: Served, watching: GroupWatches) -> None:
-    """Nodes hardly ever run it."""
+    """Nodes rarely run the garbage collector."""
     client = Client()
     for id in (7, 8, 9):
         watching.watch(client.connection, id, id, every(1))

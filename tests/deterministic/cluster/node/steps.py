@@ -56,14 +56,14 @@ def do(cluster: SimulatedCluster, work) -> object:
 
 
 def is_quiet(cluster: SimulatedCluster) -> bool:
-    """All logs are marked, all groups founded, and everything is applied."""
+    """Returns whether all logs are marked, all groups are created and all entries are applied."""
     return cluster.has_converged() and all(
         replica.applier.machine.version for group in cluster.groups for replica in cluster.replicas(group)
     )
 
 
 async def removed(client: Client, name: NodeId) -> None:
-    """As soon as the change before is decided."""
+    """Removes a member as soon as the previous change is decided."""
     while True:
         with suppress(ChangeRefused):
             return await client.remove_member(name)
@@ -79,7 +79,7 @@ def restart(cluster: SimulatedCluster, *, but: NodeId = "") -> None:
 
 
 def listen_at(host: Host, port: int) -> None:
-    """From its next start on; `members` stays as it is."""
+    """Changes the node's addresses from its next start on, without changing `members`."""
     peer, client = (Listener(listen=f"{host.name}:{each}") for each in (port, port + 1))
     host.config = host.config.model_copy(update={"peer": peer, "client": client})
 

@@ -1,4 +1,4 @@
-"""Which change comes next, for the members of a service's group to be those of the default group."""
+"""The sequence of changes that aligns the members of a service's group with those of the default group."""
 
 from dataclasses import replace
 

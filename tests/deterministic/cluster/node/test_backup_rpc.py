@@ -1,4 +1,4 @@
-"""A backup takes its time only where the node has other work. Pauses are in virtual time."""
+"""A backup is throttled only if the node has other work. Pauses are in virtual time."""
 
 from itertools import count
 

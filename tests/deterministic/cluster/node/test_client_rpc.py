@@ -1,4 +1,4 @@
-"""The client port's methods: what each asks of the replica, and what nobody may ask."""
+"""The methods of the client port: their calls to the replica, and the requests that they refuse."""
 
 import asyncio
 from collections.abc import Coroutine, Iterable, Mapping
@@ -17,7 +17,7 @@ from tests.support.cluster.node.world import World
 
 
 class Connection:
-    """What was answered, by request id."""
+    """Records replies by request ID."""
 
     def __init__(self) -> None:
         self.replies: dict[int, object] = {}
@@ -78,7 +78,7 @@ class Serving(ServingNode):
         self.methods[method].handler(self.connection, id, *params)
 
     async def finish(self) -> None:
-        """What these raise would have ended the node."""
+        """Awaits the started tasks. An exception from one of them would have stopped the node."""
         while self.tasks:
             await self.tasks.pop()
 
@@ -159,6 +159,6 @@ def test_membership_changes_are_read_from_their_rows() -> None:
     ],
 )
 def test_an_invalid_member_never_reaches_the_log(row: list[object], complaint: str) -> None:
-    """Every node would read it for ever: a number out of range ended the node of that name, an address its link."""
+    """The entry would stay in every log. A number out of range would crash the named node, and an invalid address would break its link."""
     with pytest.raises(BadRequest, match=complaint):
         decode_change(row)

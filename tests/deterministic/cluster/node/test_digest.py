@@ -1,4 +1,4 @@
-"""The digest of a state: equal where the same entries were applied, however the node came to them."""
+"""The digest of a state: equal where the same entries were applied, whether from the log or from a snapshot."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Every engine that a configuration can name is made from it."""
+"""Every engine that a configuration can name can be created from it."""
 
 from pathlib import Path
 from random import Random

@@ -1,4 +1,4 @@
-"""Many groups on whole nodes in virtual time: what is counted here is exact."""
+"""Many groups on complete nodes in virtual time, where all counts are exact."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -20,7 +20,7 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_clust
 from quorate.testkit.node_simulator.settings import RunSettings
 
 BEATS = 20
-"""A second, at the heartbeat of 50 ms that RunSettings has."""
+"""Heartbeats per second, at the 50 ms interval of RunSettings."""
 READS = 200
 
 
@@ -42,7 +42,7 @@ def gather_all(cluster: SimulatedCluster, work: Coroutine[object, object, None])
 
 
 def hosted(cluster: SimulatedCluster) -> set[str]:
-    """Also those that services bring."""
+    """The hosted groups, including those of services."""
     return {group for host in cluster.hosts.values() if host.node is not None for group in host.node.groups}
 
 
@@ -55,14 +55,14 @@ def test_any_number_of_idle_groups_cost_one_frame_each_way_per_node_pair(groups:
     monkeypatch.setattr("quorate.cluster.peers.clocks.INTERVAL_S", 3_600)  # These frames belong to no group.
     with quiet_cluster(1, RunSettings(groups=groups)) as cluster:
         assert cluster.run_until(lambda: all_led(cluster), 5 * SECOND)
-        cluster.run_for(SECOND)  # the last commit is told, and all is still
+        cluster.run_for(SECOND)  # the last commit is announced, and the cluster becomes idle
         before = frames(cluster)
         cluster.run_for(SECOND)
         after = frames(cluster)
         leaders = {cluster.leader(group) for group in hosted(cluster)}
 
     sent = sum(after.values()) - sum(before.values())
-    # A leader beats its two followers, and they answer: whoever leads, for one group or for all that it leads.
+    # Each leading node exchanges heartbeats with its two followers, once for all the groups that it leads.
     assert abs(4 * BEATS * len(leaders) - sent) <= 4 * len(leaders), (sent, leaders)
 
 
@@ -87,7 +87,7 @@ def test_many_idle_groups_send_a_third_of_the_heartbeats_and_need_few_turns() ->
 def test_many_reads_share_one_round_and_lease_reads_need_none() -> None:
     with quiet_cluster(2, RunSettings(groups=2)) as cluster:
         client, _ = cluster.client("c1")
-        groups = "default", *cluster.settings.group_names  # those that hold keys
+        groups = "default", *cluster.settings.group_names  # the groups that hold keys
 
         async def ask(consistency: Consistency) -> None:
             for group in groups:
@@ -108,7 +108,7 @@ def test_many_reads_share_one_round_and_lease_reads_need_none() -> None:
 
 
 def test_many_groups_fail_over_as_fast_as_one() -> None:
-    """All elections go on at once: their votes share log writes, and no group waits for another's."""
+    """All elections run concurrently: their votes share log writes, and no group waits for another's."""
     took = {}
     for groups in (1, 40):
         with quiet_cluster(3, RunSettings(groups=groups)) as cluster:

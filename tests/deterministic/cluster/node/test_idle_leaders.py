@@ -1,4 +1,4 @@
-"""What a leader does by itself, where no client writes."""
+"""The work that a leader does without client writes."""
 
 import pytest
 

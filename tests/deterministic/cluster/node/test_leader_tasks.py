@@ -1,4 +1,4 @@
-"""A service's work for leaders runs only where this node leads, one at a time, and survives its own errors."""
+"""A service's leader task runs only on the leader, one instance at a time, and restarts after errors."""
 
 import asyncio
 from collections.abc import Coroutine, Iterable
@@ -46,7 +46,7 @@ class Node(HostingNode):
 
 
 class RecordingService(Service):
-    """Tells what happens to its work; `errors` are raised first, one each."""
+    """Records the life cycle of its leader task. Each run first raises the next of `errors`, if any."""
 
     name = "working"
 
@@ -69,7 +69,7 @@ class RecordingService(Service):
 
 
 class LeaderTaskRunner:
-    """The world's core says who leads; barriers are passed when the test says so."""
+    """Runs a leader task. The scripted core decides leadership, and the test completes the barriers."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -84,7 +84,7 @@ class LeaderTaskRunner:
         await self.world.turn(effects)
 
     async def barrier(self) -> None:
-        """What waits for a barrier goes on."""
+        """Completes the pending barriers."""
         await self.world.turn()
         effects = self.world.effects()
         effects.reads = [ReadReady(token, self.world.core.commit) for token, _ in self.world.core.all("read") if isinstance(token, int)]

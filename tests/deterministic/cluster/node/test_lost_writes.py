@@ -75,7 +75,7 @@ def damage(cluster, host):
     shorten_log(host, position)
 
 
-# In each story, only n1 and n2 have the payments. The other n2 and n3 then have time to elect a leader before n1 returns.
+# In each scenario, only n1 and n2 have the payments. The other n2 and n3 then have time to elect a leader before n1 returns.
 
 
 def shortened(cluster, keeps_size=False):

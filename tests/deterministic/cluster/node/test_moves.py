@@ -29,7 +29,7 @@ def list_all_at(host: Host, **ports: int) -> None:
 
 
 def recorded(cluster: SimulatedCluster, name: str) -> set[tuple[object, ...]]:
-    """In any group, on any node."""
+    """The addresses that are recorded in any group on any node."""
     members = [replica.core.configuration.get(name) for group in cluster.groups for replica in cluster.replicas(group)]
     return {(member.number, member.voter, *member.addresses) for member in members if member is not None}
 
@@ -64,7 +64,7 @@ def test_one_member_and_then_all_members_change_their_addresses(engine: str) -> 
 
 
 def test_two_members_that_move_at_once_find_each_other_through_the_third() -> None:
-    """The third is behind, so one of them leads, and gets no hello from the other unless they do."""
+    """The third member lags, so one of the two leads. It gets no hello from the other unless they find each other."""
     with settled() as cluster:
         client, _ = cluster.client("c1")
         *moving, staying = cluster.hosts.values()

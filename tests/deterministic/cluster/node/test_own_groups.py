@@ -1,4 +1,4 @@
-"""Groups that services bring, on whole nodes in virtual time: founded once, with the members of that moment, whatever crashes meanwhile."""
+"""Service groups on complete nodes in virtual time. Each is created once, with the current members, despite crashes."""
 
 import pytest
 
@@ -22,7 +22,7 @@ def names(cluster: SimulatedCluster, group: str) -> dict[NodeId, tuple[NodeId, .
 
 @pytest.mark.parametrize("engine", CONSENSUS)
 def test_a_group_created_after_a_membership_change_starts_with_the_current_members(install_words, engine: str) -> None:
-    """The nodes ran without the service first; it is installed while they stand still."""
+    """The nodes ran without the service first; it is installed while they are stopped."""
     with quiet_cluster(1, RunSettings(engine=engine, joining=1)) as cluster:
         client, _ = cluster.client("c1")
         do(cluster, client.add_member("n4", peer_address="n4:7000", client_address="n4:7001", promote=True))
@@ -39,7 +39,7 @@ def test_a_group_created_after_a_membership_change_starts_with_the_current_membe
 
 @pytest.mark.parametrize("steps", range(14))
 def test_a_power_failure_during_group_creation_leaves_exactly_one_group(install_words, steps: int) -> None:
-    """Each node's disk stops after so many steps from the moment at which the first one knows that the group is founded."""
+    """Each node's disk stops a given number of steps after the first node learns that the group is created."""
     install_words()
     with SimulatedCluster(steps, RunSettings()) as cluster:
         cluster.start()
@@ -97,7 +97,7 @@ def test_an_unknown_command_is_refused_and_changes_no_node() -> None:
 
 @pytest.mark.parametrize("written", [version_mark(COMMANDS_VERSION + 1, 0), plain(encode((99, b"key")))])
 def test_an_entry_from_a_newer_release_stops_the_nodes_that_apply_it_and_changes_no_state(written: bytes) -> None:
-    """The last one has nobody left with whom to commit, so it never applies it."""
+    """The last node has no quorum left to commit the entry, so it never applies it."""
     with quiet_cluster(1) as cluster:
         assert cluster.run_until(lambda: is_quiet(cluster), LIMIT)
         before = cluster.states()

@@ -1,4 +1,4 @@
-"""How slow the disk is now, and not since the node started."""
+"""Sync latency reflects recent syncs, not all syncs since the node started."""
 
 from quorate.cluster.node.monitoring.metrics import RECENT_MS, RecentSyncs
 from quorate.cluster.storage.commit import SYNC_NS_BOUNDS, Counters

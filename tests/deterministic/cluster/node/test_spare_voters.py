@@ -1,4 +1,4 @@
-"""How many more can fail, while all machines of a cluster are exchanged."""
+"""The number of tolerable failures while all machines of a cluster are replaced."""
 
 from quorate.cluster.client.status import decode_status
 from quorate.cluster.node.monitoring.metrics import spare_voters

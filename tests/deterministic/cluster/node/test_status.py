@@ -1,4 +1,4 @@
-"""What a node says of its groups."""
+"""The status that a node reports for its groups."""
 
 from pathlib import Path
 

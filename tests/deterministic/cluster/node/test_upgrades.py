@@ -134,7 +134,7 @@ def test_a_new_cluster_is_fully_upgraded_and_a_joiner_persists_that_and_the_clus
 def test_a_cluster_whose_first_members_left_under_the_older_release_gets_an_id_at_the_end() -> None:
     with unfinished_cluster(RunSettings(nodes=1, joining=2)) as cluster:
         client, _ = cluster.client("c1")
-        cluster.hosts["n1"].node.opened.network.identity.cluster_id = ""  # the older release tells none
+        cluster.hosts["n1"].node.opened.network.identity.cluster_id = ""  # the older release reports none
         for name in ("n2", "n3"):
             do(cluster, client.add_member(name, peer_address=f"{name}:7000", client_address=f"{name}:7001"))
         assert cluster.run_until(lambda: all(3 == len(replica.core.configuration.voters) for replica in cluster.replicas()), LIMIT)

@@ -1,4 +1,4 @@
-"""Who may connect to whom. A node must not vote under its old name with a new disk; strangers are refused by name."""
+"""Which peers may connect. A node must not vote under its old name with a new disk, and foreign peers are refused by name."""
 
 import pytest
 
@@ -58,7 +58,7 @@ def test_a_replaced_member_is_accepted_by_a_node_whose_configuration_is_older_th
 
 
 def test_an_uncommitted_change_does_not_exclude_a_member_that_was_replaced_later() -> None:
-    """It may stand further on in our log than the replacement does in the others'."""
+    """The uncommitted change may have a higher index in the local log than the replacement has in the other logs."""
     stale = KNOWN.proposed_in(3)
 
     assert identity(stale).welcome(hello(storage="disk-9", claim=[4, 12])).storage
@@ -69,7 +69,7 @@ def test_an_uncommitted_change_does_not_exclude_a_member_that_was_replaced_later
 def test_a_joiner_answers_the_leader_whose_former_disk_its_old_log_names() -> None:
     """Seed 13 of wiped disks in the simulator. 1. n2 lost its disk, was replaced, and leads. 2. n1 is replaced too: the log that
     it is given begins with configurations that name n2's former disk. 3. It must dial n2 all the same, to acknowledge what it
-    was given: else it never gets to the newer configuration. 4. Another disk than the one let in is refused still."""
+    was given: else it never gets to the newer configuration. 4. Any disk other than the accepted one is still refused."""
     joiner = identity()
     with pytest.raises(BadRequest):
         joiner.check_storage("n2", "disk-9")
@@ -106,7 +106,7 @@ def test_a_newcomer_that_no_configuration_names_may_connect() -> None:
 
 
 def test_an_accepted_disk_is_ignored_by_a_group_that_still_lists_the_lost_disk() -> None:
-    """1. n2's disk is lost. 2. It is replaced in the default group, so that n2 is let in with its new one. 3. In "orders" its name still
+    """1. n2's disk is lost. 2. It is replaced in the default group, so that n2 is accepted with its new one. 3. In "orders" its name still
     stands for the lost disk, which may have voted there: the new one must not vote again. 4. "users" knows it already."""
     known = Configuration((Member("n2", 2, "disk-2"),), index=5)
     replaced = Configuration((Member("n2", 4, "disk-9"),), index=8)
@@ -120,7 +120,7 @@ def test_an_accepted_disk_is_ignored_by_a_group_that_still_lists_the_lost_disk()
 
 
 def test_a_group_accepts_a_disk_named_by_a_newer_configuration() -> None:
-    """A joiner reads old configurations in the log, and must still hear the leader that gives it the log."""
+    """A joiner reads old configurations in the log, and must still accept the leader that sends it the log."""
     old = Configuration((Member("n2", 2, "disk-2"),), index=5)
     joiner = PeerIdentity("demo", "n1", "disk-1", 7, "h:1", Configuration, engine="raft", groups=lambda: {"orders": old})
 

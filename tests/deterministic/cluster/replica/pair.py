@@ -1,4 +1,4 @@
-"""Two replicas between which a snapshot goes, every message of it through the test's hands."""
+"""Two replicas that transfer a snapshot. The test delivers every message."""
 
 from pathlib import Path
 
@@ -10,12 +10,12 @@ BIG = [b"%06d" % i + b"x" * 1_017 for i in range(700)]
 
 
 def files_of(world: World) -> list[Path]:
-    """What its snapshot store holds."""
+    """Returns the files in the replica's snapshot store."""
     return sorted(Path(world.store.directory).iterdir())
 
 
 class Pair:
-    """A sender "n1" with a snapshot, and a receiver "n2"; every message between them passes through the test's hands."""
+    """A sender "n1" with a snapshot, and a receiver "n2"; the test delivers every message between them."""
 
     def __init__(self, path: Path) -> None:
         self.sender, self.receiver = World(path / "sender"), World(path / "receiver")
@@ -32,7 +32,7 @@ class Pair:
         self.sender.work.send("n2", self.snapshot)
 
     def pass_one(self, *, lose: bool = False) -> Message:
-        """The next message arrives, or is lost."""
+        """Delivers or drops the next message."""
         for source, name, target in ((self.sender, "n1", self.receiver), (self.receiver, "n2", self.sender)):
             if source.sent:
                 _, message = source.sent.pop(0)
@@ -44,7 +44,7 @@ class Pair:
         raise AssertionError("nothing is under way")
 
     async def pass_all(self) -> list[str]:
-        """Everything that is under way, and all that follows from it; the kinds of messages in order."""
+        """Delivers messages until none is in flight, and returns their kinds in order."""
         kinds = []
         while self.sender.sent or self.receiver.sent or self.receiver.tasks:
             while self.sender.sent or self.receiver.sent:

@@ -13,7 +13,7 @@ from quorate.protocols.core import (
 
 
 class ScriptedCore:
-    """Gives the effects it was told to give, and remembers what it was fed."""
+    """Returns scripted effects and records its inputs."""
 
     leader: NodeId | None = None
     configuration = Configuration()

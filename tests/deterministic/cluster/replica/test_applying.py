@@ -136,7 +136,7 @@ async def test_the_newer_of_two_consecutively_installed_snapshots_wins(world: Wo
 
 
 class SlowToFreeMachine(Words):
-    """Whose replaced state takes steps to free."""
+    """A machine whose replaced state takes several steps to free."""
 
     freed = 0
 

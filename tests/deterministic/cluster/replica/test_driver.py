@@ -1,4 +1,4 @@
-"""The driver carries effects out in the order that makes them safe. Everything here is stepped by hand."""
+"""The driver executes effects in a safe order. The tests step it manually."""
 
 import asyncio
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from tests.support.clocks import VirtualClock
 
 
 class HeldStorage:
-    """Makes durable what the test says, when it says so."""
+    """A storage whose syncs the test completes explicitly."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[int, Callable[[int], None]]] = []
@@ -120,7 +120,7 @@ async def test_a_follower_whose_disk_is_stalled_applies_in_every_other_turn() ->
 
 
 async def test_an_answer_of_an_empty_batch_does_not_overtake_the_sync_of_the_batch_before() -> None:
-    """design.md, "Sync": a heartbeat's ack must not overtake the fsync of entries that it acknowledges."""
+    """A heartbeat's acknowledgement must not overtake the fsync of the entries that it acknowledges."""
     world = World()
     await world.turn(batch(1, write=True, after=EARLY), batch(2, write=False, after=LATE))
 
@@ -162,7 +162,7 @@ async def test_committed_entries_and_reads_wait_for_no_sync() -> None:
 
 
 async def test_the_clock_is_read_after_the_sockets_and_before_the_reads() -> None:
-    """design.md, "Ticks": drain the sockets, then the clock, then the turn's reads."""
+    """A turn drains the sockets, then reads the clock, and then handles its reads."""
     world = World()
     world.driver.receive("n2", EARLY)
     world.clock.pass_ms(35)

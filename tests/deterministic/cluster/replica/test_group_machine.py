@@ -1,4 +1,4 @@
-"""What a group's log says besides commands: the version of those, and groups that begin in it. An unknown command never diverges."""
+"""Version markers and group creation in a group's log. An unknown command never causes divergence."""
 
 from collections.abc import Mapping
 
@@ -22,7 +22,7 @@ MARK = version_mark(COMMANDS_VERSION, KEYS_VERSION)
 
 
 class NextRelease(KeyValueMachine):
-    """As a release has it that brings operation 99."""
+    """The machine of a future release that adds operation 99."""
 
     newest_version = KEYS_VERSION + 1
 
@@ -32,7 +32,7 @@ class NextRelease(KeyValueMachine):
 
 
 def released() -> Sessions:
-    """As release 799a95c had it."""
+    """The machine as it was in release 799a95c."""
     machine = KeyValueMachine()
     machine.version = 0
     return Sessions(machine)
@@ -110,7 +110,7 @@ def test_a_client_cannot_mark_the_log_or_create_a_group() -> None:
 
 
 def test_a_command_that_passes_validation_never_stops_a_replica() -> None:
-    """Whoever got such a command into the log would stop all nodes."""
+    """Such a command in the log would stop all nodes."""
     machine = GroupMachine(KeyValueMachine())
     machine.apply(entry(1, MARK))
     index = 1

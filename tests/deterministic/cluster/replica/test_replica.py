@@ -1,4 +1,4 @@
-"""The replica: every request gets exactly one answer, and a promise is never made too early. Everything is stepped by hand."""
+"""The replica answers every request exactly once and never too early. The tests step it manually."""
 
 from pathlib import Path
 
@@ -80,9 +80,8 @@ async def test_an_exhausted_counter_starts_a_new_incarnation(world: World, answe
 
 
 async def test_a_node_that_gets_its_old_number_back_repeats_no_origin(world: World, answers: Answers) -> None:
-    """
-    1. Number 1 proposes; its entry lingers in somebody's log.
-    2. The node is taken out and comes back as number 9, then once more as number 1, all in one life.
+    """1. Number 1 proposes; its entry lingers in somebody's log.
+    2. The node is taken out and comes back as number 9, then once more as number 1, all in one incarnation.
     3. Its next proposal must not be answered by the old entry.
     """
     world.replica.propose_for(answers, 1, b"old")
@@ -158,7 +157,7 @@ async def leads(world: World, leader: str) -> None:
 
 
 async def test_a_deposed_leaders_proposal_soon_becomes_uncertain_unless_it_commits(world: World, answers: Answers) -> None:
-    """A client behind a cut-off leader tries again where somebody leads, instead of waiting for its own deadline."""
+    """A client of an isolated leader can then retry at the new leader instead of waiting for its own deadline."""
     await leads(world, "n1")
     world.replica.propose_for(answers, 1, b"a")
     world.replica.propose_for(answers, 2, b"b")
@@ -257,7 +256,7 @@ async def test_excess_reads_are_refused_until_slots_are_free(world: World, answe
 
 
 async def test_reads_that_wait_to_be_applied_count_towards_the_limit(world: World, answers: Answers) -> None:
-    """While a snapshot is restored barriers go on being passed; what waits behind the restoration must be bounded as well."""
+    """Barriers still complete while a snapshot is restored, so the reads that wait for the restore must be bounded too."""
     for id in range(WAITING_MAX):
         world.replica.read_for(answers, id, b"", Consistency.LINEARIZABLE)
     await world.turn()
@@ -273,7 +272,7 @@ async def test_reads_that_wait_to_be_applied_count_towards_the_limit(world: Worl
     await until(lambda: WAITING_MAX == len(answers.replies))
 
 
-# Changes and hand-over.
+# Membership changes and leadership transfers.
 
 
 async def test_a_change_is_answered_when_it_took_effect(world: World, answers: Answers) -> None:
@@ -286,7 +285,7 @@ async def test_a_change_is_answered_when_it_took_effect(world: World, answers: A
 
 
 async def test_a_change_that_the_core_forgot_eventually_becomes_uncertain(world: World, answers: Answers) -> None:
-    """A deposed leader whose log a snapshot replaces has no outcome to tell."""
+    """A deposed leader whose log a snapshot replaces has no outcome to report."""
     world.replica.reconfigure_for(answers, 1, RemoveMember("n3"))
     for _ in range(PROPOSAL_MS_MAX // 1_000 + 2):
         world.pass_time(1_000)

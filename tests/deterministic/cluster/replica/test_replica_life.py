@@ -1,4 +1,4 @@
-"""The replica's life: how it stops, fails, proposes what is due, and serves callers in its own process. Everything is stepped by hand."""
+"""How a replica stops, fails, proposes due commands and serves callers in its own process. The tests step it manually."""
 
 import asyncio
 from pathlib import Path
@@ -63,7 +63,7 @@ async def test_a_failed_replica_answers_every_request_with_the_failure_reason(wo
 
 @pytest.mark.parametrize("event", ["receive", "unreachable", "propose", "tick", "due"])
 async def test_a_core_or_machine_that_breaks_its_rules_stops_the_replica_at_once(world: World, answers: Answers, event: str) -> None:
-    """Half of a turn's effects carried out, and then on: that would be a copy that differs, or a promise that is not kept."""
+    """Continuing after half of a turn's effects could make the replica diverge or break a promise."""
     from quorate.protocols.raft.messages import HardState
 
     world.core.broken = AssertionError("two leaders of one term")
@@ -140,7 +140,7 @@ async def test_a_local_caller_is_notified_of_every_change_of_leadership(world: W
 
 
 async def test_an_event_that_breaks_the_core_stops_the_replica_and_not_the_task_that_brought_it(world: World) -> None:
-    """A snapshot's end is told from a task: an exception there would end the whole node."""
+    """A task reports the end of a snapshot. An exception in that task would stop the whole node."""
 
     def breaks() -> None:
         raise AssertionError("the core and its snapshots disagree")

@@ -1,4 +1,4 @@
-"""A snapshot's way from one node to another, when everything on it goes wrong once."""
+"""Snapshot transfers between two nodes, with a fault at each step."""
 
 import asyncio
 from collections.abc import Iterator
@@ -54,7 +54,7 @@ async def test_a_transfer_survives_the_loss_of_any_message(pair: Pair, at: int) 
         await pair.pass_all()
         pair.pass_time(PULL_RETRY_MS + 200)
 
-    # Where the last answer was lost the core is told again; it knows a snapshot that it has.
+    # If the last reply was lost, the core is notified again. It recognizes a snapshot that it already has.
     assert {("n1", pair.snapshot)} == set(pair.received()), lost
     assert [("n2", pair.snapshot, True)] == pair.transferred()
 
@@ -99,7 +99,8 @@ async def test_another_sender_of_the_same_snapshot_is_asked_for_the_rest(pair: P
 
 
 async def test_the_next_leader_replaces_a_dead_sender(pair: Pair, tmp_path: Path) -> None:
-    """The new leader has a snapshot of its own at the same index: without that, nothing moves until the first is given up."""
+    """The new leader has its own snapshot at the same index. If it could not take over, nothing would move until the first transfer timed
+    out."""
     pair.offer()
     pair.pass_one()
     pair.pass_one(lose=True)

@@ -1,4 +1,4 @@
-"""Snapshots of a store that goes on serving, and the state that a node begins with."""
+"""Snapshots of a store that keeps serving, and the state that a node starts with."""
 
 import asyncio
 import errno
@@ -100,7 +100,7 @@ async def test_a_snapshot_waits_until_the_log_of_an_earlier_incarnation_is_appli
 
 
 async def test_a_snapshot_that_the_core_ignores_is_retried_early(world: World) -> None:
-    """Multi-Paxos cuts no log by a snapshot from within alpha slots of a membership change."""
+    """Multi-Paxos does not compact its log with a snapshot from within alpha slots of a membership change."""
     await world.commit_words(b"a")
     world.work.logged(SNAPSHOT_BYTES)
     await world.finish()
@@ -212,9 +212,8 @@ async def test_a_snapshot_overtaken_by_an_installed_one_is_not_reported_to_the_c
 
 
 async def test_a_snapshot_stays_consistent_when_the_store_is_replaced_during_encoding(tmp_path: Path) -> None:
-    """
-    1. A store of many keys is being encoded, slice by slice.
-    2. A peer's snapshot is restored in its place, and writes go on upon that.
+    """1. A store of many keys is being encoded, slice by slice.
+    2. A peer's snapshot is restored in its place, and writes continue on the new state.
     """
     machine = KeyValueMachine()
     world = await World(tmp_path, machine).begin()

@@ -1,5 +1,7 @@
-"""Three whole replicas with the real engine, under one seed: messages are lost and late, disks slow, nodes cut off so long that
-only a snapshot brings them back, and snapshots are taken all the time. The test decides the order of all events.
+"""Three complete replicas with the real engine, driven by one seed.
+
+Messages are lost and delayed, disks are slow, snapshots are frequent, and nodes are isolated until they need a snapshot. The test decides
+the order of all events.
 """
 
 import asyncio
@@ -23,13 +25,13 @@ from tests.support.cluster.node.world import MEMBERS, Directory, Words
 
 STEPS = 1_500
 CUT_STEPS = 300
-"""For so long a node is cut off: the others' logs have moved on by then, and no margin is kept."""
+"""How long a node is isolated. By then the other nodes have compacted their logs, and no margin is kept."""
 OPTIONS = RaftOptions(election_ticks=20, heartbeat_ticks=2, lease_ticks=5, margin_bytes=0)
 SNAPSHOT_BYTES = 2_000
 
 
 class SlowDisk:
-    """Makes batches durable in order, when told."""
+    """Makes batches durable in order, on request."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[int, Callable[[int], None]]] = []
@@ -80,7 +82,7 @@ class Cluster:
         self.answered: set[int] = set()
         self.read_count = 0
         self.violations: list[str] = []
-        """Kept, not raised: an error in here would look like the replica's."""
+        """Errors are collected and not raised, because they would look like errors of the replica."""
         self.seats = {name: ClusterNode(self, name, path / name) for name in MEMBERS.names}
 
     def start(self, work: Coroutine[object, object, None]) -> None:
@@ -119,7 +121,7 @@ class Cluster:
         self.answered.add(request_id)
 
     def ask(self) -> None:
-        """A write or a read of any node, in or out of reach."""
+        """Sends a write or a read to a random node, which may be isolated."""
         id = len(self.asked) + 1
         replica = self.seats[self.rng.choice(MEMBERS.names)].replica
         if self.rng.random() < 0.8:

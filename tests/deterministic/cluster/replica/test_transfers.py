@@ -1,4 +1,4 @@
-"""A transfer ends when the core says so, not because its leader was deposed: that is what it was for."""
+"""The core decides when a leadership transfer ends. Deposing the leader is its purpose and does not end it."""
 
 from pathlib import Path
 
@@ -8,8 +8,8 @@ from tests.support.cluster.node.world import Answers, World
 
 
 async def test_a_transfer_request_is_answered_however_late_the_new_leader_appears(tmp_path: Path) -> None:
-    """1. n1 leads, and is to hand over to n2. 2. A vote deposes it. 3. A busy machine lets n2's first word wait. Whoever asked for a
-    change of members meanwhile is told that its outcome is open."""
+    """1. n1 starts a transfer to n2. 2. A vote deposes n1. 3. A busy machine delays n2's first message. A membership change that is pending
+    meanwhile is reported as uncertain."""
     world, answers = await World(tmp_path).begin(), Answers()
     noted = world.effects()
     noted.notes.append(Note("became_leader", {}))

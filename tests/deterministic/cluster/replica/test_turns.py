@@ -1,4 +1,4 @@
-"""One tick and one turn for all groups of a node. Everything here is stepped by hand."""
+"""One tick and one turn for all groups of a node. The tests step them manually."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -13,7 +13,7 @@ from tests.support.clocks import VirtualClock
 
 
 class IdleCore(ScriptedCore):
-    """A core that says for how long nothing is due."""
+    """A core that reports how long it stays idle."""
 
     def __init__(self, due_ticks: int) -> None:
         super().__init__()
@@ -32,7 +32,7 @@ class HeartbeatAnsweringCore(IdleCore):
 
 
 class Group:
-    """EffectHandler, disk and network of one driver; all groups write into one diary."""
+    """EffectHandler, disk and network of one driver; all groups write into one event list."""
 
     def __init__(self, name: str, core: ScriptedCore, world: "World") -> None:
         self.name, self.core, self.world = name, core, world
@@ -79,12 +79,12 @@ class World:
         return Group(name, ScriptedCore() if due_ticks is None else IdleCore(due_ticks), self)
 
     def _stop_timer(self) -> None:
-        """On a slow machine it would fire by itself, too."""
+        """Stops the real timer, which could otherwise fire on a slow machine."""
         if self.scheduler._timer is not None:
             self.scheduler._timer.cancel()
 
     async def tick(self, ms: int = TICK_MS) -> None:
-        """Time passes, the timer fires, and what follows from it happens."""
+        """Advances the time, fires the timer and runs the resulting work."""
         self.clock.pass_ms(ms)
         self._stop_timer()
         self.scheduler._on_timer()

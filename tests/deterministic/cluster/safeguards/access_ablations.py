@@ -1,4 +1,4 @@
-"""The rules of access control, each taken out by replacing one function."""
+"""The rules of access control, each removed by replacing one function."""
 
 from dataclasses import replace
 
@@ -27,7 +27,7 @@ _on_hosted, _catch_up, _login, _update = NodeSecurity.on_hosted, NodeSecurity._c
 
 
 def check_while_applying(security, replica):
-    """Each replica checks a write again, by the rights that its node has applied by then."""
+    """Each replica checks a write again, against the permissions that its node has applied by then."""
     _on_hosted(security, replica)
     apply = replica.machine.apply
 

@@ -1,4 +1,4 @@
-"""Users make random requests, while their rights change; and machines that are no members say hello."""
+"""Users make random requests while their permissions change, and machines that are not members attempt peer handshakes."""
 
 import asyncio
 from functools import partial
@@ -16,7 +16,7 @@ from tests.deterministic.cluster.safeguards.users_campaign import OTHER_NODE, Ca
 from tests.support.cluster.safeguards.campaign import Violation
 
 PAUSE_S_MAX = 0.04
-"""Between two requests."""
+"""The pause between two requests."""
 
 
 class RightsCampaign(UsersCampaign):
@@ -24,10 +24,10 @@ class RightsCampaign(UsersCampaign):
         super().__init__(cluster)
         self._requests = RandomRequests(self.rng)
         self._confirmed_before: dict[int, dict[str, int]] = {}
-        """By the number of a request."""
+        """Keyed by request number."""
         self._refused_values: set[tuple[bytes, ...]] = set()
         self._caught_up: set[tuple[str, int]] = set()
-        """Nodes, and their lives, that have let a user log in."""
+        """The nodes and incarnations that have accepted a login."""
 
     def actions(self):
         yield NAME, self.administrator.change_something
@@ -37,7 +37,7 @@ class RightsCampaign(UsersCampaign):
     # What users do
 
     async def _visit(self, user, node):
-        """One connection, sometimes with the token before the newest."""
+        """Uses one connection, sometimes with the previous token."""
         await asyncio.sleep(self.rng.uniform(0, 0.1))
         caller = Caller(user, "" if user == CERTIFIED else self.rng.choice(self.administrator.secrets[user][-2:]), node)
         async with self.connection(node, lambda _, method, params: self._on_events(caller, params[1])) as connection:
@@ -49,7 +49,7 @@ class RightsCampaign(UsersCampaign):
                 await asyncio.sleep(self.rng.uniform(0, PAUSE_S_MAX))
 
     async def _say_hello(self, machine):
-        """With all that a member would say, but with this machine's certificate."""
+        """Sends a member's valid hello, but with this machine's certificate."""
         await asyncio.sleep(self.rng.uniform(0, 1))
         named, asked = self.rng.sample(list(self.cluster.hosts.values()), 2)
         if named.node is None or not named.node.groups:
@@ -63,7 +63,7 @@ class RightsCampaign(UsersCampaign):
     # How answers are judged
 
     async def _ask(self, caller, connection, request) -> bool:
-        """Whether it was served."""
+        """Sends a request and returns whether it was served."""
         confirmed, life = self.administrator.confirmed, (caller.node, self.cluster.hosts[caller.node].life)
         had_caught_up = life in self._caught_up
         reply = await ask(connection, *request.call)

@@ -12,7 +12,7 @@ from tests.support.cluster.safeguards.campaign import Violation, check_agreement
 
 
 def only_members_come_back(seed: int) -> None:
-    """A node is moved by hand and starts there with an empty disk, then at a further port with its own. Then two exchange their
+    """A node is moved manually and starts there with an empty disk, then at a further port with its own. Then two exchange their
     machines, and no file says so. A message is delivered only to the node that it is for, and only from the disk that the cluster knows."""
     with old_cluster(seed) as world, MonkeyPatch.context() as patch:
         cluster, receive, wrong = world.cluster, PeerInbound._receive, []
@@ -37,7 +37,7 @@ def only_members_come_back(seed: int) -> None:
         patch.setattr(PeerInbound, "_receive", checked)
         moving = world.rng.choice(world.hosts)
         moving.crash(power_loss=False)
-        do(cluster, world.client.put("key", ""))  # finds the leader: a change of the members is not repeated
+        do(cluster, world.client.put("key", ""))  # finds the leader: a membership change is not retried
         do(cluster, world.client.move_member(moving.name, peer_address=f"{moving.name}:8000"))
         for disk, port in ((SimulatedDisk(moving.rng, moving.disk._on_crash), 8000), (moving.disk, 9000)):
             moving.crash(power_loss=False)

@@ -1,4 +1,4 @@
-"""The administrator of a campaign: one random change of users and roles after the other, and which of them each node has confirmed."""
+"""The administrator of a campaign makes a sequence of random changes to users and roles, and tracks which ones each node has confirmed."""
 
 import asyncio
 from contextlib import suppress
@@ -15,7 +15,7 @@ from tests.deterministic.cluster.safeguards.rights_model import Accounts
 
 NAME = "ada"
 CERTIFIED = "eve"
-"""The user that comes with a certificate. The others have tokens."""
+"""The user that logs in with a certificate. The others have tokens."""
 USERS = ("shop", "mail", "bank", CERTIFIED)
 ROLES = ("r1", "r2", "r3", "r4")
 CHANGE_S = 60
@@ -28,9 +28,9 @@ class Administrator:
         client, self.process = cluster.client(NAME)
         self._access = AccessAdministration(client, [NAME], CHANGE_S)
         self.versions = [Accounts({}, {}, {})]
-        """One more as soon as a change is sent."""
+        """A version is added as soon as a change is sent."""
         self.confirmed = dict.fromkeys(cluster.hosts, 0)
-        """The oldest version that each node may still go by."""
+        """The oldest version that each node may still use."""
         self.secrets: dict[str, list[str]] = {user: [] for user in USERS}
         """All tokens and passwords that were ever made."""
 
@@ -83,6 +83,6 @@ class Administrator:
         sent = [digest(*arguments)] if digest else arguments
         unconfirmed = None
         while unconfirmed is None:
-            with suppress(Unavailable, Uncertain):  # of the request for the members, which comes first and has a short timeout
+            with suppress(Unavailable, Uncertain):  # raised by the request for the members, which comes first and has a short timeout
                 unconfirmed = await self._access.change(change, name, *sent)
         self.confirmed = {node: old if node in unconfirmed else len(self.versions) - 1 for node, old in self.confirmed.items()}

@@ -1,4 +1,4 @@
-"""The rules of taking, verifying and merging backups, each taken out."""
+"""Ablations of the rules for taking, verifying and merging backups."""
 
 import os
 import tempfile

@@ -92,7 +92,7 @@ def backups_hold_all_writes(seed: int) -> None:
 
 
 def damaged_backups_are_refused(seed: int) -> None:
-    """By `verify` and by `restore`. Then `verify` reads the whole one with a state machine that loses the leases."""
+    """Both `verify` and `restore` refuse damaged backups. Then `verify` reads the intact one with a state machine that loses the leases."""
     with old_cluster(seed) as world, TemporaryDirectory() as folder, MonkeyPatch.context() as patch:
         backup = world.backup()
         verify(BytesIO(backup).read, "backup")
@@ -110,7 +110,7 @@ def damaged_backups_are_refused(seed: int) -> None:
 
 
 def users_are_saved_on_request(seed: int) -> None:
-    """By a running node and from its disk."""
+    """Users are saved on request, both by a running node and from its disk."""
     with redirect_stderr(StringIO()), SimulatedCluster(seed, settings(timeout_ms=TIMEOUT_S * 1000)) as cluster:
         world = World(cluster)
         for host in world.hosts:
@@ -175,7 +175,7 @@ def merging_takes_the_furthest(seed: int) -> None:
 
 
 def two_clusters_are_not_merged(seed: int) -> None:
-    """Not even a cluster and the one that was restored from it."""
+    """Backups of two clusters are not merged, even if one cluster was restored from the other."""
     with old_cluster(seed) as world:
         old = world.backup()
         world.restore_all(old)
@@ -185,7 +185,7 @@ def two_clusters_are_not_merged(seed: int) -> None:
 
 
 def _damaged(backup: bytes, rng: Random) -> Iterator[tuple[str, bytes]]:
-    """Cut before each frame and within it, with another bit in each frame, without one of its groups, and in the next format."""
+    """Damaged copies: truncated before and within each frame, with a flipped bit in each frame, without a group, and in the next format."""
     at, groups = START.size, []
     while at < len(backup):
         length, kind, _ = FRAME.unpack_from(backup, at)

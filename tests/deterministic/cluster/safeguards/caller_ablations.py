@@ -1,4 +1,4 @@
-"""The rules of passwords, limits, `observe` and the HTTP port, each taken out by replacing one function or constant."""
+"""The rules of passwords, limits, `observe` and the HTTP port, each removed by replacing one function or constant."""
 
 import hashlib
 import hmac

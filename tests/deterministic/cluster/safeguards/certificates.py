@@ -1,4 +1,4 @@
-"""Certificates for simulated machines. Nothing is encrypted: a connection tells the certificate of the machine at its other end, as
+"""Certificates for simulated machines. Nothing is encrypted: a connection reports the certificate of the machine at its other end, as
 OpenSSL would after a handshake. What a node concludes from that certificate is the real code."""
 
 from collections.abc import Mapping

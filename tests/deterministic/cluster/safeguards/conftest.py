@@ -7,5 +7,5 @@ from tests.deterministic.cluster.node.steps import install_words  # noqa: F401
 
 @pytest.fixture(autouse=True)
 def service_of_words(install_words):  # noqa: F811
-    """It says nothing of the rights that its commands need, and the older release does not have its group."""
+    """Installs a service that declares no permissions for its commands, and whose group the older release lacks."""
     install_words()

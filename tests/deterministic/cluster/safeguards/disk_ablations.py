@@ -1,4 +1,4 @@
-"""The rules for nodes that are low on disk, each taken out."""
+"""Ablations of the rules for nodes that are low on disk space."""
 
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.node.capacity import disk_reserve

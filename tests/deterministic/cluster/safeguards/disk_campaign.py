@@ -11,13 +11,13 @@ from tests.support.cluster.safeguards.campaign import Violation, wait_until
 
 RESERVE_MIB = 256
 NOTICED_NS = 3 * SECOND
-"""For all nodes to know which are low, and for a hand-over."""
+"""The time for all nodes to learn which disks are low, and for a leadership transfer."""
 ANSWER_S = 0.5
-"""A client repeats a refused request for so long."""
+"""How long a client retries a refused request."""
 
 
 def only_a_low_majority_refuses(seed: int) -> None:
-    """Nothing fails while the disks change, so that only a hand-over moves the leadership."""
+    """Nothing fails while the disks change, so that only a transfer moves the leadership."""
     with old_cluster(seed, reserve_mib=RESERVE_MIB) as world:
         cluster, client, rng = world.cluster, world.client, world.rng
         wait_until(cluster, "the cluster is idle", lambda: is_quiet(cluster))

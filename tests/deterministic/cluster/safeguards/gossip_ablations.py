@@ -1,4 +1,4 @@
-"""The rules of encrypted gossip, each taken out."""
+"""Ablations of the rules of encrypted gossip."""
 
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 

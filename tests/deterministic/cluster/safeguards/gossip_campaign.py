@@ -25,10 +25,10 @@ SECRET = "a value that only members read"
 LOSS = 0.05
 DELAY_S_MAX = 0.02
 STEP_S = 2
-"""For all members to read their keys again."""
+"""The time for all members to reload their keys."""
 SPREAD_S_MAX = 30
 LATE_MS = 301_000
-"""Beyond the five minutes in which a packet is taken."""
+"""Longer than the five minutes for which a packet is accepted."""
 
 
 def only_members_read_and_are_heard(seed: int) -> None:
@@ -49,14 +49,14 @@ class _World:
     def __init__(self, loop: SimulatedLoop, rng: Random, folder: Path) -> None:
         self.rng, self.timing, self._folder = rng, SimulatedTiming(loop), folder
         self.ahead_ms = 0
-        """Of the time of day on all machines."""
+        """The offset of the wall clock on all machines."""
         self.receivers: dict[str, Callable[[str, bytes, bool], None]] = {}
         self.delivered: list[tuple[str, str, bytes, bool]] = []
         self.lost: list[tuple[str, str, bytes, bool]] = []
         self._started: dict[str, Gossip] = {}
-        """By address."""
+        """Keyed by address."""
         self._heard: set[str] = set()
-        """The addresses from which a packet was taken."""
+        """The addresses from which a packet was accepted."""
 
     async def run(self) -> None:
         old, new, foreign = (b64encode(self.rng.randbytes(32)).decode() for _ in range(3))
@@ -83,7 +83,7 @@ class _World:
         await self._share(members, "second")
 
     def deliver(self, sender: str, to: str, data: bytes, is_stream: bool) -> bool:
-        """Whether the receiver took it."""
+        """Delivers a packet and returns whether the receiver accepted it."""
         before = self._started[to].refused_count
         self.receivers[to](sender, data, is_stream)
         self.delivered.append((sender, to, data, is_stream))
@@ -121,7 +121,7 @@ class _World:
 
 
 class _Network:
-    """That of one member. No socket is opened."""
+    """The network of one member. No socket is opened."""
 
     def __init__(self, world: _World) -> None:
         self._world, self._address = world, ""

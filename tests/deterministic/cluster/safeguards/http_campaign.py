@@ -1,6 +1,7 @@
-"""Users, strangers and the pages of other sites make random requests of the HTTP ports, while rights change.
+"""Users, anonymous callers and the pages of other sites make random requests of the HTTP ports, while permissions change.
 
-They are judged by the section "HTTP" of docs/operations/security.md. The server is the real one, on simulated connections."""
+They are judged by the section "HTTP" of docs/operations/security.md. The server is the real one, on simulated connections.
+"""
 
 import asyncio
 import json
@@ -22,7 +23,7 @@ from tests.deterministic.cluster.safeguards.users_campaign import ANSWER_S, Call
 
 PORT = 7201
 STRANGER, WITHOUT_TLS = "stranger", "plain"
-"""Machines. The second has a user's token."""
+"""The calling machines. The second has a user's token."""
 BALANCER, OTHER_SITE = "balancer.example", "other.example"
 PROBES = ("GET /health", "GET /ready")
 NEEDS = {"GET /transactions": OPERATE, "POST /transactions": of_range("write", "_transactions")}
@@ -78,7 +79,7 @@ class HttpCampaign(UsersCampaign):
             self._judge(machine, caller, confirmed, asked, *await asyncio.wait_for(self._exchange(caller, asked), ANSWER_S))
 
     async def _exchange(self, caller, asked):
-        """The status and the body."""
+        """Sends a request and returns the status and the body."""
         body = "{}" * asked.route.startswith("POST")
         headers = {
             "Host": asked.host,
@@ -114,7 +115,7 @@ class HttpCampaign(UsersCampaign):
 
 
 def _obstacle(machine: str, asked: HttpRequest) -> str:
-    """Why no user may ask so; empty if one may."""
+    """Returns the reason why no user may make this request, or an empty string."""
     if asked.route in PROBES:
         return ""
     if machine == WITHOUT_TLS:

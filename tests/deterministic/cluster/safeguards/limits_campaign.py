@@ -1,6 +1,7 @@
 """Two greedy users take all that they can get, one with limits of its own and one without; a modest one must not be refused.
 
-The nodes have PLACES each for connections, sessions, leases and watches, as far as the share of a user goes."""
+A user's share of connections, sessions, leases and watches is computed from a capacity of CAPACITY each.
+"""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -30,7 +31,7 @@ SHARES = {
     (permissions, "LEASES_PER_USER_MAX"): permissions.LEASES_MAX,
     (watches, "WATCHES_PER_USER_MAX"): watches.WATCHERS_MAX,
 }
-"""And of how many places each is a share."""
+"""Also gives the capacity of which each limit is a share."""
 
 
 class LimitsCampaign(UsersCampaign):
@@ -95,7 +96,7 @@ class LimitsCampaign(UsersCampaign):
             self.violations.append(f"renewal starved: {renewal}")
 
     def _takers(self):
-        """Each makes the request for one more place."""
+        """Returns functions that each request one more resource."""
         return {
             "sessions": lambda: ("propose", DEFAULT_GROUP, sessions.open_session(self.rng.randbytes(sessions.NONCE_BYTES), TTL_MS)),
             "leases": lambda: ("propose", DEFAULT_GROUP, sessions.plain(commands.encode(commands.lease_grant(TTL_MS)))),

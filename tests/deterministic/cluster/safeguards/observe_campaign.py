@@ -1,4 +1,4 @@
-"""Where access is only observed, a caller without a user makes random requests. All are served and listed, but for those about users."""
+"""In observe mode, an anonymous caller makes random requests. All are served and logged, except those that concern users."""
 
 import asyncio
 from functools import partial

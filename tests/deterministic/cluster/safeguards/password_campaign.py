@@ -1,6 +1,7 @@
-"""Callers come with right, former and others' passwords, also in crowds, while the passwords change.
+"""Callers log in with correct, former and other users' passwords, also in bursts, while the passwords change.
 
-The thread that checks them is simulated, and a fast hash stands for scrypt."""
+The thread that checks them is simulated, and a fast hash stands in for scrypt.
+"""
 
 import asyncio
 import hashlib
@@ -79,7 +80,7 @@ class PasswordCampaign(UsersCampaign):
 
 
 class _Thread:
-    """Does one piece of work after the other, each in CHECK_S."""
+    """Runs jobs sequentially, each in CHECK_S."""
 
     def __init__(self, violations):
         self._violations, self._turn, self._count = violations, asyncio.Lock(), 0

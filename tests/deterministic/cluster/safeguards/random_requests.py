@@ -34,11 +34,11 @@ class Request(NamedTuple):
     call: tuple
     """The method and its parameters."""
     needs: frozenset
-    """Without these it must not be served."""
+    """Without these permissions, the request must not be served."""
     may_need: frozenset = NOTHING
-    """With these too it must not be refused."""
+    """With these additional permissions, the request must not be refused."""
     needs_to_delete: frozenset = NOTHING
-    """Of a revocation that finds a key on the lease."""
+    """The permissions for a revocation that finds a key on the lease."""
 
 
 class Lease(NamedTuple):
@@ -46,16 +46,16 @@ class Lease(NamedTuple):
     id: int
     owner: str
     key: bytes
-    """The only one that is ever tied to it."""
+    """The only key that is ever attached to the lease."""
 
 
 class RandomRequests:
-    """Of all users, who know each other's leases and sessions."""
+    """Generates the requests of all users, who know each other's leases and sessions."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self.number = 0
-        """Of the newest request."""
+        """The number of the latest request."""
         self._leases: list[Lease] = []
         self._sessions: dict[tuple[str, str], int] = {}
 
@@ -155,7 +155,7 @@ class RandomRequests:
 
 
 def random_range(rng: Random) -> tuple[bytes, bytes]:
-    """A third have no end."""
+    """Returns a random range. A third of the ranges are unbounded."""
     start, end = sorted(rng.sample(BOUNDS, 2))
     return start, rng.choice((end, end, b""))
 

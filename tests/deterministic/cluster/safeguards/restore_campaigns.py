@@ -1,4 +1,4 @@
-"""A simulated cluster is backed up, goes on, and is restored on new disks under the same names, while nodes crash and are cut off."""
+"""A simulated cluster is backed up, keeps running, and is restored on new disks under the same names, while nodes crash and are cut off."""
 
 import asyncio
 from collections.abc import Iterator
@@ -36,7 +36,7 @@ YEAR_MS = 365 * 24 * 3_600_000
 
 
 def numbers_are_new(seed: int) -> None:
-    """The restored cluster gives no lease id and no revision that the old one gave, also after the backup."""
+    """The restored cluster reuses no lease ID or revision of the old one, including those issued after the backup."""
     with old_cluster(seed) as world:
         backup = world.backup()
         old_leases, old_revisions = world.write()
@@ -159,7 +159,7 @@ def old_clients_get_errors(seed: int) -> None:
 
 
 def leases_get_their_full_ttl(seed: int) -> None:
-    """A restored lease has all its time again."""
+    """A restored lease has its full TTL again."""
     with old_cluster(seed) as world:
         cluster = world.cluster
         granted = do(cluster, world.client.propose(commands.encode(commands.lease_grant(TTL_MS)), timeout=TIMEOUT_S))
@@ -192,7 +192,7 @@ class World:
         self.client, _ = cluster.client("c1")
 
     def write(self) -> tuple[set[int], set[int]]:
-        """Under faults. The lease ids and the revisions that were given."""
+        """Writes under faults, and returns the lease IDs and revisions that were issued."""
         leases, revisions = set(), set()
 
         async def writing():
@@ -236,7 +236,7 @@ class World:
 
 @contextmanager
 def old_cluster(seed: int, **more: object) -> Iterator[World]:
-    """It has some data. In the end, all nodes must agree. `more`: of RunSettings."""
+    """A cluster with some data, whose nodes must agree in the end. `more` is passed to RunSettings."""
     with SimulatedCluster(seed, settings(timeout_ms=TIMEOUT_S * 1000, **more)) as cluster, MonkeyPatch.context() as patch:
 
         def open_on_simulated_disk(path, mode):
@@ -263,7 +263,7 @@ async def taken(client: Client, node: str | None = None, *, with_users: bool = F
 
 @contextmanager
 def copied_disk(host: Host) -> Iterator[Path]:
-    """Its data directory, as real files."""
+    """Copies a node's data directory to real files."""
     with TemporaryDirectory() as folder:
         for name, data in durable_files(host).items():
             path = folder / Path(name).relative_to(host.config.data)

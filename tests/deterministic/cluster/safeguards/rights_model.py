@@ -25,7 +25,7 @@ def having_leases(group: str) -> frozenset:
 
 
 def being(user: str) -> frozenset:
-    """The owner of its leases and sessions."""
+    """The right to act as the owner of the user's leases and sessions."""
     return frozenset({("be", user)})
 
 
@@ -33,14 +33,14 @@ class Accounts(NamedTuple):
     """Users and roles after some changes. Never changed in place."""
 
     grants: dict[str, list[tuple[str, str, bytes, bytes]]]
-    """By role: verb, group, start, end."""
+    """The grants of each role: verb, group, start, end."""
     roles: dict[str, list[str]]
-    """By user."""
+    """The roles of each user."""
     secrets: dict[str, list[str]]
-    """By user: its tokens, the older first, or its password."""
+    """Each user's tokens, oldest first, or its password."""
 
     def allow(self, user: str, secret: str, needs: frozenset) -> bool:
-        """Without a secret the user has come with its certificate."""
+        """Without a secret the user has logged in with its certificate."""
         if user not in self.roles or (secret and secret not in self.secrets[user]):
             return False
         rights = being(user)

@@ -1,4 +1,4 @@
-"""Each rule of access control has a seed that fails without it, and holds with it."""
+"""Each rule of access control has a seed that fails without it, and passes with it."""
 
 import pytest
 

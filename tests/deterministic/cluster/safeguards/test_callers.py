@@ -1,4 +1,4 @@
-"""Each rule of passwords, limits, `observe` and the HTTP port has a seed that fails without it, and holds with it."""
+"""Each rule of passwords, limits, `observe` and the HTTP port has a seed that fails without it, and passes with it."""
 
 import pytest
 

@@ -1,5 +1,5 @@
 """Each rule of backups, restoring, addresses, low disks, discovery, upgrades and the keys of gossip has a seed that fails without it, and
-holds with it."""
+passes with it."""
 
 import pytest
 

@@ -1,7 +1,8 @@
 """What the campaigns of access control share: three simulated nodes with users, who repeat their actions while nodes crash and are cut off.
 
-A node may go by any version of the accounts from the last that it had confirmed when a request was sent, to the newest when the answer
-comes. A request is served only if one of these allows it, and refused only if one does not."""
+A node may use any version of the accounts from the last that it had confirmed when a request was sent, to the newest when the answer
+comes. A request is served only if one of these allows it, and refused only if one does not.
+"""
 
 import asyncio
 from collections import Counter
@@ -28,7 +29,7 @@ FAULTS_NS = 5 * SECOND
 ANSWER_S = 0.2
 """How long a user waits for an answer."""
 OTHER_NODE = "n9"
-"""Has a node's certificate, and is no member."""
+"""A machine that has a node certificate but is not a member."""
 CERTIFICATES = {node: f"quorate:node:{node}" for node in ("n1", "n2", "n3", OTHER_NODE)}
 CERTIFICATES |= {user: f"quorate:user:{user}" for user in (NAME, CERTIFIED)}
 
@@ -42,7 +43,7 @@ class Outcome(NamedTuple):
 class Caller(NamedTuple):
     user: str
     secret: str
-    """Empty where it comes with its certificate."""
+    """Empty if the caller logs in with its certificate."""
     node: str
 
 
@@ -67,7 +68,7 @@ class UsersCampaign:
 
     @classmethod
     def run(cls, seed: int, engine: str = "raft") -> Outcome:
-        """Violation. The service of OPAQUE_GROUP must be installed."""
+        """Runs the campaign, and raises Violation if a rule is broken. The service of OPAQUE_GROUP must be installed."""
         cluster = _ClusterWithUsers(seed, settings(engine=engine, groups=1, timeout_ms=200))
         with MonkeyPatch.context() as patch, redirect_stderr(StringIO()) as audit, cluster:
             use_certificates(patch, CERTIFICATES)
@@ -83,13 +84,13 @@ class UsersCampaign:
             return Outcome(cluster.trace.hash, campaign.served, campaign.refused)
 
     def prepare(self, patch: MonkeyPatch) -> None:
-        """Before the nodes start."""
+        """A hook that runs before the nodes start."""
 
     async def set_up(self) -> None:
         await self.administrator.set_up()
 
     def actions(self) -> Iterable[tuple[str, Callable[[], Awaitable[None]]]]:
-        """Each with the machine that repeats it."""
+        """Returns each action with the machine that repeats it."""
         raise NotImplementedError
 
     def check_written(self, place: str, data: bytes) -> None:
@@ -98,12 +99,12 @@ class UsersCampaign:
                 raise Violation(f"secret stored: one of {user} is in {place}")
 
     def verdicts(self, caller: Caller, confirmed: dict[str, int], needs: frozenset) -> Iterator[bool]:
-        """`confirmed`: as the administrator had it when the request was sent."""
+        """`confirmed` is the administrator's record at the time when the request was sent."""
         return (accounts.allow(caller.user, caller.secret, needs) for accounts in self.administrator.versions[confirmed[caller.node] :])
 
     @asynccontextmanager
     async def connection(self, node: str, on_notification=lambda *_: None):
-        """It is not open if the node cannot be reached."""
+        """The connection is not open if the node cannot be reached."""
         connection = Connection(on_notification=on_notification, on_closed=lambda *_: None)
         with suppress(OSError):
             await asyncio.wait_for(self.cluster.loop.create_connection(lambda: connection, node, CLIENT_PORT), ANSWER_S)
@@ -134,7 +135,7 @@ class UsersCampaign:
 
 
 async def ask(connection: Connection, method: str, *params: object, within_s: float = ANSWER_S) -> object:
-    """The reply, or the error."""
+    """Sends a request and returns the reply or the error."""
     try:
         async with asyncio.timeout(within_s):
             return await connection.call(method, params, 0)

@@ -1,4 +1,4 @@
-"""Rights and accounts, without a node."""
+"""Permissions and accounts, without a node."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The journal passes the contract of Storage, on real files and on faulty ones that forget."""
+"""The journal passes the contract of Storage, on real files and on faulty ones that lose unsynced data."""
 
 from pathlib import Path
 

@@ -1,7 +1,7 @@
-"""Crash the journal at every step of its disk work: everything told durable is there, nothing is there in half.
+"""Crashes the journal at every step of its disk work. Every batch that was reported durable survives, and none survives partially.
 
-The workload rolls segments, recycles them, rewrites an idle group, truncates and takes snapshots. The model is what the
-Storage contract says; a recovered state must be the model's after some prefix of each group's batches that includes all told.
+The workload rolls segments, recycles them, rewrites an idle group, truncates and takes snapshots. The model follows the Storage contract: a
+recovered state must equal the model's after some prefix of each group's batches that includes all acknowledged ones.
 """
 
 from dataclasses import dataclass, field
@@ -24,7 +24,7 @@ BATCHES = 60
 
 @dataclass
 class Model:
-    """A group's states after each of its batches, and how many of them were told durable."""
+    """A group's states after each of its batches, and how many of them were reported durable."""
 
     states: list[Recovered] = field(default_factory=lambda: [Recovered()])
     acknowledged: int = 0
@@ -85,8 +85,7 @@ def run(world: JournalWorld, models: dict[str, Model], rng: Random) -> None:
 def life(
     directory: Path, seed: int, crash_at: int | None, faults: Faults | None = None, *, tear: bool = True, fail_at: int | None = None
 ) -> int:
-    """One run up to the crash, or with a disk that fails from a step on; then recovery; asserts what must hold.
-    Returns the steps it took."""
+    """Runs until a crash, or with a disk that fails from a given step, then recovers and checks the state. Returns the step count."""
     files = FaultyFiles(RealFiles(), faults, sync_below=False)
 
     def fail(step: str) -> None:
@@ -110,7 +109,7 @@ def life(
         wrote = [number for number, state in enumerate(model.states) if state == back]
         assert wrote, f"{name}: a state that never was: {back}"
         assert wrote[-1] >= model.acknowledged, f"{name}: batch {model.acknowledged} was told durable, recovered {wrote}"
-    # ... and the log goes on from here.
+    # The recovered log must accept further writes.
     acknowledged: list[int] = []
     again.storage("busy").write(batch(1, entry(10_000)), acknowledged.append)
     again.settle()

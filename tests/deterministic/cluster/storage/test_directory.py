@@ -1,4 +1,4 @@
-"""The data directory: whose it is, which life this is, and what it refuses."""
+"""The data directory: its identity, its incarnation counter, and what it refuses."""
 
 import json
 import shutil
@@ -189,7 +189,7 @@ def test_a_log_that_vanished_is_refused(tmp_path: Path) -> None:
 
 
 def first_life(path: Path, files: FaultyFiles, seen: dict[str, object]) -> None:
-    """All that a first start does to the directory; `seen` is what others may have been told."""
+    """Does what a first start does to the directory. `seen` collects the values that peers may have learned."""
     with opened(path, files) as directory:
         seen["storage"], seen["incarnation"] = directory.storage, directory.incarnation
         journal = directory.open_journal(ManualLoop(), OPTIONS)

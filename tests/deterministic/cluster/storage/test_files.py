@@ -1,4 +1,4 @@
-"""The seam to the disk: real and faulty files do the same while nothing fails, and the faulty ones lose exactly what was not synced."""
+"""The file layer: real and faulty files do the same while nothing fails, and the faulty ones lose exactly what was not synced."""
 
 import resource
 import signal
@@ -82,7 +82,7 @@ def test_synchronous_writes_are_used_only_on_file_systems_known_to_support_them(
 
 @contextmanager
 def small_files() -> Iterator[None]:
-    """The system cuts writes at 1,000 bytes of a file, and fails those beyond: our report's too, so only for the moment."""
+    """Temporarily limits files to 1,000 bytes, so that longer writes are short or fail. The limit would also hit the test report."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, before[1]))

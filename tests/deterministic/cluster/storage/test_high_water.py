@@ -1,4 +1,4 @@
-"""High-water marks and the quarantine of a data directory survive a crash at any step, and never accuse a complete log."""
+"""High-water marks and the quarantine of a data directory survive a crash at any step, and never reject a complete log."""
 
 from contextlib import suppress
 from itertools import count

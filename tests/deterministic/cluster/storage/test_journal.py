@@ -98,7 +98,7 @@ def test_a_barrier_behind_a_sync_completes_with_that_sync(tmp_path: Path) -> Non
 
 
 def test_unused_segments_are_recycled_and_the_log_stays_small(tmp_path: Path) -> None:
-    """Also when a group writes in every batch, and made its promise long ago."""
+    """This holds even if a group writes in every batch, and made its promise long ago."""
     world = JournalWorld(str(tmp_path))
     fill(world, 1, 200)
     names = sorted(path.name for path in Path(world.directory).iterdir())
@@ -120,7 +120,7 @@ def fill(world: JournalWorld, first: int, last: int) -> None:
 
 
 def test_a_group_that_left_only_a_mark_or_a_truncation_keeps_them(tmp_path: Path) -> None:
-    """The truncation stands in a later segment than what it cut, and there are no entries beside it."""
+    """The truncation is in a later segment than the entries that it removed, and that segment has no entries."""
     world = JournalWorld(str(tmp_path))
     world.storage("marked").write(batch(1, snapshot=snapshot(9)), nobody)
     world.storage("cut").write(batch(1, *[entry(index) for index in range(1, 10)]), nobody)
@@ -135,7 +135,7 @@ def test_a_group_that_left_only_a_mark_or_a_truncation_keeps_them(tmp_path: Path
 
 
 def test_an_idle_group_does_not_hold_old_segments(tmp_path: Path) -> None:
-    """Its promise, mark and remaining entries are written anew, in the order that counts."""
+    """Its promise, mark and remaining entries are rewritten in the order that recovery needs."""
     world = JournalWorld(str(tmp_path))
     world.storage("idle").write(batch(1, *[entry(index) for index in range(1, 10)], promise=Promised(3, "n2")), nobody)
     world.storage("idle").write(batch(2, entry(7, 5), truncate=6, snapshot=snapshot(4)), nobody)
@@ -247,7 +247,7 @@ def test_a_rarely_written_group_without_snapshots_is_eventually_copied(tmp_path:
 
 
 def test_a_rewrite_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> None:
-    """1. the log asks for the rewriting; 2. the group writes; 3. the rewriting, now wrong, comes to the log."""
+    """1. The log requests a rewrite. 2. The group writes. 3. The rewrite, now stale, reaches the log."""
     world = JournalWorld(str(tmp_path))
     world.storage("idle").write(batch(1, entry(1), entry(2), promise=Promised(1, None)), nobody)
     serial = 0
@@ -265,7 +265,7 @@ def test_a_rewrite_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("entries", [0, 1])
 def test_a_write_during_a_segment_roll_takes_precedence_over_the_rewrite(tmp_path: Path, entries: int) -> None:
-    """1. the log's thread opens a segment; 2. meanwhile the group writes; 3. the thread queues the rewriting behind it: one batch."""
+    """1. the log's thread opens a segment; 2. meanwhile the group writes; 3. the thread queues the rewrite behind it: one batch."""
     world, files = faulty(tmp_path)
     newest = rolls = 0
 
@@ -301,10 +301,10 @@ def test_after_a_failed_write_or_sync_nothing_is_acknowledged_or_written(tmp_pat
     storage.write(batch(2, entry(2)), acknowledged.append)
     storage.write(batch(3), acknowledged.append)
     world.journal.step()
-    storage.write(batch(4, entry(3)), acknowledged.append)  # before the loop has heard of it
+    storage.write(batch(4, entry(3)), acknowledged.append)  # before the event loop is notified
     world.settle()
     steps = files.step_count
-    files.faults = Faults()  # the disk is well again: too late
+    files.faults = Faults()  # the disk recovers, but too late
     storage.write(batch(5, entry(4)), acknowledged.append)
     storage.write(batch(6), acknowledged.append)
     world.settle()

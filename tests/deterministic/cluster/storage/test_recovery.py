@@ -1,4 +1,4 @@
-"""What recovery makes of logs that are torn, damaged, cut, or written over older ones."""
+"""Recovery of logs that are torn, corrupted, truncated or written over older ones."""
 
 from pathlib import Path
 from random import Random

@@ -14,7 +14,7 @@ def vote(slot: int, ballot: int, data: bytes) -> Entry:
 
 
 def after_a_crash(path: Path, *batches: Effects) -> tuple[JournalWorld, list[tuple[int, int, bytes]]]:
-    """Each batch written and synced, then the process dies; what is there then."""
+    """Writes and syncs each batch, crashes, and returns the recovered state."""
     world = JournalWorld(str(path))
     for batch in batches:
         world.storage("g").write(batch, nobody)

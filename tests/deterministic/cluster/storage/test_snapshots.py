@@ -1,4 +1,4 @@
-"""Snapshots: never half, never early removed, verified when read, gone on with after a break."""
+"""Snapshot files are atomic, are never removed early, are verified when read, and resume after an interrupted transfer."""
 
 import os
 from collections.abc import Callable
@@ -262,7 +262,7 @@ def test_more_data_than_was_offered_is_refused(tmp_path: Path, snapshots: Snapsh
 
 
 def life(directory: Path, crash_at: int | None, faults: Faults | None = None, seed: int | None = None) -> int:
-    """Take two snapshots and receive a third, crash at a step, start again: what was finished is whole, the old one first."""
+    """Takes two snapshots, receives a third, crashes at a given step and restarts. Finished snapshots must be intact, oldest first."""
     files = faulty(directory)
     files.faults = faults or Faults()
     files.crash_at = crash_at
@@ -293,7 +293,7 @@ def life(directory: Path, crash_at: int | None, faults: Faults | None = None, se
     try:
         receiving.finish()
     except DamagedSnapshot:
-        # The crash tore what had come; from the beginning then.
+        # The crash tore the received data, so the transfer starts again from the beginning.
         receiving = again.receive(replace(third, index=30))
         receiving.write(WHOLE)
         receiving.finish()

@@ -1,4 +1,4 @@
-"""The message codec: what is encoded comes back, everything else is a ValueError that says what is wrong."""
+"""The message codec: valid messages round-trip, and anything else raises a descriptive ValueError."""
 
 from enum import Enum
 from types import NoneType

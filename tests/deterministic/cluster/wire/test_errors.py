@@ -22,7 +22,7 @@ def test_two_errors_of_one_name_cannot_be_defined():
 
 
 def test_an_unknown_error_decodes_as_its_nearest_known_base_class():
-    """As when a newer node refuses for a new reason."""
+    """This happens when a newer node refuses for a new reason."""
     for above, expected in ((Overloaded, Overloaded), (QuorateError, Refused), (Uncertain, Uncertain)):
         made = type("CardDeclined", (above,), {"__module__": "elsewhere"})("the card is declined", retry_after=1.5)
         body = [*to_wire(made), "a newer field"]

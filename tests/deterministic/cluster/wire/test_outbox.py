@@ -1,11 +1,12 @@
-"""Connections that are flushed together: what one of them suffers is no other's trouble."""
+"""A failure of one connection does not affect the others that are flushed with it."""
 
 from quorate.cluster.wire.rpc import Outbox, ServerConnection
 from tests.deterministic.cluster.kv.serving import Wire
 
 
 async def test_a_silently_closed_connection_does_not_block_others() -> None:
-    """So uvloop treats one whose dialling is cancelled in its last moment: no `connection_lost`, `is_closing` says no, `write` raises."""
+    """uvloop does this if a connect is cancelled at the last moment: it skips `connection_lost`, `is_closing` is false, and
+    `write` raises."""
 
     class ClosedWire(Wire):
         def write(self, data: bytes | bytearray | memoryview) -> None:

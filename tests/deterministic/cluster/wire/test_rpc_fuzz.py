@@ -1,4 +1,4 @@
-"""The decoder under bytes and frames that chance made: every answer is well formed, every close has a reason."""
+"""Fuzzes the decoder with random bytes and frames. Every reply is well formed, and every close has a reason."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ near_requests = st.tuples(
 
 
 def fed(pieces: list[bytes]) -> tuple[ServerConnection, "Wire"]:
-    """A connection to nowhere that has received these pieces; nothing may escape it."""
+    """Returns a connection without a socket that has received these chunks. It must not raise."""
     server = Server()
     methods = {
         "echo": Method(server._echo, (bytes,)),
@@ -115,7 +115,7 @@ def test_the_decoder_survives_one_changed_byte(body: tuple[object, ...], at: int
 @given(frames)
 @settings(max_examples=150)
 def test_any_error_payload_decodes_as_an_error(body: object) -> None:
-    """Whatever comes as an error becomes an error; what is not known is not definite."""
+    """Any error payload decodes as an error, and an unknown error is not definite."""
     error = from_wire(body)
 
     assert isinstance(error, Uncertain)

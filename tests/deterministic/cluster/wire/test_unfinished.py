@@ -1,4 +1,4 @@
-"""A frame whose length was damaged swallows what comes after it: the connection must end, and be dialled anew."""
+"""A frame with a corrupt length swallows the data after it, so the connection must be closed and reopened."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -57,7 +57,7 @@ def test_a_frame_that_swallows_heartbeats_ends_its_connection() -> None:
     async def work() -> None:
         stream, wire = await opened()
         damaged = bytearray(HEARTBEAT)
-        damaged[damaged.index(b"beat") - 2 : damaged.index(b"beat")] = b"\xc6\x00"  # 16 MiB or so, it says now
+        damaged[damaged.index(b"beat") - 2 : damaged.index(b"beat")] = b"\xc6\x00"  # the length is now about 16 MiB
         stream.data_received(HEARTBEAT + bytes(damaged))
         for _ in range(10):
             stream.data_received(HEARTBEAT)

@@ -87,7 +87,7 @@ def test_only_the_next_waiter_follows_the_holder(acquire, acquire_deleted, has_o
 
         assert holder[1].result().hold.token < last.result().token
         if acquire is candidate:
-            assert not deleted.done()  # a candidate lines up again
+            assert not deleted.done()  # a candidate joins the queue again
         else:
             assert isinstance(deleted.exception(), LockLost)
 

@@ -1,4 +1,4 @@
-"""The leader tells who is next in a lock, also before the release is committed. In virtual time, with nodes far from each other."""
+"""The leader notifies a lock's next waiter even before the release is committed. The tests use virtual time and distant nodes."""
 
 import asyncio
 from contextlib import contextmanager
@@ -38,7 +38,7 @@ def contend(cluster, name, admission=lock):
 
 @contextmanager
 def queue_of_three(admission=lock):
-    """The cluster and three clients. The first is in, and has had to wait."""
+    """The cluster and three clients. The first holds the lock, after having waited for it."""
     with quiet_cluster(1) as cluster:
         gone, *contenders = (contend(cluster, name, admission) for name in ("gone", "holder", "second", "third"))
         release(gone)
@@ -48,7 +48,7 @@ def queue_of_three(admission=lock):
 
 
 def delete_key(cluster, place):
-    """As an operator would, by its place in the queue."""
+    """Deletes the key at a position in the queue, as an operator would."""
     client, process = cluster.client(f"operator{place}")
 
     async def delete():
@@ -69,7 +69,7 @@ def cut_off_leader(cluster):
 
 
 def lose_releases(cluster, *holders):
-    """Each is announced and never committed: its holder dies, and then the leader."""
+    """Each release is announced and never committed: its holder dies, and then the leader."""
     leader = cut_off_leader(cluster)
     for holder in holders:
         release(holder)

@@ -1,4 +1,4 @@
-"""Who gets the next call: the policies, and what is left when instances fail, come and go. In virtual time."""
+"""Load-balancing policies in virtual time, also while instances fail, join and leave."""
 
 import asyncio
 from collections import Counter
@@ -36,7 +36,7 @@ def make(instances, clock=None, **settings):
 
 
 def call(balancer, error=None, **how):
-    """One call, which takes no time; the address that got it."""
+    """Makes one instantaneous call and returns the address that received it."""
     with suppress(Exception), balancer.pick(**how) as instance:
         address = instance.address
         if error is not None:
@@ -49,7 +49,7 @@ def shares(balancer, count=3000, **how):
 
 
 async def events_during(balancer, *acts):
-    """The events while these happen."""
+    """Returns the events that the given actions cause."""
     events, reader = [], balancer.events()
 
     async def read():

@@ -1,4 +1,4 @@
-"""Queues, barriers and counters under faults, by seed: what processes see of them, and what must hold of it."""
+"""Seeded simulations of queues, barriers and counters under faults, with checks of what the processes observe."""
 
 import asyncio
 from collections import Counter as Tally
@@ -52,7 +52,7 @@ class LossyClient:
 
 
 class World(FailingProcesses):
-    """`wrong` is what must not be."""
+    """The base of these simulations. `wrong` collects the violations."""
 
     exactly_once = False
     lost_share = 0.03
@@ -77,16 +77,16 @@ class World(FailingProcesses):
 
 
 class QueueWorld(World):
-    """Some put numbers, some take them. The history has the first time that each was taken: later times are not the queue's order."""
+    """Producers put numbers and workers take them. Only first deliveries are recorded, because redeliveries are not in queue order."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None = None) -> None:
         self.history = Recorder(now_ns=lambda: cluster.loop.now_ns)
         self.is_over = False
         self.put: set[bytes] = set()
-        """Acknowledged."""
+        """The jobs whose put was acknowledged."""
         self.done: Tally[bytes] = Tally()
         self.unsure: set[bytes] = set()
-        """Done or not: their workers do not know."""
+        """The jobs whose workers do not know whether they were completed."""
         self.working: dict[Job, Process] = {}
         super().__init__(cluster, seed, keeps, processes=4)
 
@@ -142,7 +142,7 @@ class QueueWorld(World):
         self.working[job] = process
 
     def judge(self) -> None:
-        """After a quiet time: all is done."""
+        """Checks that all jobs are completed after a period without faults."""
         self.wrong += [f"{value!r} was done {times} times" for value, times in self.done.items() if times > 1]
         self.wrong += [f"{value!r} was never done" for value in self.put - self.unsure if not self.done[value]]
         history = self.history.history()
@@ -171,7 +171,7 @@ def is_before(one: Operation, other: Operation) -> bool:
 
 
 def has(job: Job) -> bool:
-    """As its worker sees it."""
+    """Whether the job is still held, from its worker's point of view."""
     try:
         return job.token > 0
     except JobLost:
@@ -285,7 +285,7 @@ def run_retries(seed: int, faults: int, keeps: Holds | None = None) -> RetryWorl
 
         async def drain() -> list[DeadLetter]:
             empty_count = 0
-            while empty_count < 3:  # A put or a revival may still be under way.
+            while empty_count < 3:  # A put or a revival may still be in flight.
                 await asyncio.sleep(2)
                 with suppress(QuorateError):
                     empty_count = 0 if await queue.size() else empty_count + 1
@@ -301,7 +301,7 @@ def run_retries(seed: int, faults: int, keeps: Holds | None = None) -> RetryWorl
 
 
 class BarrierWorld(World):
-    """As many processes as the barrier has parties go from round to round. A round is told by what the barrier calls it."""
+    """One process for each party goes through the barrier's rounds. A round is identified by the barrier's name for it."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int, keeps: Holds | None = None) -> None:
         self.began_ns: dict[int, int] = {}
@@ -357,7 +357,7 @@ def run_chained_barrier(seed: int, faults: int, keeps: Holds | None = None) -> B
 
 
 class CounterWorld(World):
-    """All add to one counter, read it, and swap it."""
+    """All processes add to one counter, read it, and swap it."""
 
     lost_share = 0
 
@@ -369,7 +369,7 @@ class CounterWorld(World):
         process.spawn(self.count(Counter("x", on=self.backend(client))))
 
     async def count(self, counter: Counter) -> None:
-        """A swap is recorded as what it adds; one that did not swap, as what it read at some time: not at all."""
+        """A successful swap is recorded as an addition. A failed swap is not recorded."""
         process = self.history.client()
         while True:
             amount = self.rng.randrange(-20, 100)

@@ -1,5 +1,6 @@
-"""Processes that take one lock, or one semaphore, in virtual time, while nodes and processes fail, by seed. Whenever somebody comes in, the
-world counts who else may believe to be in, by its own clock.
+"""A seeded simulation of processes that acquire one lock or semaphore in virtual time while nodes and processes fail.
+
+At each acquisition, the world uses its own clock to count the other processes that may still consider themselves holders.
 """
 
 import asyncio
@@ -20,11 +21,11 @@ QUIET_NS = 30 * SECOND
 class World(FailingProcesses):
     def __init__(self, cluster: SimulatedCluster, seed: int, permits: int, processes: int = 4, tasks: int = 1) -> None:
         self.tasks = tasks
-        """Of each process."""
+        """The number of tasks in each process."""
         self.permits = permits
         self.inside: dict[Grant, Process] = {}
         self.tokens: list[int] = []
-        """In the order in which holders came in."""
+        """The tokens in order of acquisition."""
         self.wrong: list[str] = []
         self.entered_count = 0
         self.lost_count = 0
@@ -65,7 +66,7 @@ class World(FailingProcesses):
 
 
 def run_locks(seed: int, permits: int, faults: int, engine: str = "raft", tasks: int = 1) -> World:
-    """Some time with faults; then everybody must get in again."""
+    """Runs with faults for a while, after which every process must be able to acquire again."""
     with quiet_cluster(seed, RunSettings(engine=engine)) as cluster:
         world = World(cluster, seed, permits, 4 if tasks == 1 else 2, tasks)
         cluster.run_for(SECOND)

@@ -1,4 +1,4 @@
-"""All begin together and end together, again and again; nobody waits for a party that has gone."""
+"""Parties enter and leave each round of a barrier together, and none waits for a party that has gone."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Queues, barriers and counters keep their promises while processes, nodes and links fail; without any of their rules a seed finds it."""
+"""Queues, barriers and counters keep their guarantees under faults. If any of their rules is removed, a seed finds a violation."""
 
 from collections.abc import Callable
 
@@ -36,7 +36,7 @@ RULES: dict[str, tuple[Callable[[int, int, Holds], World], Holds, int]] = {
     "a party goes out once": (run_barrier, lambda comparison: comparison[2:] != (Relation.EQUAL, 1), 0),
     "a counter is as it was read when it is swapped": (run_counter, lambda comparison: False, 0),
 }
-"""With the conditions that stay when the rule is taken out, and the first seed to try."""
+"""For each rule, the conditions that remain without it, and the first seed to try."""
 SEEDS = 4
 
 

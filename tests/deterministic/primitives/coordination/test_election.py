@@ -1,4 +1,4 @@
-"""One process at a time leads, is told when it no longer does, and leads again."""
+"""One process at a time leads, is notified when it no longer does, and leads again."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -10,7 +10,7 @@ from tests.support.waiting import until
 
 
 class Worker:
-    """Leads until it is told to stop."""
+    """A candidate that leads until it is stopped."""
 
     def __init__(self) -> None:
         self.terms: list[LeaderTerm] = []

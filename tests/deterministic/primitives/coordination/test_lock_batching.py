@@ -1,4 +1,4 @@
-"""Locks that one process asks for at the same moment share entries of the log, and stay as separate as others."""
+"""Simultaneous lock requests of one process share log entries but remain independent."""
 
 import asyncio
 
@@ -32,7 +32,7 @@ async def test_simultaneous_requests_for_one_lock_get_distinct_tokens() -> None:
 
 
 async def settle() -> None:
-    """Everything that needs no time has happened."""
+    """Runs everything that does not wait for a timer."""
     for _ in range(50):
         await asyncio.sleep(0)
 
@@ -63,7 +63,7 @@ async def test_releasing_a_force_released_lock_admits_no_waiter() -> None:
 
 
 async def queue_up(backend: CountingBackend, count: int) -> list[asyncio.Task]:
-    """So many contenders. The first is in, and has had to wait."""
+    """Queues the given number of contenders. The first holds the lock, after having waited for it."""
     gone, *tasks = (asyncio.create_task(Lock("one", on=backend).acquire()) for _ in range(count + 1))
     await settle()
     await gone.result().release()
@@ -123,7 +123,7 @@ async def test_a_waiter_that_gives_up_before_its_entry_is_written_leaves_nothing
     write = backend.store.transaction
 
     async def late(comparisons: list[Comparison], then: list[Operation], otherwise: list[Operation] | None = None) -> TxnResult:
-        if len(then) == 2:  # the way into the queue
+        if len(then) == 2:  # the transaction that joins the queue
             await is_reached.wait()
         return await write(comparisons, then, otherwise)
 

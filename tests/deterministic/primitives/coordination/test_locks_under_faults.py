@@ -1,4 +1,4 @@
-"""Nobody is in beside somebody who may still believe to be, and everybody gets in again, whatever fails."""
+"""Under any faults, no process acquires while another may still consider itself the holder, and all can acquire again afterwards."""
 
 from collections.abc import Callable
 
@@ -69,7 +69,7 @@ def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("ablate", [overtaking, leaving_the_key_behind, pytest.param(ignoring_the_clock, marks=pytest.mark.full)])
 def test_removing_any_rule_causes_a_violation(ablate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     ablate(monkeypatch)
-    for seed in range(17, 50):  # begins at one that finds the rarest of them
+    for seed in range(17, 50):  # starts at a seed that finds the rarest violation
         try:
             run_locks(seed, 1, faults=20)
         except AssertionError:

@@ -1,4 +1,4 @@
-"""A block whose lock is lost is cancelled as `asyncio.timeout` would do it, whatever stands around it and in it."""
+"""A block whose lock is lost is cancelled as by `asyncio.timeout`, regardless of the enclosing and enclosed blocks."""
 
 import asyncio
 from contextlib import nullcontext, suppress
@@ -18,7 +18,7 @@ def lose_soon(memory: InMemoryBackend) -> None:
 
 
 async def turns() -> None:
-    """Of the event loop, enough for whatever does not wait for time."""
+    """Runs enough event loop iterations for everything that does not wait for a timer."""
     for _ in range(20):
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Readers and writers that stand still beyond their ttl, by seed, and a cell that refuses smaller tokens."""
+"""Readers and writers that are paused beyond their ttl, by seed, and a cell that refuses smaller tokens."""
 
 import asyncio
 from contextlib import suppress
@@ -27,7 +27,7 @@ class World:
         self.wrong = set()
 
     async def live(self, client):
-        backend_of(client).settled_ms = 60_000  # its look for an operator would find the key gone, and hide a wrong renewal
+        backend_of(client).settled_ms = 60_000  # its check for a force-release would find the key gone, and hide a wrong renewal
         lock = ReadWriteLock("x", on=client, ttl=TTL_S)
         while True:
             with suppress(QuorateError):
@@ -45,7 +45,7 @@ class World:
             certain = [each for each in self.inside if each.hold.is_valid]
             if len(certain) > 1 and not all(each.wanted.is_shared for each in certain):
                 self.wrong.add("a writer is not alone")
-            # A timer, as a write that is under way: the cancellation of the block does not stop it.
+            # A timer stands in for a write in flight: the cancellation of the block does not stop it.
             if not grant.wanted.is_shared:
                 asyncio.get_running_loop().call_later(0.1, self.write, token, turn)
             await asyncio.sleep(0.11)
@@ -90,7 +90,7 @@ def no_owner_check(patch):
 
 
 def renewal_after_the_end(patch):
-    """The client asks for it, and the leader confirms it."""
+    """The client requests the renewal of an expired lease, and the leader confirms it."""
     keep_alive = Lease._keep_alive
     patch.setattr(Lease, "_watch_expiry", lambda lease: None)
     patch.setattr(Lease, "_keep_alive", lambda lease, deadline_ms: keep_alive(lease, deadline_ms + 60_000))

@@ -1,4 +1,4 @@
-"""Each job goes out in its turn, to one worker, and is done or comes back."""
+"""Each job is delivered in order to one worker, and is either completed or redelivered."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ def memory(clock: ManualClock) -> InMemoryBackend:
 
 
 async def keys(memory: InMemoryBackend) -> set[bytes]:
-    """What is kept of queues."""
+    """Returns the keys that queues have stored."""
     return {item.key.partition(b"\0")[2] for item in (await memory.store.range(prefix="_quorate/")).items}
 
 
@@ -145,7 +145,7 @@ async def test_a_job_id_is_deduplicated_even_after_completion(memory: InMemoryBa
 
 
 async def test_a_job_id_is_forgotten_when_it_leaves_the_deduplication_window(memory: InMemoryBackend) -> None:
-    """Puts of others are their counts alone."""
+    """The other puts are simulated by advancing their counter."""
     queue = Queue("mail", on=memory)
     others = [put(f"_quorate/queue/mail\0count/{what}", b"") for what in ("put", "done") for _ in range(256)]
     for number in range(4 * IDS_KEPT // 256):

@@ -1,6 +1,6 @@
 """A queue that release 29d1e7e has stored is delivered whole and in order, and that release's workers can read what this one writes.
 
-The fixture holds that release's keys, oldest first, after 36 puts: jobs 0 to 27 are done, 28 is running, and 29 was given back.
+The fixture holds that release's keys, oldest first, after 36 puts: jobs 0 to 27 are done, 28 is running, and 29 was requeued.
 """
 
 import asyncio

@@ -33,7 +33,7 @@ def cell_after_a_paused_holder_writes(*, second_asks_after_s: int) -> FencedCell
             with suppress(LockLost):
                 async with Lock("cell", on=first, ttl=TTL_S) as grant:
                     asyncio.get_running_loop().call_soon(cell.write, grant.token, "first")
-                    first_process.pause()  # the write is under way, and no cancellation can stop it
+                    first_process.pause()  # the write is in flight, and no cancellation can stop it
                     await asyncio.Event().wait()
 
         async def write() -> None:

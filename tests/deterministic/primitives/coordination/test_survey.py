@@ -1,4 +1,4 @@
-"""What `quorate locks` tells: who holds, who waits, and who waits for ever."""
+"""What `quorate locks` reports: holders, waiters and deadlocks."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -11,7 +11,7 @@ from quorate.primitives.coordination.locks import BaseLock
 
 
 class Tasks:
-    """Each takes one thing, and the others once all have done that. None gives anything back."""
+    """Each task acquires its first lock, and requests the others once all tasks have their first. None releases anything."""
 
     def __init__(self) -> None:
         self.memory = InMemoryBackend(clock=ManualClock())
@@ -43,7 +43,7 @@ class Tasks:
         return {line.name: line for line in lines}
 
     async def waits(self) -> list[list[tuple[str, str, str]]]:
-        """Who waits for what behind whom."""
+        """Returns each waiter with its lock and the contenders that block it."""
         found = deadlock_cycles(list((await self.lines()).values()))
         return [[(short(wait.who.task), wait.wait_queue.name, short(wait.blocker.task)) for wait in circle] for circle in found]
 

@@ -1,4 +1,4 @@
-"""Packets of gossip as bytes: all come back, none is larger than expected, and whatever else arrives is refused."""
+"""The gossip wire format: packets round-trip and stay within their size, and anything else is refused."""
 
 from dataclasses import replace
 from random import Random
@@ -117,4 +117,4 @@ def test_no_datagram_exceeds_the_safe_mtu() -> None:
         node.tick(now_ms)
         lengths += [len(encode(send.packet)) for send in node.take().sends if not send.is_stream]
 
-    assert 1_000 < max(lengths) <= 1_400 - 41  # which encryption adds
+    assert 1_000 < max(lengths) <= 1_400 - 41  # encryption adds 41 bytes

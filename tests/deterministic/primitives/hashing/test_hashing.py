@@ -1,4 +1,4 @@
-"""What holds for any nodes and keys: who moves when nodes change, replicas, weights, bounded loads."""
+"""Properties that hold for any nodes and keys: key movement when nodes change, replicas, weights and bounded loads."""
 
 from collections import Counter
 from math import ceil
@@ -12,7 +12,7 @@ from quorate import BadRequest, HashRing, Ketama, Maglev, Rendezvous, Unavailabl
 
 KEYS = [f"user/{number}" for number in range(2_000)]
 MAPS = [HashRing, Ketama, Rendezvous, Maglev]
-"""All that map keys to names."""
+"""The classes that map keys to node names."""
 seeded = settings(max_examples=25)
 names = st.lists(st.text("abcdef-:19", min_size=1, max_size=6), min_size=2, max_size=12, unique=True)
 weighted = st.dictionaries(st.text("abcdef", min_size=1, max_size=4), st.sampled_from([0.5, 1, 2, 3]), min_size=2, max_size=10)
@@ -127,7 +127,7 @@ def test_the_bound_of_a_load_is_not_rounded_up_past_a_whole_number():
     for _ in range(100):
         loads[ring.bounded_node("hot", loads, epsilon=0.1)] += 1
 
-    assert 11 == max(loads.values())  # 1.1 * 100 / 10 is a little more than 11 to a computer
+    assert 11 == max(loads.values())  # 1.1 * 100 / 10 is a little more than 11 in floating point
 
 
 def test_a_key_stays_at_its_own_node_while_the_load_allows_it():

@@ -45,7 +45,7 @@ def test_ketama_distributes_keys_by_weight_as_libketama_does():
 
     keys = Counter(ring.node(f"foo{number}") for number in range(10_000))
 
-    assert [4346, 1976, 1183, 2495, 0] == [keys[node] for node in weights]  # of the C library, version 0.1.1 on PyPI
+    assert [4346, 1976, 1183, 2495, 0] == [keys[node] for node in weights]  # results of the C library, version 0.1.1 on PyPI
     assert 4 == len(ring.nodes("foo0", count=5))
 
 

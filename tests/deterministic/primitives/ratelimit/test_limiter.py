@@ -1,4 +1,4 @@
-"""A limiter answers at once or lets wait in order; keys that nobody uses cost nothing."""
+"""A rate limiter answers at once or queues its callers in order. Unused keys cost nothing."""
 
 import asyncio
 from random import Random

@@ -1,4 +1,4 @@
-"""Each algorithm lets through what it promises, and says exactly when the next one is free."""
+"""Each rate-limiting algorithm admits what it guarantees, and reports exactly when the next permit is available."""
 
 from itertools import pairwise
 from random import Random
@@ -20,7 +20,8 @@ SECOND = 1_000
 
 
 def test_gcra_matches_the_published_examples() -> None:
-    """At 5 a second at most, 1 a second: (ms, cost), whether it is let through, what remains, seconds until all is free and until retry."""
+    """A burst of 5 and a rate of 1 per second. Each row has (ms, cost), the decision, the remaining permits, and the seconds until reset
+    and until retry."""
     vectors = [
         (0, 6, False, 5, 0, None),
         (0, 1, True, 4, 1, 0),
@@ -69,7 +70,7 @@ def test_gcra_leaky_and_token_bucket_decide_alike() -> None:
 
 
 def run(kind: type, seed: int) -> None:
-    """Greedy and random callers. At no time does more get through than is promised, or at another time than was told."""
+    """Runs greedy and random callers, and checks that the limit is never exceeded and that the reported retry times are exact."""
     rng = Random(seed)
     count, period = rng.randint(1, 12), rng.randint(1, 40)
     burst = rng.randint(1, 15) if kind in (Gcra, LeakyBucket, TokenBucket) else count
@@ -107,7 +108,7 @@ def test_the_limit_is_never_exceeded_and_the_retry_time_is_exact(kind: type) -> 
 
 @pytest.mark.parametrize("kind", ALL)
 def test_a_greedy_caller_reaches_the_stated_worst_case(kind: type) -> None:
-    """The bound in `repr` is no guess: somebody reaches it."""
+    """The bound in `repr` is tight."""
     worst = 0
     for seed in range(60):
         rng = Random(seed)
@@ -124,7 +125,7 @@ def test_a_greedy_caller_reaches_the_stated_worst_case(kind: type) -> None:
 
 
 def test_the_limiter_warms_up_after_an_idle_period() -> None:
-    """Ten a second, cold for 4 s: the first are three times as far apart, and after the pause's length they come at the full rate."""
+    """At ten per second with a warm-up of 4 s, the first permits are three times as far apart, and the full rate is reached after 4 s."""
     algorithm = WarmUp(10, SECOND, 10, 4 * SECOND)
     state, times, now = None, [], 10 * SECOND
     while now < 20 * SECOND:

@@ -1,4 +1,4 @@
-"""Limits of a cluster hold while processes, nodes and links fail."""
+"""Distributed rate limits hold while processes, nodes and links fail."""
 
 import asyncio
 import importlib
@@ -26,7 +26,7 @@ PROCESSES = 3
 
 
 class World(FailingProcesses):
-    """Processes that use a strict limit in bursts. What they let through without the cluster is counted apart."""
+    """Processes that use a strict limit in bursts. Requests that they admit without the cluster are counted separately."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int) -> None:
         self.used_ns: list[int] = []
@@ -76,7 +76,7 @@ def test_each_mode_keeps_its_guarantee_while_the_leader_dies(mode: str) -> None:
 
 @pytest.mark.parametrize("mode", ["quota", "strict"])
 def test_any_number_of_callers_may_request_permits_concurrently(mode: str) -> None:
-    """What is refused is not taken for a cluster that does not answer, and nothing is used twice."""
+    """A refusal is not mistaken for an outage, and no permit is used twice."""
     with quiet_cluster(1) as cluster:
         times_ns: list[int] = []
         limiters = []

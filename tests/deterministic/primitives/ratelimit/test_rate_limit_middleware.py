@@ -1,4 +1,4 @@
-"""The ASGI middleware: what is over the limit is answered with 429 and never reaches the application."""
+"""The ASGI middleware: a request over the limit is answered with 429 and never reaches the application."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Limits for several processes: here all in this one, in time that the test lets pass."""
+"""Distributed rate limits, with all participants in this process and in virtual time."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from tests.support.clocks import spin
 
 
 async def flood(limiters: list[DistributedRateLimiter], clock: ManualClock, seconds: int) -> list[int]:
-    """When something got through, in ms, while all ask as often as they can."""
+    """Returns the admission times in ms while all limiters request permits as fast as they can."""
     times = []
     for _ in range(100 * seconds):
         for limiter in limiters:
@@ -99,7 +99,7 @@ async def test_a_cost_above_the_rate_is_refused_also_after_others_have_waited() 
 
 
 async def test_a_quota_that_does_not_divide_evenly_is_used_fully_and_not_exceeded() -> None:
-    """99 are 24 times 4, and 3."""
+    """99 = 24 * 4 + 3."""
     limiter = DistributedRateLimiter("their-api", rate="99/min", on=InMemoryBackend(clock=ManualClock()), mode="quota")
 
     assert [True] * 99 + [False] == [(await limiter.take("ada")).allowed for _ in range(100)]

@@ -1,4 +1,4 @@
-"""At each of its bounds a SharedLimiter refuses. It neither forgets usage nor takes a reachable cluster for an unreachable one."""
+"""At each of its bounds, a DistributedRateLimiter refuses requests. It neither forgets usage nor mistakes the bound for an outage."""
 
 import asyncio
 from collections.abc import Coroutine, Iterator

@@ -1,4 +1,4 @@
-"""Breakers in virtual time: when they open, whom they let through to try again, and what changes nothing."""
+"""Circuit breakers in virtual time: when they open, which trial calls they admit, and which results they ignore."""
 
 import asyncio
 from collections import deque
@@ -17,7 +17,7 @@ def clock():
 
 
 def call(breaker, error=None):
-    """One call; whether it was let through."""
+    """Makes one call and returns whether it was admitted."""
     try:
         with breaker:
             if error is not None:
@@ -30,7 +30,7 @@ def call(breaker, error=None):
 
 
 def opened(clock, **settings):
-    """A breaker that has just opened, for 30 s unless told otherwise."""
+    """Returns a circuit breaker that has just opened, by default for 30 s."""
     breaker = CircuitBreaker("billing", **{"clock": clock, "minimum": 1, "window": 10, **settings})
     assert call(breaker, ConnectionError())
     assert "open" == breaker.state
@@ -41,7 +41,7 @@ def test_the_circuit_opens_when_half_of_the_recent_calls_fail_and_reports_it(clo
     breaker = CircuitBreaker("billing", clock=clock, window=20)
     for number in range(20):
         call(breaker, None if number < 8 else ConnectionError())
-    assert "open" == breaker.state  # at the twentieth call: fewer are not judged
+    assert "open" == breaker.state  # at the twentieth call, which is the minimum
 
     clock.advance(3)
     with pytest.raises(BreakerOpen) as refused:

@@ -1,4 +1,4 @@
-"""A limit on what is under way at once finds the capacity of the other side, whichever algorithm it follows."""
+"""With every algorithm, a concurrency limit converges to the server's capacity."""
 
 from collections import deque
 from contextlib import AbstractContextManager
@@ -10,12 +10,14 @@ from quorate import BadRequest, BulkheadFull, ConcurrencyLimiter, LimitedRequest
 ALGORITHMS = ("aimd", "vegas", "gradient2")
 LATENCY_MS = 100
 QUEUE_MAX = 50
-"""Of requests that wait at the server; it drops more."""
+"""The number of requests that may wait at the server, which drops any more."""
 
 
 def run(limiter: ConcurrencyLimiter, clock: ManualClock, service_ms: int, seconds: int) -> list[int]:
-    """Callers that never rest, and a server that answers a request every `service_ms`, none sooner than after LATENCY_MS. The limit, as it
-    was after each answer."""
+    """Runs saturating callers against a server that answers one request every `service_ms`, with a latency of at least LATENCY_MS.
+
+    Returns the limit after each response.
+    """
     under_way: deque[tuple[int, AbstractContextManager[LimitedRequest], LimitedRequest]] = deque()
     limits: list[int] = []
     last_ms = clock.now_ms()
@@ -43,7 +45,7 @@ def run(limiter: ConcurrencyLimiter, clock: ManualClock, service_ms: int, second
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_the_limit_converges_to_the_capacity_and_tracks_it(algorithm: str) -> None:
-    """At 2 ms a request 50 are under way when none waits; at 10 ms 10 are."""
+    """Without queueing, 50 requests are in flight at 2 ms per request, and 10 at 10 ms."""
     clock = ManualClock()
     limiter = ConcurrencyLimiter("server", algorithm=algorithm, clock=clock)
     quick = run(limiter, clock, 2, 60)[-1000:]

@@ -49,7 +49,7 @@ async def finish(clock, task, seconds=0.1):
 
 
 class Peer:
-    """Fails so many times, then answers; or hangs."""
+    """A peer that fails a given number of times and then answers, or that hangs."""
 
     def __init__(self, *errors):
         self.errors = list(errors)
@@ -160,7 +160,7 @@ def test_a_throttle_admits_about_twice_what_the_server_accepts(clock):
                     raise ConnectionError
         except (ConnectionError, Throttled):
             pass
-    assert sent < 8_000  # without it all; in balance the chance to send is twice that to be accepted, times what was sent
+    assert sent < 8_000  # Without the throttle, all calls are sent. In equilibrium, it sends about twice as many as are accepted.
     assert 0 < throttle.refused_share < 1
     clock.advance(200)
 
@@ -291,7 +291,7 @@ def test_retry_works_without_parentheses():
 
 
 async def test_a_guard_nests_its_policies_in_a_fixed_order(clock):
-    """Each attempt is limited and counted; a refusal of our own is no failure of the peer; one that hangs is."""
+    """Each attempt is limited and counted. A local refusal does not count as a failure of the peer, but a hanging attempt does."""
     peer = Peer(ConnectionError(), None)
     breaker = CircuitBreaker(window=10, minimum=10, clock=clock)
     guard = Guard("x", timeout=30, attempts=3, rate="2/s", breaker=breaker, concurrency=1, attempt_timeout=0.5, clock=clock, rng=Random(1))

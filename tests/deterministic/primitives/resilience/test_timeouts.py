@@ -1,4 +1,4 @@
-"""A timeout of a Guard or a Service is a failure for every protection inside it, and a timeout in a stream spares the consumer."""
+"""A timeout of a Guard or a ServiceClient is a failure for every protection inside it, and a timeout in a stream spares the consumer."""
 
 import asyncio
 from contextlib import asynccontextmanager, suppress

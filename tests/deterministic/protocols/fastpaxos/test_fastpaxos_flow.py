@@ -11,11 +11,11 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 OPTIONS = FastPaxosOptions(
     election_ticks=100, heartbeat_ticks=10, lease_ticks=15, commit_ticks=1, starts_quickly=True, recovery_ticks=10, repropose_ticks=20
 )
-"""A node's own, with its ticks of 10 ms."""
+"""A node's default options, with ticks of 10 ms."""
 
 
 def burst_ms(count: int, *, nodes: int, at_leader: bool = True) -> float:
-    """How long so many writes take, all asked at one moment at so many nodes."""
+    """Returns the duration of a burst of simultaneous writes at the given number of nodes."""
     rig = Harness(load("fastpaxos"), OPTIONS, frame_bytes, 1, latencies=Latencies())
     leader = rig.boot()
     rig.advance(SECOND)
@@ -40,7 +40,7 @@ def test_bursts_at_two_nodes_at_once_wait_for_no_timeout() -> None:
 
 
 def test_a_fast_round_ends_for_values_that_lost_in_it() -> None:
-    """Where nothing came after them they waited for as long as it lasted."""
+    """Without later proposals, such values used to wait for the rest of the round."""
     assert burst_ms(3_000, nodes=2) < 200
 
 

@@ -16,7 +16,7 @@ from quorate.protocols.shared.log import pack, unpack
 MEMBERS = Configuration(tuple(Member(f"n{number}", number) for number in range(1, 4)))
 OPTIONS = FastPaxosOptions(election_ticks=20, heartbeat_ticks=2, lease_ticks=5, alpha=8, fast_window=8)
 BALLOT = 257
-"""n1's first."""
+"""The first ballot of n1."""
 V, W, X = origin(2, 1, 1), origin(3, 1, 1), origin(3, 1, 2)
 
 
@@ -33,7 +33,7 @@ def values(*origins: int, stage: int = 2, first: int = 1) -> Values:
 
 
 def sent_to_leader(core: FastPaxos) -> list[Message]:
-    """What it tells n1 when its batch is durable."""
+    """Returns the messages that the core sends to n1 once its batch is durable."""
     effects = core.take()
     if effects is None:
         return []
@@ -61,7 +61,7 @@ NOWHERE: set[int] = set()
 
 
 def fast_votes(*slots_of: dict[int, int]) -> dict[str, dict[int, Vote]]:
-    """By acceptor and slot the origin that it voted for in the one fast round."""
+    """Builds the votes of one fast round from the origin that each acceptor voted for in each slot."""
     return {f"n{at}": {slot: Vote(ROUND, (BALLOT, one)) for slot, one in slots.items()} for at, slots in enumerate(slots_of, 1)}
 
 
@@ -88,7 +88,7 @@ def test_after_a_collision_each_value_gets_the_slot_where_most_voted_for_it() ->
 
 
 def test_a_value_that_may_win_elsewhere_is_not_taken_freely() -> None:
-    """Of seven acceptors, six a fast quorum: one vote for each of four leaves each of them to six others."""
+    """With seven acceptors, a fast quorum is six. Each of four values with one vote could still get the votes of the six others."""
     assert {} == picked(fast_votes({1: 11}, {1: 12}, {1: 13}, {1: 14}), 7)
 
 
@@ -180,7 +180,7 @@ def test_a_classic_vote_is_not_replaced_by_one_of_a_fast_round_of_its_ballot() -
 
 
 def test_a_value_proposed_by_the_coordinator_gets_no_additional_fast_vote() -> None:
-    """It arrived late, and the acceptor was a slot ahead of the others from then on."""
+    """The value arrived late, and the acceptor was a slot ahead of the others from then on."""
     core = acceptor()
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n1", Accept(BALLOT, 0, 1, pack([Entry(1, BALLOT, V, Kind.COMMAND, b"x")])))
@@ -206,7 +206,7 @@ def test_a_recovery_vote_is_not_replaced_by_a_vote_of_the_preceding_fast_round()
 
 
 def test_a_lagging_acceptor_recovers_only_within_its_window() -> None:
-    """Seed 50003698: others had voted there, for they knew of one slot more."""
+    """Seed 50003698: others had voted there, because they knew of one more chosen slot."""
     core = acceptor(options=replace(OPTIONS, uncoordinated=True, fast_window=1))
     core.receive("n1", Any(BALLOT, 2, 1, 100))
     core.receive("n3", values(V))
@@ -221,7 +221,7 @@ def test_a_lagging_acceptor_recovers_only_within_its_window() -> None:
 
 
 def test_vote_progress_is_reported_although_an_earlier_incarnation_voted_in_the_same_round() -> None:
-    """Seed 1797608456776: the leader took it that nothing had been voted for, and answered a read from before an acknowledged write."""
+    """Seed 1797608456776: the leader assumed that nothing had been voted for, and answered a read from before an acknowledged write."""
     earlier = fast_vote(1, BALLOT, 2, V, b"x")
     core = fastpaxos("n2", MEMBERS, OPTIONS, Random(1), 2, FastPromised(BALLOT, 0, 2, 2), None, [earlier])
     kept = core.voting.tail

@@ -1,4 +1,4 @@
-"""One gossip node by hand: the numbers of memberlist, the order of claims, and answers to those about itself."""
+"""One manually stepped gossip node: memberlist's formulas, the precedence of claims, and refutations."""
 
 from dataclasses import replace
 from math import inf
@@ -228,7 +228,7 @@ def test_a_resumed_node_reads_pending_replies_before_suspecting_members() -> Non
 
 
 def test_long_replies_are_sent_only_over_streams() -> None:
-    """The source of a datagram may be forged: a short question must not send much to a third party."""
+    """The source of a datagram may be forged: a short request must not cause a large reply to a third party."""
     made = node(A)
     for question in (Look(), Sync(False, (), (), b"")):
         made.receive("a:1", Packet((question,)))

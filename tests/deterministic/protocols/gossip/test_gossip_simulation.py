@@ -1,4 +1,4 @@
-"""Gossip in virtual time: deaths are seen in time and no others are, and copies of the store become equal after every kind of partition."""
+"""Gossip in virtual time: failures are detected promptly and without false positives, and the store converges after any partition."""
 
 from dataclasses import replace
 from random import Random
@@ -19,28 +19,28 @@ HALF_LOST = replace(LAN, drop_ppm=500_000)
 
 
 class WithoutRefutation(GossipNode):
-    """No refutation: an accused node says nothing."""
+    """Ablation without refutation: a suspected node does not respond."""
 
     def _refute(self, claim: Claim) -> None:
         pass
 
 
 class KeepsIncarnation(GossipNode):
-    """No incarnation: an accused node says again what it has always said."""
+    """Ablation without incarnations: a suspected node repeats its previous claim."""
 
     def _refute(self, claim: Claim) -> None:
         self._announce(self.claim)
 
 
 class WithoutIndirectProbes(GossipNode):
-    """No indirect probe."""
+    """Ablation without indirect probes."""
 
     def _probe_indirectly(self, probe: object) -> None:
         pass
 
 
 class SyncsOnlyToJoin(GossipNode):
-    """No anti-entropy."""
+    """Ablation without anti-entropy."""
 
     def _sync(self, address: str) -> None:
         if not self.members:
@@ -48,7 +48,7 @@ class SyncsOnlyToJoin(GossipNode):
 
 
 def settled(names: list[str], seed: int = 1, **more: object) -> GossipWorld:
-    """All know each other."""
+    """Returns a world in which all nodes know each other."""
     world = GossipWorld(names, seed, **more)
     world.advance(8_000)
     assert all(world.view(name) == set(names) for name in names)
@@ -109,7 +109,7 @@ def write(world: GossipWorld, value: bytes) -> None:
 
 
 def has_converged(world: GossipWorld) -> bool:
-    """All see all members, and hold the same."""
+    """Returns whether all nodes see all members and hold the same data."""
     names = set(world.running)
     return all(world.view(name) == names for name in names) and len({world[name].store.root for name in names}) == 1
 
@@ -186,7 +186,7 @@ def test_a_write_reaches_all_nodes_within_two_seconds() -> None:
 
 
 def test_a_node_rejoins_after_an_undetected_restart() -> None:
-    """Also the one at which all others have joined, which has nobody to ask."""
+    """This includes the seed node, which has no other node to contact."""
     world = settled(TEN)
     for name in ("n00", "n05"):
         world.crash(name)

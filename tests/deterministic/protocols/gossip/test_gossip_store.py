@@ -1,4 +1,4 @@
-"""The store of gossip: copies become equal in whatever order they meet, and forget what was removed."""
+"""The gossip store: replicas converge in any order of synchronization, and tombstones expire."""
 
 from collections.abc import Sequence
 from random import Random
@@ -17,17 +17,17 @@ WRITES = st.one_of(
     st.tuples(st.just("exclude"), NAMES, KEYS),
 )
 STEPS = st.lists(st.tuples(st.integers(0, 2), st.one_of(WRITES, st.integers(0, 2))), max_size=25)
-"""A copy writes, or hears all that another one has."""
+"""In each step, a replica either writes or merges the state of another."""
 Held = tuple[dict[bytes, bytes], int, set[bytes]]
 
 
 def held(store: GossipStore) -> list[Held]:
-    """All that programs see of it."""
+    """Returns the state that is visible to applications."""
     return [(dict(store.entries(name)), store.total(name), set(store.elements(name))) for name in ("x", "y")]
 
 
 def exchange(left: GossipStore, right: GossipStore) -> None:
-    """What a Sync does, both ways."""
+    """Synchronizes two stores in both directions, as a Sync does."""
     for giver, taker in ((left, right), (right, left)):
         reached, cells = giver.missing(taker.digest(), taker.hashes())
         for cell in cells:
@@ -47,7 +47,7 @@ def copies(steps: Sequence[tuple[int, object]]) -> list[GossipStore]:
 
 
 def cells(*stores: GossipStore) -> list[Cell]:
-    """All, removed ones too."""
+    """Returns all cells, including tombstones."""
     unlike_any = bytes(range(HASH_BYTES)) * LEAVES
     return [cell for store in stores for cell in store.missing((), unlike_any)[1]]
 
@@ -125,7 +125,7 @@ def test_only_newer_entries_are_sent() -> None:
 
 
 def test_hashes_detect_differences_that_digests_miss() -> None:
-    """The middle one overrides a write of the first, tells the last one that it has all writes of the first, and dies."""
+    """The second replica overwrites a write of the first, reports to the third that it has all writes of the first, and dies."""
     first, middle, last = GossipStore(1), GossipStore(2), GossipStore(3)
     first.put("flags", b"dark", b"on")
     exchange(first, middle)

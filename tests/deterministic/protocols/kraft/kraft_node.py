@@ -1,4 +1,4 @@
-"""One KRaft node and what it says, for step-by-step tests: the test plays all the others."""
+"""One KRaft node for step-by-step tests, in which the test plays all other nodes."""
 
 from random import Random
 from typing import TypeVar
@@ -21,7 +21,7 @@ def history(*epochs: int) -> list[Entry]:
 
 
 class SingleNode:
-    """`said` is all that left, in order; what must wait for the disk leaves with `sync`."""
+    """One node. `said` lists its sent messages in order. Messages that wait for the disk are sent by `sync`."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class SingleNode:
         self.truncated: list[int] = []
 
     def take(self, *, sync: bool = True) -> list[tuple[NodeId, Message]]:
-        """End the turn; what the node said in it, and with `sync` what the disk then released too."""
+        """Ends the turn and returns its messages, including those that waited for the disk if `sync` is set."""
         before = len(self.said)
         effects = self.core.take()
         if effects is not None:
@@ -85,7 +85,7 @@ class SingleNode:
         return next(message for _, message in reversed(self.said) if isinstance(message, kind))
 
     def follow(self, leader: NodeId = "n2", epoch: int = 1) -> Fetch:
-        """Be told to fetch; the fetch."""
+        """Announces a leader to the node and returns the resulting fetch."""
         self.hear(leader, BeginQuorumEpoch(epoch))
         return self.last(Fetch)
 

@@ -1,4 +1,4 @@
-"""A KRaft follower: what it asks for, what it takes in, what it truncates. KIP-595, KIP-630."""
+"""A KRaft follower: fetching, appending and truncating. KIP-595, KIP-630."""
 
 from dataclasses import replace
 
@@ -23,7 +23,7 @@ from tests.deterministic.protocols.rule_ablations import fails_without
 
 
 def answer(asked: Fetch, *epochs: int, high_watermark: int = 0, round: int = 1) -> Fetched:
-    """The records of these epochs, that follow what was asked."""
+    """Builds a response with records of these epochs, starting at the requested offset."""
     entries = [replace(entry, index=asked.offset + entry.index) for entry in history(*epochs)]
     return Fetched(asked.epoch, asked.id, asked.offset, asked.last_epoch, high_watermark, round, pack(entries))
 
@@ -74,7 +74,7 @@ def test_a_late_response_to_an_earlier_fetch_triggers_the_next_fetch_at_once() -
 
 @fails_without("meets")
 def test_records_are_rejected_if_the_preceding_entry_differs_from_the_leaders() -> None:
-    """Steps: 1. a life before asked after (2, 1). 2. This one ends with (2, 2). 3. The answer arrives late."""
+    """1. An earlier incarnation fetched after (2, 1). 2. The current log ends with (2, 2). 3. The response arrives late."""
     node = SingleNode(epoch=3, entries=history(1, 2))
     node.follow(epoch=3)
     node.hear("n2", Fetched(3, 1, 2, 1, 3, 1, pack(history(1, 1, 3)[2:])))

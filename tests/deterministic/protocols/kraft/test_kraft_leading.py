@@ -1,4 +1,4 @@
-"""A KRaft leader: what it counts, when it answers, how it proves that it leads, when it leaves. KIP-595, KIP-630."""
+"""A KRaft leader: commits, fetch responses, read confirmation and resignation. KIP-595, KIP-630."""
 
 from dataclasses import replace
 

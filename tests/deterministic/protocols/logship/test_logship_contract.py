@@ -1,4 +1,4 @@
-"""Log shipping keeps the contract of every core, but for what takes a quorum: those tests are turned into what it does instead."""
+"""Log shipping meets the core contract except where that needs a quorum. Those tests are overridden with its actual behaviour."""
 
 import pytest
 
@@ -13,7 +13,7 @@ class TestLogship(MembershipContract):
     options = LogshipOptions(heartbeat_ticks=2, silence_ticks=20, ack_timeout_ticks=5, margin_entries=0)
 
     def test_one_batch_holds_the_effects_of_all_events_of_a_turn(self) -> None:
-        """Its own disk is enough to commit: only that is left to be told."""
+        """The primary commits with its own disk, so only the commit remains to be announced."""
         bench = self.bench()
         primary = bench.elect()
         for number in range(50):
@@ -25,7 +25,7 @@ class TestLogship(MembershipContract):
         assert second is None or (second.committed and not second.writes and not second.sends_after_sync)
 
     def test_proposals_commit_only_once_a_majority_is_reachable(self) -> None:
-        """It asks nobody: what is acknowledged alone, others never heard of."""
+        """The primary needs no majority: it acknowledges writes that no replica has received."""
         bench = self.bench()
         primary = bench.elect()
         bench.run(lambda: all(seat.running.leader == primary.name for seat in bench.seats.values()))
@@ -36,7 +36,7 @@ class TestLogship(MembershipContract):
         assert [] == [data for seat in bench.others(primary) for data in commands(seat)]
 
     def test_an_isolated_leader_answers_no_read(self) -> None:
-        """It answers, from what it knows itself."""
+        """An isolated primary does answer, from its local state."""
         bench = self.bench()
         primary = bench.elect()
         bench.cut = {seat.name for seat in bench.others(primary)}
@@ -86,7 +86,7 @@ class TestSemisynchronous(TestLogship):
     options = LogshipOptions(semisync=True, heartbeat_ticks=2, silence_ticks=20, ack_timeout_ticks=5, margin_entries=0)
 
     def test_proposals_commit_only_once_a_majority_is_reachable(self) -> None:
-        """It waits for one replica, but not for ever."""
+        """The primary waits for one replica, but not forever."""
         bench = self.bench()
         primary = bench.elect()
         bench.run(lambda: all(seat.running.leader == primary.name for seat in bench.seats.values()))

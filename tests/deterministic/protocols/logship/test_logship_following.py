@@ -1,4 +1,4 @@
-"""A replica of log shipping: what it takes for its primary's history, and what its primary makes of one that holds nothing any more."""
+"""Log shipping: which snapshots a replica accepts, and how the primary treats a replica that has lost its log."""
 
 from random import Random
 
@@ -81,7 +81,7 @@ def test_the_reply_to_a_heartbeat_from_before_the_primarys_restart_is_ignored() 
 
 
 def test_a_replica_that_lost_its_log_is_not_promoted() -> None:
-    """As primary it would have all others drop everything."""
+    """As primary, it would make all other nodes discard their data."""
     core = Logship("n2", MEMBERS, LogshipOptions(), Random(0), 1, None, None, [])
     core.receive("n1", Ship(1001, 5, 1001, 0, 1, b""))
     token = origin(2, 1, 1)

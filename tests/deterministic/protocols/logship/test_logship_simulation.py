@@ -1,4 +1,4 @@
-"""Log shipping in the simulated world: a sample of ordinary seeds for every test run. People run more: quorate sim --engine logship."""
+"""Log shipping in the simulated world: a sample of ordinary seeds for every test run. To run more: quorate sim --engine logship."""
 
 import pytest
 
@@ -46,7 +46,7 @@ def test_a_seed_decides_what_the_operator_does_and_a_shrinker_may_leave_it_out()
 
 
 def test_the_operator_prefers_a_replica_with_data_to_one_with_the_newest_generation() -> None:
-    """Steps: 1. n3 follows n1. 2. n2 hears of a generation that nobody else knows, and holds nothing. 3. n1 is gone for good."""
+    """Steps: 1. n3 follows n1. 2. n2 hears of a generation that nobody else knows, and holds nothing. 3. n1 is gone permanently."""
     campaign = Campaign(LOGSHIP, 1, settings=Settings())
     world = campaign.world
     n1, n2, n3 = world.nodes.values()

@@ -1,4 +1,4 @@
-"""Acceptors, proposers and a learner with their disks and the messages between them; a test or a seed moves each by hand.
+"""Acceptors, proposers and a learner with their disks and the messages between them; a test or a seed moves each explicitly.
 
 What is asserted after every step are the invariants of voting (Lamport's Voting): one vote per acceptor and ballot, one value per
 ballot, every vote safe when it was cast, at most one value chosen; and that promises never fall, across restarts either.
@@ -58,7 +58,7 @@ def describe(message: PaxosMessage) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """Who plays: a test puts in a class that lacks one safeguard."""
+    """The classes of the Paxos roles. A test substitutes one that lacks a safeguard."""
 
     acceptor: type[Acceptor] = Acceptor
     proposer: type[Proposer] = Proposer
@@ -152,7 +152,7 @@ class PaxosHarness:
         if dies == "after":
             self.crash(name)
             return
-        # Whoever began the ballot is told too: it stands in the frame's source.
+        # The ballot's proposer, which is the frame's source, is notified too.
         self.under_way.append(Frame(name, source, answer.reply))
         if isinstance(answer.reply, Accepted):
             self._voted(name, answer.reply)
@@ -198,7 +198,7 @@ class PaxosHarness:
 
 
 def run(seed: int, roles: Roles = Roles(), steps: int = 400) -> PaxosHarness:  # immutable
-    """One random life: messages lost, late, twice and in any order; processes that die at any point and come back."""
+    """One random run, in which messages are lost, delayed, duplicated and reordered, and processes crash and restart at any point."""
     rng = Random(seed)
     harness = PaxosHarness(rng.choice((1, 2, 3, 3, 3, 4, 5)), rng.choice((1, 2, 3, 4)), roles, lambda name: Random(f"{seed}/{name}"))
     loss, twice, death = rng.choice((0.0, 0.1, 0.4, 0.6)), rng.choice((0.0, 0.2)), rng.choice((0.0, 0.05, 0.2))

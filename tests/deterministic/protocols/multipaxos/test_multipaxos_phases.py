@@ -45,7 +45,7 @@ def node(
     name: str = "n1", promise: Promised | None = None, entries: list[Entry] | None = None, snapshot: Snapshot | None = None
 ) -> MultiPaxos:
     made = multipaxos(name, MEMBERS, OPTIONS, Random(1), 1, promise, snapshot, entries or [])
-    made.tick(OPTIONS.promise_ticks)  # a restarted acceptor promises nobody before
+    made.tick(OPTIONS.promise_ticks)  # a restarted acceptor makes no promise before this
     return made
 
 
@@ -54,14 +54,14 @@ def vote(slot: int, ballot: int, data: bytes = b"x") -> Entry:
 
 
 def turn(core: MultiPaxos) -> tuple[Effects, list[tuple[str, Message]]]:
-    """One batch, synced at once: what it was, and what left before or after the sync."""
+    """Takes one batch and syncs it at once. Returns the batch and the messages that were sent before or after the sync."""
     effects = core.take() or Effects(0)
     core.synced(effects.serial)
     return effects, [(send.to, send.message) for send in effects.sends + effects.sends_after_sync]
 
 
 def leader(entries: list[Entry] | None = None, promise: Promised | None = None, report: Promise | None = None) -> MultiPaxos:
-    """n1, which n2 has promised its ballot."""
+    """Returns n1 as the leader, with a promise from n2."""
     core = node("n1", promise, entries)
     while not (core.take() or Effects(0)).sends:
         core.tick()
@@ -127,7 +127,7 @@ def test_an_acceptor_makes_no_promise_to_a_proposer_that_lacks_compacted_slots()
 
 
 def test_a_proposer_that_lacks_compacted_slots_receives_the_snapshot_once() -> None:
-    """There may be no leader to send it, and nobody else who may lead."""
+    """There may be no leader to send the snapshot, and no other node that can lead."""
     snapshot = Snapshot("s", 5, N1, MEMBERS)
     core = node("n2", Promised(N1, 5, 0), snapshot=snapshot)
     core.receive("n3", Ask(N1, 3))
@@ -334,7 +334,7 @@ def test_a_lost_accept_shows_in_the_answer_to_a_heartbeat_and_is_sent_again() ->
 
 
 def test_a_snapshot_inside_the_window_of_a_change_is_not_taken() -> None:
-    """Its one configuration would not say who decides the slots right after it."""
+    """The snapshot's single configuration would not identify the acceptors of the slots right after it."""
     core = leader()
     turn(core)
     core.receive("n2", Accepted(N1, 1, (), 1))

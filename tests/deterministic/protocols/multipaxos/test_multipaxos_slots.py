@@ -63,7 +63,7 @@ def test_nothing_beyond_a_gap_counts_as_durable() -> None:
 
 
 def test_a_snapshot_leaves_the_votes_above_it() -> None:
-    """They are owed to whoever prepares next."""
+    """The next proposer's prepare must still see these votes."""
     slots = Slots(0, 0, [vote(1, 5), vote(4, 5)])
     slots.reset(3, 5)
 
@@ -80,7 +80,7 @@ def test_a_margin_is_kept_below_a_snapshot() -> None:
 
 
 def test_dropped_entries_are_freed_one_block_at_a_time() -> None:
-    """To free a long log at once takes time in which no request is answered."""
+    """Freeing a long log at once would block all requests."""
     data = b"shared by all votes"
     block, before = 1 << BLOCK_BITS, getrefcount(data)
     slots = Slots(0, 0, [vote(slot, 5, data) for slot in range(1, 10 * block + 1)])

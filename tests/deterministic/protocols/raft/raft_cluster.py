@@ -25,7 +25,7 @@ from quorate.protocols.shared.log import unpack
 from quorate.protocols.shared.voting.state import Leader
 
 TURNS_MAX = 10_000
-"""A cluster that has not come to rest after so many turns never will."""
+"""A cluster that is not idle after this many turns never will be."""
 NEVER = 1_000_000
 
 
@@ -54,7 +54,7 @@ class Disk:
 
 @dataclass
 class NodeOutput:
-    """What one node's effects said, since its start."""
+    """The output of one node's effects since it started."""
 
     committed: list[Entry] = field(default_factory=list)
     reads: list[ReadReady] = field(default_factory=list)
@@ -92,7 +92,7 @@ class Cluster:
         self.blocked: set[tuple[NodeId, NodeId]] = set()
         self.held: set[NodeId] = set()
         self.sent: list[tuple[NodeId, NodeId, Message]] = []
-        """All that ever left, dropped or not."""
+        """Every message that was sent, including dropped ones."""
         self.tokens = 0
         for name in names:
             self.start(name)
@@ -121,7 +121,7 @@ class Cluster:
     # One step at a time
 
     def take(self, name: NodeId) -> bool:
-        """Carry out one batch of effects. Whether there was one."""
+        """Executes one batch of effects and returns whether there was one."""
         effects = self.cores[name].take()
         if effects is None:
             return False
@@ -152,7 +152,7 @@ class Cluster:
             self.wire.append((sender, to, message))
 
     def deliver(self, which: Callable[[NodeId, NodeId, Message], bool] = lambda sender, to, message: True) -> int:
-        """Hand over the messages on the wire that `which` picks, in order."""
+        """Deliver the messages on the wire that `which` picks, in order."""
         picked = [item for item in self.wire if which(*item)]
         self.wire = [item for item in self.wire if not which(*item)]
         for sender, to, message in picked:
@@ -178,7 +178,7 @@ class Cluster:
     # Shorthand
 
     def elect(self, name: NodeId) -> Raft:
-        """Make `name` the leader: the others forget the one before in time, and its election timer ends first."""
+        """Make `name` the leader: the others time out on the previous leader, and its election timer fires first."""
         for other, core in self.cores.items():
             if other != name and not isinstance(core.state.role, Leader):
                 core.elections.since, core.elections.timeout = core.state.timer, NEVER

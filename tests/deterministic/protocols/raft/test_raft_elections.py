@@ -1,4 +1,4 @@
-"""Raft elections: who asks, who grants, who leads. Ongaro's thesis 3.4, 3.6.1, 4.2.3, 6.2, 9.6; JRaft's priorities."""
+"""Raft elections: candidates, votes and leaders. Ongaro's thesis 3.4, 3.6.1, 4.2.3, 6.2, 9.6; JRaft's priorities."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.deterministic.protocols.rule_ablations import fails_without
 
 
 def to_timeout(cluster: Cluster, name: str) -> None:
-    """The clock of one node alone runs until its election timeout ends."""
+    """Advances only this node's clock until its election timeout expires."""
     core = cluster.cores[name]
     while isinstance(core.state.role, Follower):
         core.tick()
@@ -210,7 +210,7 @@ def test_a_node_that_can_send_but_not_receive_does_not_depose_the_leader() -> No
 
 
 def test_a_leader_that_can_send_but_not_receive_steps_down_and_another_is_elected() -> None:
-    """6.2: check-quorum; without it the heartbeats would hold back everybody for ever."""
+    """6.2: check-quorum; without it the heartbeats would prevent an election forever."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
     cluster.blocked |= {("n2", "n1"), ("n3", "n1")}
@@ -249,7 +249,7 @@ def test_a_higher_term_in_an_answer_ends_a_leadership() -> None:
 
 @fails_without("promised_at_start")
 def test_a_restarted_voter_grants_no_vote_for_one_lease_period() -> None:
-    """6.4.1: it does not remember whom it promised what."""
+    """6.4.1: a restarted node does not remember its lease promises."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
     cluster.crash("n3")
@@ -273,7 +273,7 @@ def test_a_restarted_voter_grants_no_vote_for_one_lease_period() -> None:
 def test_the_lease_promise_counts_from_the_tick_after_the_message() -> None:
     """A stalled process reads a heartbeat that is younger than its clock: the stall must not use up the promise.
 
-    1. n3 stands still. 2. A heartbeat waits in its socket. 3. It reads the heartbeat, then its clock: 500 ticks passed.
+    1. n3 is paused. 2. A heartbeat waits in its socket. 3. It reads the heartbeat, then its clock: 500 ticks passed.
     """
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
@@ -296,7 +296,7 @@ def test_a_process_stall_does_not_trigger_an_election_timeout() -> None:
 
 
 def test_two_simultaneous_candidates_do_not_split_the_vote() -> None:
-    """The lesser claim stands back once; the next attempt is soon."""
+    """The weaker candidate yields once and retries soon."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n3")
     cluster.crash("n3")
@@ -312,7 +312,7 @@ def test_two_simultaneous_candidates_do_not_split_the_vote() -> None:
 
 
 def test_an_election_after_an_even_split_succeeds_in_a_later_term() -> None:
-    """3.4: two candidates of one term, none wins; randomised timeouts part them."""
+    """3.4: two candidates of one term, none wins; randomised timeouts break the tie."""
     cluster = Cluster("n1", "n2", "n3", "n4")
     for name, first, second in (("n1", "n2", "n4"), ("n3", "n4", "n2")):
         to_timeout(cluster, name)
@@ -386,7 +386,7 @@ def test_contradictory_options_are_refused(field: str, value: int, says: str) ->
 
 @fails_without("sticks_to_leader")
 def test_a_leader_silent_for_less_than_an_election_timeout_is_not_deposed() -> None:
-    """4.2.3: the promise to its lease is over, the node still believes in it."""
+    """4.2.3: the lease promise has expired, but the node still follows the leader."""
     cluster = Cluster("n1", "n2", "n3")
     cluster.elect("n1")
     core = cluster.cores["n2"]

@@ -1,4 +1,4 @@
-"""Membership changes and hand-over. Ongaro's thesis, chapter 4 and 3.10."""
+"""Membership changes and leadership transfers. Ongaro's thesis, chapter 4 and 3.10."""
 
 from dataclasses import replace
 
@@ -392,7 +392,7 @@ def test_answers_of_a_removed_member_are_not_counted() -> None:
 
 
 def test_no_change_is_made_during_a_leadership_transfer() -> None:
-    """It would put the target's log behind again."""
+    """A change would put the target's log behind again."""
     cluster = led("n1", "n2", "n3")
     cluster.isolate("n3")
     cluster.cores["n1"].transfer("n3", cluster.token())

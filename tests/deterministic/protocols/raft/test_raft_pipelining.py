@@ -12,7 +12,7 @@ from tests.deterministic.protocols.raft.raft_cluster import Cluster, appends
 
 
 def led(*names: str, options: RaftOptions | None = None) -> Cluster:
-    """A cluster at rest, led by its first node in term 1, its no-op committed."""
+    """An idle cluster, led by its first node in term 1, its no-op committed."""
     cluster = Cluster(*names, options=options)
     cluster.elect(names[0])
     cluster.settle()
@@ -197,7 +197,7 @@ def test_an_acknowledgement_beyond_the_leaders_log_is_reported_and_not_counted()
 
 
 def test_acknowledged_entries_that_a_follower_lost_are_resent_after_a_heartbeat() -> None:
-    """A disk that was put back to an older copy, here an empty one: no endless exchange at the speed of the network either."""
+    """The disk is reverted to an older copy, here an empty one. This must not cause an endless exchange at network speed either."""
     cluster = led("n1", "n2", "n3")
     cluster.put("n1", b"x")
     cluster.crash("n2")

@@ -121,7 +121,7 @@ def test_a_lease_read_is_answered_at_once_after_a_confirmed_round() -> None:
 
 @fails_without("lease_start")
 def test_a_lease_counts_from_the_tick_at_which_its_heartbeat_was_sent() -> None:
-    """1. A heartbeat leaves. 2. Its answers arrive many ticks later: the lease is nearly over already."""
+    """1. A heartbeat leaves. 2. Its answers arrive many ticks later: the lease has almost expired."""
     cluster = led("n1", "n2", "n3")
     core = cluster.cores["n1"]
     lease = cluster.options.lease_ticks
@@ -161,7 +161,7 @@ def test_a_lease_read_without_a_lease_is_confirmed_by_a_round() -> None:
 
 
 def test_no_lease_outlives_the_promise_that_a_voter_made_for_it() -> None:
-    """The bound: clocks may run apart by a tenth."""
+    """The bound: clocks may drift apart by a tenth."""
     for lease in (1, 5, 10, 20, 25, 50, 80):
         options = RaftOptions(lease_ticks=lease)
 

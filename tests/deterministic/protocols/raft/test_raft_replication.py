@@ -10,7 +10,7 @@ from tests.deterministic.protocols.rule_ablations import fails_without
 
 
 def led(*names: str, options: RaftOptions | None = None) -> Cluster:
-    """A cluster at rest, led by its first node in term 1, its no-op committed."""
+    """An idle cluster, led by its first node in term 1, its no-op committed."""
     cluster = Cluster(*names, options=options)
     cluster.elect(names[0])
     cluster.settle()
@@ -133,7 +133,7 @@ def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> No
 
 
 def test_a_divergent_suffix_is_replaced_and_reported_superseded() -> None:
-    """3.5; design, "Outcomes": only when another entry is committed in its place is a proposal definitely without effect."""
+    """3.5: only when another entry is committed in its place is a proposal definitely without effect."""
     cluster = led("n1", "n2", "n3")
     cluster.isolate("n1")
     lost = [cluster.propose("n1", b"lost %d" % number) for number in range(3)]
@@ -146,7 +146,7 @@ def test_a_divergent_suffix_is_replaced_and_reported_superseded() -> None:
     cluster.tick(30)
 
     refused = [(refused.token, refused.reason) for refused in cluster.seen["n1"].refused]
-    # What stands at the third place is not committed yet: its fate is open.
+    # The entry at index 3 is not committed yet, so its outcome is unknown.
     assert [(token, Reason.SUPERSEDED) for token in lost[:2]] == refused
     cluster.put(leader, b"more")
     refused = [(refused.token, refused.reason) for refused in cluster.seen["n1"].refused]

@@ -1,4 +1,4 @@
-"""Snapshots and compaction, and failover by a broken connection. Ongaro's thesis, chapter 5; consensus.md, "fast failover"."""
+"""Snapshots and compaction, and failover by a broken connection. Ongaro's thesis, chapter 5."""
 
 from random import Random
 from statistics import median
@@ -26,7 +26,7 @@ def led(*names: str, options: RaftOptions | None = None) -> Cluster:
 
 
 def snapshot_of(cluster: Cluster, name: str) -> Snapshot:
-    """What the runtime would freeze there now."""
+    """Returns the snapshot that the runtime would take of this node now."""
     state = cluster.cores[name].state
     term = state.log.term_at(state.commit)
     assert term is not None
@@ -41,7 +41,7 @@ def compact(cluster: Cluster, name: str) -> Snapshot:
 
 
 def behind(options: RaftOptions = NO_MARGIN) -> tuple[Cluster, Snapshot]:
-    """n3 was away while the others went on and dropped what it lacks."""
+    """Returns a cluster in which n3 was unavailable while the others compacted entries that it lacks."""
     cluster = led("n1", "n2", "n3", options=options)
     cluster.isolate("n3")
     for number in range(10):
@@ -164,7 +164,7 @@ def test_a_snapshot_that_is_behind_the_commit_index_is_refused() -> None:
 
 
 def test_a_snapshot_that_the_log_already_holds_commits_and_drops_nothing() -> None:
-    """The log matches at its index: the suffix is kept, and no proposal is passed over."""
+    """The log matches at its index: the suffix is kept, and no proposal is skipped."""
     cluster = led("n1", "n2", "n3")
     core = cluster.cores["n2"]
     core.receive("n1", Append(1, 1, 1, 1, 1, pack([Entry(index, 1, 0, 0, b"%d" % index) for index in (2, 3, 4)])))
@@ -239,7 +239,7 @@ def kill_leader(cluster: Cluster) -> int:
 
 
 def test_a_dead_leader_is_replaced_soon_after_its_lease() -> None:
-    """Instead of one to two election timeouts: the promise to its lease, and tens of milliseconds."""
+    """Failover takes the lease promise plus tens of milliseconds, instead of one to two election timeouts."""
     gaps = []
     for seed in range(30):
         cluster = led("n1", "n2", "n3")
@@ -328,7 +328,7 @@ def test_the_appends_to_a_restarted_follower_begin_where_its_log_ends() -> None:
 
 @pytest.mark.parametrize(("make", "options"), [(raft, RaftOptions()), (kraft, KRaftOptions())], ids=["raft", "kraft"])
 def test_a_late_snapshot_advances_the_term(make: CoreFactory, options: object) -> None:
-    """Seed 3010940. 1. n2 streams a snapshot to n1. 2. n1 loses its disk and starts anew, in term 0. 3. The transfer ends there.
+    """Seed 3010940. 1. n2 streams a snapshot to n1. 2. n1 loses its disk and restarts in term 0. 3. The transfer ends there.
     4. n1 restarts: its log may not be ahead of its term."""
     members = configuration("n1", "n2")
     snapshot = Snapshot("n2-5", 5, 3, members)

@@ -51,7 +51,7 @@ def test_a_node_restarted_into_a_running_cluster_does_not_depose_the_leader() ->
 
 
 def stand(cluster: Cluster, name: str) -> None:
-    """The clock of one node alone runs until it asks for votes to come."""
+    """Advances only this node's clock until it requests pre-votes."""
     core = cluster.cores[name]
     while isinstance(core.state.role, Follower):
         core.tick()
@@ -61,7 +61,7 @@ def stand(cluster: Cluster, name: str) -> None:
 @fails_without("asks_after_sync")
 def test_a_vote_for_a_log_lost_in_a_crash_does_not_count_for_the_shorter_log() -> None:
     """1. n1 and n2 commit an entry that n3 has not synced. 2. n1 is lost; n3 stands for election with that entry. 3. n3 crashes:
-    entry and term are gone. 4. It stands again, in the same term. 5. What its first life sent and was sent arrives only now."""
+    entry and term are gone. 4. It stands again, in the same term. 5. The messages from and to its first incarnation arrive only now."""
 
     def is_request(sender: NodeId, to: NodeId, message: Message) -> bool:
         return isinstance(message, Vote)

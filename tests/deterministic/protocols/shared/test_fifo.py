@@ -143,7 +143,7 @@ def test_confirming_an_unsent_frame_breaks_the_channel() -> None:
 
 
 def test_the_channel_recovers_from_any_loss_duplication_and_reordering() -> None:
-    """Two ends, a network that drops, repeats and shuffles: each hears exactly what the other said."""
+    """The network drops, duplicates and reorders frames, yet each end receives exactly what the other sent."""
     for seed in range(50):
         rng, now = Random(seed), 0
         ends = [channel(early_max=16), channel(early_max=16)]
@@ -159,7 +159,7 @@ def test_the_channel_recovers_from_any_loss_duplication_and_reordering() -> None
                     wire.append((1 - one, say(end, said[one][-1], now=now)[0]))
                 again = [frame.message for frame in end.overdue(now)]
                 wire += [(1 - one, word) for word in again if isinstance(word, Word)]
-                if rng.random() < 0.2:  # a ping, as engines have it: who has nothing to say confirms by it
+                if rng.random() < 0.2:  # as in the engines, an idle end confirms with a ping
                     ends[1 - one].confirm(end.received, now)
             rng.shuffle(wire)
             arriving, wire = wire[: len(wire) // 2], wire[len(wire) // 2 :]

@@ -124,7 +124,7 @@ def test_the_margin_ends_at_its_entries_or_at_its_bytes_whichever_is_less() -> N
 
 
 def test_dropped_entries_are_freed_one_block_at_a_time() -> None:
-    """To free a long log at once takes time in which no request is answered."""
+    """Freeing a long log at once would block all requests."""
     data = b"shared by all entries"
     count, before = 10 * BLOCK_ENTRIES, getrefcount(data)
     log = Log(0, 0, [Entry(index, 1, 0, 0, data) for index in range(1, count + 1)])

@@ -1,4 +1,4 @@
-"""Quorum arithmetic: every two majorities meet, and `reached` is what the slower half of a majority holds."""
+"""Quorum arithmetic: any two majorities intersect, and `reached` is what the slower half of a majority holds."""
 
 from itertools import combinations
 

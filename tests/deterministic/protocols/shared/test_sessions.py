@@ -87,7 +87,7 @@ class World:
         return self.apply(in_session(session, sequence, low_water, command))
 
     def expired(self, now_ms: int, term: int = 1) -> list[bytes]:
-        """What is due is applied; gives the results."""
+        """Applies the due commands and returns their results."""
         return [self.apply(command) for command in self.machine.due(now_ms, term)]
 
 

@@ -1,4 +1,4 @@
-"""Two- and three-phase commit in virtual time: where the one blocks, the other goes on, and where that goes wrong."""
+"""Two-phase and three-phase commit in virtual time: where 2PC blocks and 3PC continues, and where continuing is unsafe."""
 
 from collections.abc import Callable
 
@@ -13,7 +13,7 @@ POINTS = [f"{point} {name}" for point in ("asked", "pre-committed", "committed")
 def world(
     phases: int, seed: int = 0, *, needs_majority: bool = False, at: str = "", act: Callable[[CommitSimulation], None] | None = None
 ) -> CommitSimulation:
-    """One in which `act` happens when the coordinator passes the point `at`."""
+    """Returns a world in which `act` happens when the coordinator passes the point `at`."""
     made = CommitSimulation(NAMES, phases=phases, needs_majority=needs_majority, seed=seed)
 
     def on_point(point: str) -> None:
@@ -31,7 +31,7 @@ def crash(world: CommitSimulation) -> None:
 
 
 def crash_and_part(world: CommitSimulation) -> None:
-    """The coordinator has told a alone to pre-commit; then a is cut off from the others."""
+    """The coordinator has sent pre-commit only to `a`, which is then isolated from the others."""
     world.crash(COORDINATOR)
     world.after(10, lambda: world.part(["a"], ["b", "c"]))
 

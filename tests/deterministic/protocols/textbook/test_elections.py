@@ -1,4 +1,4 @@
-"""Election algorithms without a log: exact message counts, one leader whom all follow, and two of them as soon as the network is parted."""
+"""Election algorithms without a log: exact message counts, one leader in a healthy network, and two in a partition."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -122,7 +122,7 @@ def test_hirschberg_sinclair_stays_below_its_bound_on_any_ring(nodes: int) -> No
     assert 0 < most < 8 * nodes * (1 + ceil(log2(nodes)))
 
 
-# --- one leader, as long as the network is whole ---
+# --- one leader without a partition ---
 
 
 @pytest.mark.parametrize("make", ALGORITHMS.values(), ids=ALGORITHMS)
@@ -148,7 +148,7 @@ def test_a_higher_node_that_comes_back_takes_over_if_it_may(make: MakeNode, take
     assert leader == agreed_leader(world)
 
 
-# --- two leaders, as soon as it is not ---
+# --- two leaders in a partition ---
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -169,14 +169,14 @@ def raft_cut_off() -> tuple[EngineElectionCluster, Node]:
 
 
 def holders(world: EngineElectionCluster, write: Request) -> list[str]:
-    """The nodes that have it in their logs."""
+    """The nodes that have the write in their logs."""
     token = write.operation.token
     return [name for name, node in world.nodes.items() if token in {entry.origin for entry in node.disk.durable.entries.values()}]
 
 
 def test_with_a_log_a_deposed_leader_writes_nothing() -> None:
     world, old = raft_cut_off()
-    late = world.submit(old)  # it still leads, and does not know that hardly anybody hears it
+    late = world.submit(old)  # the old leader does not know yet that it has lost its quorum
     world.advance(2 * SECOND)
     new = world.write_one()
     refused = world.submit(old)
@@ -189,7 +189,7 @@ def test_with_a_log_a_deposed_leader_writes_nothing() -> None:
 
 
 def test_with_a_log_two_simultaneous_leaders_have_different_epochs() -> None:
-    """A leader that is paused does not notice that its time is over."""
+    """A leader that is paused does not notice that it has been deposed."""
     world, old = raft_cut_off()
     old.paused = True
     world.advance(3 * SECOND)

@@ -1,4 +1,4 @@
-"""Single-decree Paxos: its rules one by one, thousands of random lives, and each safeguard taken out. PMS, section 2."""
+"""Single-decree Paxos: its rules one by one, thousands of random runs, and an ablation of each safeguard. PMS, section 2."""
 
 from dataclasses import dataclass
 
@@ -126,7 +126,7 @@ def test_votes_of_different_ballots_are_not_added_up_even_for_one_value() -> Non
     assert learner.chosen is None
 
 
-# --- random lives ---
+# --- random runs ---
 
 
 @pytest.mark.parametrize("seeds", [range(1_000), pytest.param(range(1_000, 5_000), marks=pytest.mark.full)], ids=["few", "many"])

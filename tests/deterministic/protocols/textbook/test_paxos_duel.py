@@ -1,7 +1,7 @@
-"""Two proposers that outbid each other for ever, and the two cures (PMS, section 2.4). paxos_duel.txt is what they say to each other.
+"""Two proposers that preempt each other forever, and the two remedies (PMS, section 2.4). paxos_duel.txt is their transcript.
 
-QUORATE_REWRITE=1 writes the file anew. The schedule is the worst one for the eager: each phase 1 ends just before the other's phase 2
-arrives.
+QUORATE_REWRITE=1 regenerates the file. The schedule is the worst case for eager proposers: each phase 1 ends just before the other
+proposer's phase 2 arrives.
 """
 
 import os
@@ -14,8 +14,10 @@ FILE = Path(__file__).parent / "paxos_duel.txt"
 
 
 class Duel:
-    """`first` begins, and `turn` gives the word to each in turn: its accept of long ago arrives, it hears the answers and goes as far as
-    it can without the other: to the end of a phase 1. What it says next is under way until its next turn.
+    """Two alternating proposers, of which `first` begins.
+
+    In each `turn`, a proposer's delayed accept arrives, and it processes the replies up to the end of its next phase 1. Its following
+    messages stay in flight until its next turn.
     """
 
     def __init__(self, title: str, *, seed: int | None = None) -> None:
@@ -51,7 +53,7 @@ class Duel:
 
 
 def duel(title: str, turns_max: int, *, seed: int | None = None) -> Duel:
-    """Both begin. Without a seed both are eager: whoever is refused begins the next ballot at once. With one, they wait."""
+    """Starts both proposers. Without a seed, a refused proposer starts its next ballot at once. With a seed, it backs off randomly."""
     made = Duel(title, seed=seed)
     made.first("p1")
     made.first("p2")

@@ -128,7 +128,7 @@ def test_a_silent_candidate_loses_the_vote() -> None:
 
 
 def test_a_node_that_sees_no_quorum_for_a_timeout_withdraws_until_it_sees_one() -> None:
-    """At the end of a lone link the highest number would keep the one that sees everybody from standing itself."""
+    """Otherwise the highest node, with only one working link, would keep the fully connected node from becoming a candidate."""
     node = SingleNode("n5", members=FIVE)
     node.votes("n1", leader="n4", number=4)
     node.tick(OPTIONS.election_ticks)
@@ -216,7 +216,8 @@ def test_a_joiner_that_knows_no_members_trusts_the_leaders_claim() -> None:
 
 
 def test_a_node_with_an_uncommitted_change_trusts_a_leader_that_overwrote_it() -> None:
-    """Seed 7000403: n3 wrote its own removal at 1, and by that n1, whose disk is lost, and n2 were needed. n2 led by another 1."""
+    """Seed 7000403: n3 logged its own removal at index 1, so its quorum needed n2 and n1, whose disk is lost. n2 led with
+    another entry 1."""
     removal = Entry(1, 1, 0, Kind.CONFIGURATION, THREE.without("n3").encode())
     node = SingleNode("n3", accepted=1, current=1, entries=[removal])
     node.votes("n2", state=LEADING, number=0, epoch=2, last_term=2, last_index=1, configuration=1, configuration_term=2)
@@ -294,7 +295,7 @@ def test_a_noncandidate_does_not_vote_for_a_shorter_history() -> None:
 
 
 def test_a_new_disk_under_an_old_name_can_follow_although_its_incarnations_restart_at_1() -> None:
-    """The lost disk had come to its seventh life, and followed us in it: neither its stamp nor its link may stand above the new one's."""
+    """The lost disk followed this node in its seventh incarnation. Neither its stamp nor its link may outrank those of the new disk."""
     node = SingleNode(members=Configuration(tuple(Member(f"n{number}", number, "disk") for number in (1, 2, 3))))
     node.votes("n3", stamp=(7 << COUNTER_BITS) | 9)
     node.core.state.last_links["n3"] = (7 << COUNTER_BITS) | 1
@@ -309,7 +310,7 @@ def test_a_new_disk_under_an_old_name_can_follow_although_its_incarnations_resta
 
 
 def test_a_node_seen_before_it_joined_is_accepted_with_its_new_disk() -> None:
-    """Seed 200237: n3 spoke to n1 in its fourth life, lost its disk, and was then added, on another one."""
+    """Seed 200237: n3 spoke to n1 in its fourth incarnation, lost its disk, and was then added, on another one."""
     disks = tuple(Member(f"n{number}", number, "disk") for number in (1, 2))
     node = SingleNode(members=Configuration(disks))
     node.votes("n3", stamp=(4 << COUNTER_BITS) | 130)
@@ -323,8 +324,9 @@ def test_a_node_seen_before_it_joined_is_accepted_with_its_new_disk() -> None:
 
 
 def test_a_new_disk_can_follow_although_the_lost_disk_never_sent_a_vote() -> None:
-    """Seed 30004680: 1. A hand-over tells n3, in its second life, to follow n1, which never heard a vote of it. 2. n3 loses its disk, is
-    removed, and added on another. 3. It follows n1 in its first life there, which n1 took for a late copy, again and again."""
+    """Seed 30004680: 1. A transfer makes n3, in its second incarnation, follow n1, which never received a vote from it. 2. n3 loses its
+    disk, is removed, and is added with a new one. 3. It follows n1 in its first incarnation, which n1 kept mistaking for a late duplicate.
+    """
     node = SingleNode(members=Configuration((Member("n1", 1, "disk"), Member("n2", 2, "disk"), Member("n3", 3, "disk", voter=False))))
     node.lead()
     node.joined("n3", link=(2 << COUNTER_BITS) | 1)
@@ -339,7 +341,7 @@ def test_a_new_disk_can_follow_although_the_lost_disk_never_sent_a_vote() -> Non
 
 
 def test_a_peer_that_receives_nothing_is_answered_once_per_tick() -> None:
-    """It answers each of our answers: without a bound that goes on for ever, and grows with every copy that the network makes."""
+    """The peer replies to each reply. Without a bound, the exchange never ends and grows with every duplicate that the network makes."""
     node = SingleNode("n4", members=FIVE)
     node.tick()
     before = node.count(Notification)
@@ -354,7 +356,7 @@ def test_a_peer_that_receives_nothing_is_answered_once_per_tick() -> None:
 
 
 def test_an_unknown_disk_is_accepted_once_the_lost_disk_has_been_silent_for_a_timeout() -> None:
-    """Seed 7010918: n1 came back on a new disk and led; n2, which lagged, followed n1's third life for ever."""
+    """Seed 7010918: n1 came back on a new disk and led; n2, which lagged, followed n1's third incarnation for ever."""
     node = SingleNode(members=FIVE)
     node.votes("n5", stamp=(3 << COUNTER_BITS) | 130)
     node.votes("n5", stamp=(1 << COUNTER_BITS) | 1)

@@ -1,4 +1,4 @@
-"""ZAB in the simulated world: a sample of ordinary seeds for every test run. People and CI run more: quorate sim --engine zab."""
+"""ZAB in the simulated world: a sample of ordinary seeds for every test run. To run more: quorate sim --engine zab."""
 
 import pytest
 

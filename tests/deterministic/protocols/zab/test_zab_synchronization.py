@@ -35,7 +35,7 @@ def leading(*terms: int, snapshot: Snapshot | None = None, options: ZabOptions =
 
 
 def plan(node: SingleNode, term: int, index: int) -> list[str]:
-    """What n1, whose history ends there, is sent."""
+    """Returns the messages that n1 receives if its history ends at the given position."""
     node.said.clear()
     node.joined("n1", accepted=8)
     node.acked_epoch("n1", 9, term, term, index)

@@ -1,4 +1,4 @@
-"""One ZAB node and what it says, for step-by-step tests: the test plays all the others."""
+"""One ZAB node for step-by-step tests, in which the test plays all other nodes."""
 
 from dataclasses import replace
 from random import Random
@@ -46,7 +46,7 @@ def history(*terms: int) -> list[Entry]:
 
 
 class SingleNode:
-    """`said` is all that left, in order; what must wait for the disk leaves with `sync`."""
+    """One node. `said` lists its sent messages in order. Messages that wait for the disk are sent by `sync`."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class SingleNode:
         return effects
 
     def sync(self) -> None:
-        """Everything taken so far is durable, and so is what comes of that."""
+        """Syncs all batches taken so far, and those that result from the syncs."""
         while self.held:
             batches, self.held = self.held, []
             for effects in batches:
@@ -116,10 +116,10 @@ class SingleNode:
     def count(self, kind: type[Message]) -> int:
         return sum(isinstance(message, kind) for _, message in self.said)
 
-    # What others say
+    # Messages from other nodes
 
     def note(self, sender: NodeId, **facts: int | str) -> Notification:
-        """The sender's vote, by default for itself and for an empty history; it shows that it hears us."""
+        """The sender's vote, by default for itself and for an empty history; it also proves that the link works both ways."""
         self.stamps += 1
         echo = (1 << COUNTER_BITS) | self.core.state.timer
         plain = Notification(LOOKING, 1, sender, 0, 0, 0, int(sender[1:]), 0, (1 << COUNTER_BITS) | self.stamps, echo)
@@ -160,7 +160,7 @@ class SingleNode:
         return link
 
     def elect(self) -> None:
-        """Everybody votes for this node."""
+        """Makes all nodes vote for this node."""
         state = self.core.state
         ours = self.core.elections.own_ballot()
         for name in sorted(state.configuration.voters - {state.node}):
@@ -187,7 +187,7 @@ class SingleNode:
         self.hear(name, self.frame(name, link, AckNewLeader, epoch, index))
 
     def lead(self) -> None:
-        """Elected, followed and established in epoch 1 with an empty history."""
+        """Makes this node the established leader of epoch 1, with an empty history."""
         self.elect()
         others = sorted(self.core.configuration.voters - {self.core.state.node})
         for name in others:

@@ -1,4 +1,4 @@
-"""The audit of a chaos run looks at accounts while nodes fail: it must tell a lock from a cluster that does not answer."""
+"""The audit of a chaos run reads accounts while nodes fail: it must distinguish a lock from a cluster that does not answer."""
 
 from collections.abc import Iterator
 
@@ -29,7 +29,7 @@ def bank() -> Iterator[tuple[SimulatedCluster, Client, GroupLedger]]:
 
 
 def after_reading(books: GroupLedger, action) -> None:
-    """It happens between the reading of the balances and the write that looks for locks."""
+    """Runs `action` between the reading of the balances and the write that looks for locks."""
     read = books.balances
 
     async def read_and_act():

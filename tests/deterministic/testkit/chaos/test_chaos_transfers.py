@@ -1,4 +1,4 @@
-"""A transfer of the chaos workload takes effect in both places or in neither."""
+"""A transfer of the chaos workload takes effect in both accounts or in neither."""
 
 import pytest
 

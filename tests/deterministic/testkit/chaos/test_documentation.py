@@ -21,7 +21,7 @@ def table() -> list[str]:
 
 @pytest.mark.parametrize("text", table())
 def test_every_documented_fault_parses(text: str) -> None:
-    """What stands in brackets may be left out, and may stand."""
+    """Each fault must parse with and without the optional parts in brackets."""
     for said in (re.sub(r"\[.*?\]", "", text), re.sub(r"[\[\]]", "", text)):
         check_nodes(parse(" ".join(PLACEHOLDERS.get(word, word) for word in said.split())), NAMES)
 

@@ -1,4 +1,4 @@
-"""Faults carried out: in the plan's order, ended when their node is ready, and those that last to the end left to the healing."""
+"""Faults run in plan order and end when their node is ready. Those that last to the end are left to the final healing."""
 
 import asyncio
 from collections.abc import Coroutine, Sequence
@@ -39,7 +39,7 @@ class Fakes:
         self.silent: dict[str, asyncio.Event] = {}
         self.touches = "processes"
         self.refused = 0
-        """So many ends fail; who wants to try again has to take the fault over."""
+        """The number of attempts to end a fault that fail. A retry has to take the fault over."""
         self.held: set[str] = set()
 
     async def begin(self, fault: Fault, *, ttl_s: float, seed: int) -> Injection:
@@ -124,7 +124,7 @@ def test_a_fault_waits_until_the_nodes_of_earlier_faults_are_ready(fakes: Fakes)
 
 
 def test_after_the_plan_ends_repetitions_are_skipped_and_reported_but_steps_still_run(fakes: Fakes) -> None:
-    """1. n1 is ready again at 10 s, when the plan was over for 4 s. 2. n2 is killed now; that n1 was to be killed again is told."""
+    """1. n1 is ready again at 10 s, 4 s after the plan ended. 2. n2 is killed now, and the skipped second kill of n1 is reported."""
 
     async def slowly() -> FaultPlan:
         fakes.silent["n1"] = asyncio.Event()
@@ -142,8 +142,10 @@ def test_after_the_plan_ends_repetitions_are_skipped_and_reported_but_steps_stil
 
 
 def test_the_last_fault_is_never_skipped_however_long_it_has_waited(fakes: Fakes) -> None:
-    """Found by a run on a busy machine: the third of four kills was begun too late for the last, and the load stopped in peace. Here n1 is
-    ready at 10 s, when the plan had been over for 4 s."""
+    """On a busy machine, the third of four kills once started too late for the last one, so the load stopped without an active fault.
+
+    Here n1 is ready at 10 s, 4 s after the plan ended.
+    """
 
     async def slowly() -> tuple[FaultPlan, float]:
         loop = asyncio.get_running_loop()
@@ -162,7 +164,7 @@ def test_the_last_fault_is_never_skipped_however_long_it_has_waited(fakes: Fakes
 
 
 def test_ending_a_fault_is_retried_until_it_succeeds(fakes: Fakes) -> None:
-    """Found by a run in which the leader was killed beside a node with a damaged disk: nobody could replace it then, nor did later."""
+    """Found by a run that killed the leader while another node had a damaged disk. The replacement failed and was never retried."""
     fakes.refused = 3
     made = carried_out(fakes, plan(("flip-bit n1", 0, 1), ("kill n2", 2, 1), ("kill n3", 5, 1)), 6)
 
@@ -214,7 +216,7 @@ def test_scripted_faults_must_be_applicable_and_random_faults_need_not_be(fakes:
 
 
 def test_no_node_counts_as_healthy_while_a_failed_injection_may_have_taken_effect(fakes: Fakes) -> None:
-    """Found by a run in which a follower was taken out just when the leader died: the change was in the log, the two that were left could
+    """Found by a run in which a follower was removed just when the leader died: the change was in the log, the two that were left could
     not elect without the dead one, and the service was called too slow."""
     fakes.uncertain = {"remove n1"}
     made = carried_out(fakes, plan(("remove n1", 0, 1), drawn=True), 2)

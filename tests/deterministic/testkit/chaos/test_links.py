@@ -1,4 +1,4 @@
-"""Faults of links that are interrupted while the proxy begins them."""
+"""Link faults that are interrupted while the proxy starts them."""
 
 import asyncio
 from collections.abc import Mapping
@@ -12,7 +12,7 @@ from quorate.testkit.chaos.faults.links import Document, LinkInjector, LinkView,
 
 
 class SlowProxy(ProxyClient):
-    """It asks who leads before a fault begins, until it is told."""
+    """A proxy whose leader lookup before a fault blocks until the test releases it."""
 
     def __init__(self) -> None:
         super().__init__("127.0.0.1:1")
@@ -44,7 +44,7 @@ def injection() -> Injection:
 
 
 async def test_a_fault_interrupted_while_starting_is_reverted_and_does_not_start_later(injection: Injection) -> None:
-    """1. The proxy asks who leads. 2. Ctrl-C. 3. It learns it, and the fault begins. 4. It is ended; it had been forgotten for 60 s."""
+    """1. The proxy looks up the leader. 2. Ctrl-C. 3. The lookup ends, and the fault starts. 4. It must be ended, not left for 60 s."""
     proxy = SlowProxy()
     injector = LinkInjector(proxy)
     beginning = asyncio.create_task(injector.begin(injection))

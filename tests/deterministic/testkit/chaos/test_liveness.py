@@ -1,4 +1,4 @@
-"""When a service had to answer: majorities of sound nodes with sound links among them, and deadlines that count from then."""
+"""When a service must respond: deadlines start once a majority of healthy nodes has healthy links."""
 
 from itertools import pairwise, permutations
 
@@ -103,7 +103,7 @@ EVERYWHERE = tuple(f"{one}>{other}" for one, other in permutations(THREE, 2))
 
 
 def test_links_that_are_slow_or_lossy_everywhere_still_let_a_majority_answer_and_severed_ones_do_not() -> None:
-    """Else such scenarios would ask no operation of the time in which they do what they are for."""
+    """Otherwise such scenarios would require no successful operation while their faults are active."""
     bands = [band("1", 0, 10, links=EVERYWHERE), band("2", 20, 30, links=EVERYWHERE), band("3", 40, 50, nodes=("n1", "n2"))]
 
     assert [(0, 10)] == responsive_fault_intervals(THREE, bands, {"2"}, (0, 60))
@@ -160,7 +160,7 @@ def test_the_cost_of_a_fault_is_measured() -> None:
 
 
 def test_the_recovery_time_is_unknown_for_a_fault_that_outlasted_the_load() -> None:
-    """The load stopped at 500, and came back at 900 on a healed cluster: that pause is no outage."""
+    """The load stopped at 500, and came back at 900 on a healed cluster: that pause is not an outage."""
     operations = seen((90, 95, Outcome.OK), (200, 300, Outcome.OK), (400, 480, Outcome.OK), (900, 910, Outcome.OK))
     timelines = {"n1": [RoleSpan(0, 100, "leader", 3)], "n2": [RoleSpan(600, 900, "leader", 4)]}
     found = fault_impacts([band("1", 100, 700, nodes=("n1",))], operations, timelines, 500)

@@ -1,4 +1,4 @@
-"""What clients saw: counted when it returns, in stretches of 100 ms."""
+"""Client operations are counted when they return, in intervals of 100 ms."""
 
 from quorate.testkit.chaos.record import Bucket
 from quorate.testkit.chaos.workloads.meter import OperationMeter

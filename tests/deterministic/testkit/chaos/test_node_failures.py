@@ -15,7 +15,7 @@ def ending(at_s: float) -> UnexpectedExit:
 
 
 def fault(text: str, *nodes: str) -> Injection:
-    """From 10 s to 20 s."""
+    """Returns a fault that lasts from 10 s to 20 s."""
     made = Injection("1", parse(text), 0, 30, nodes or ("n1",), 10 * S)
     made.ended_ns = 20 * S
     return made

@@ -1,4 +1,4 @@
-"""The record of a run: it comes back from its file as it was, and what is no record is refused with the place that shows it."""
+"""The record of a run round-trips through its file, and an invalid record is refused with the location of the error."""
 
 import json
 import re
@@ -50,12 +50,12 @@ def several(of):
 
 
 def in_time(of):
-    """A series must not go back."""
+    """Generates series whose times never decrease."""
     return several(of).map(lambda series: tuple(sorted(series, key=lambda each: each.at_ms)))
 
 
 def stretched(kind, *before, after):
-    """Things that last: (..., start, end, ...)."""
+    """Generates items with a duration: (..., start, end, ...)."""
     return some.builds(lambda first, stretch, last: kind(*first, *stretch, *last), some.tuples(*before), stretches, some.tuples(*after))
 
 

@@ -1,4 +1,4 @@
-"""The page about a run, as text: all that the record says is in it or counted, and nothing of it is anything but text."""
+"""The HTML report of a run shows or counts everything in the record, and escapes all of it."""
 
 import json
 import re

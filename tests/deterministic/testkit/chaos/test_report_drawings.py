@@ -1,4 +1,4 @@
-"""The drawings of the report: one axis with its panels, the square of links, the diagram of frames."""
+"""The drawings of the report: one axis with its panels, the link matrix, the diagram of frames."""
 
 import json
 import re
@@ -105,7 +105,7 @@ def test_costs_have_labels_where_there_is_room(apart_ms: int, labels: int) -> No
     assert labels == len(re.findall(r'class="tick">90 ms<', text))
 
 
-# -- who reached whom
+# -- the link matrix
 
 
 def test_the_link_matrix_starts_at_the_worst_moment_and_contains_all_others() -> None:

@@ -1,4 +1,4 @@
-"""What counts as steady: each life of a process against itself after a minute of warming up, and later lives against earlier ones."""
+"""Resource growth is measured within each process after a minute of warm-up, and between earlier and later processes."""
 
 from collections.abc import Callable, Sequence
 
@@ -17,7 +17,7 @@ UNKNOWN = "The run was too short to check memory and open files for growth. The 
 def series(
     memory_mib: Callable[[int], float], files: Callable[[int], int] = lambda age: 40, *, lives: Sequence[int] = (60 * MINUTES,)
 ) -> list[ResourceSample]:
-    """A look each second at lives of so many seconds, one after the other; what is held depends on the age."""
+    """One sample per second of consecutive processes with the given lifetimes. Usage depends on the age of the process."""
     held = []
     for pid, seconds in enumerate(lives, 1):
         began = len(held)
@@ -26,7 +26,7 @@ def series(
 
 
 def fresh(age: int) -> float:
-    """As a node that has just been started: 18 MiB more in its first minute, and then no more."""
+    """The memory of a newly started node, which grows by 18 MiB in its first minute and then stays constant."""
     return 69 + 0.3 * min(age, 60)
 
 
@@ -48,7 +48,7 @@ def test_the_memory_of_one_process_is_classified_as_steady_or_growing(memory_mib
 
 @pytest.mark.parametrize("lives", [(300, 300), (40, 200, 25, 90, 245), (245, 90, 200, 40, 25)])
 def test_a_node_that_warms_up_after_each_start_is_steady_and_one_that_leaks_is_not(lives: Sequence[int]) -> None:
-    """What a node holds in the end is chance where it is killed all the time: the age of its last life decides it."""
+    """If a node is killed repeatedly, its final usage depends only on the age of its last process."""
     leaking = series(lambda age: fresh(age) + age / 10, lives=lives)
 
     assert STEADY == growth_summary({"n1": series(fresh, lives=lives)})
@@ -63,7 +63,10 @@ def test_open_files_that_are_never_closed_are_found() -> None:
 
 @pytest.mark.parametrize("lives", [(50,) * 12, (15, 25, 33, 60, 12, 41, 20, 9, 86) * 2], ids=["alike", "as the faults have it"])
 def test_short_lived_processes_are_steady_if_later_ones_use_no_more_than_earlier_ones(lives: Sequence[int]) -> None:
-    """As ten minutes of `everything` are. What outlives a process, as a log that is never cut, shows at each start: 1 MiB more in 30 s."""
+    """Ten minutes of `everything` are such a run. A leak that outlives a process, such as an uncompacted log, shows at each start.
+
+    Here it is 1 MiB every 30 s.
+    """
     held = series(fresh, lives=lives)
     growing = [ResourceSample(each.at_ms, each.memory_mib + each.at_ms / 30_000, each.files, each.pid) for each in held]
     open_files = [ResourceSample(each.at_ms, each.memory_mib, each.files + int(each.at_ms / 60_000), each.pid) for each in held]

@@ -1,4 +1,4 @@
-"""Scenario files: what they say, and what they are told when they say it wrongly."""
+"""The parsing of scenario files, and the errors for invalid ones."""
 
 from pathlib import Path
 
@@ -128,7 +128,7 @@ def test_an_error_names_the_line_the_field_and_the_accepted_values(old: str, new
     ],
 )
 def test_an_inapplicable_fault_is_refused_before_the_cluster_starts(fault: str, complaint: str) -> None:
-    """Such a fault began a cluster first; and where the seed drew it, it was skipped each time, and the run passed."""
+    """Such a fault used to start a cluster first. If the seed drew it, it was skipped each time, and the run passed."""
     head = "name: x\ndoc: y.\n"
     for text in (f"{head}schedule: [{{at: 0s, fault: '{fault}'}}]", f"{head}random: {{faults: ['{fault}']}}"):
         with pytest.raises(BadScenario) as caught:

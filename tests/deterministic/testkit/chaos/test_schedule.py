@@ -1,4 +1,4 @@
-"""Schedules: a function of scenario, seed and duration; faults have time to show, and peace comes in between."""
+"""A schedule is a function of scenario, seed and duration. Faults have time to take effect, with quiet periods in between."""
 
 from collections import Counter
 
@@ -124,7 +124,7 @@ def test_each_fault_has_a_seed_of_its_own() -> None:
 
 
 def test_the_everything_scenario_has_all_faults_that_three_nodes_tolerate() -> None:
-    """A ring takes four. After the other two, acknowledged writes may be gone."""
+    """A ring needs four nodes. The other two excluded faults may lose acknowledged writes."""
     drawn = scenario_files.named("everything").random
     assert drawn is not None
 

@@ -1,4 +1,4 @@
-"""Whether nodes that were away were sent a snapshot: by their logs, and for each time that they were away."""
+"""The check, based on their logs, that nodes received a snapshot after each outage."""
 
 import json
 from datetime import UTC, datetime, timedelta
@@ -19,7 +19,7 @@ def line(event: str, at_s: float, group: str = "default") -> str:
 
 
 def test_a_nodes_log_shows_when_it_restored_a_received_snapshot(tmp_path: Path) -> None:
-    """Not what a node took itself, nor what another group restored, nor what happened before the run; its last words may be cut off."""
+    """Local snapshots, other groups and events before the run do not count. The last line may be truncated."""
     told = [line("snapshot restored", -5), line("snapshot taken", 1), line("snapshot restored", 2, "users"), line("snapshot restored", 9.5)]
     log = tmp_path / "node.log"
     log.write_text("".join(told) + "Traceback: snapshot restored\n" + line("snapshot restored", 12)[:40])

@@ -1,4 +1,4 @@
-"""The verdict of a run: each reason alone turns a pass into what it is, and the weightier one wins."""
+"""The verdict of a run: any single reason prevents a pass, and the most severe reason wins."""
 
 from dataclasses import replace
 from typing import Any

@@ -1,4 +1,4 @@
-"""The words of live faults: what each says, that it reads back the same, and what a mistake is told."""
+"""The syntax of live faults: parsing, round trips and error messages."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The coordination service's own state machine, asked in the words of the model `kv`."""
+"""The coordination service's own state machine, driven by the operations of the model `kv`."""
 
 from collections.abc import Callable
 from random import Random
@@ -42,7 +42,7 @@ class Service:
 
 
 def translated(asked: Asked) -> tuple[Operation, Callable[[bytes], object]]:
-    """The command or query, and how its answer is told."""
+    """The command or query, and a function that converts its result."""
     function, key, argument = asked
     name = key.encode() if isinstance(key, str) else b""
     match function, argument:
@@ -90,7 +90,7 @@ def _nested(kind: str, *arguments: object) -> Operation:
 
 
 def without_revisions(asked: Asked, result: object) -> object:
-    """What a client that throws revisions away is left with."""
+    """Returns the result as seen by a client that discards revisions."""
     match asked[0], result:
         case "put", _:
             return None
@@ -111,7 +111,7 @@ def without_revisions(asked: Asked, result: object) -> object:
 
 
 def ask(rng: Random) -> Asked:
-    """Anything, over few keys and values, so that it meets."""
+    """Returns a random operation over few keys and values, so that operations conflict."""
     key, value = rng.choice(KEYS), rng.choice("xyz")
     span = rng.choice([("", "", 0), ("a", "c", 0), ("b", "", 0), ("", "", 1), ("x", "", 0), ("c", "a", 0)])
     match rng.randrange(12):

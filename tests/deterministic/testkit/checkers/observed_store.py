@@ -52,7 +52,7 @@ class Store:
         return revision
 
     def carry_out(self, function: str, key: str | None, argument: object) -> object:
-        """The answer. A copy of a named write is answered as the first was."""
+        """Executes an operation and returns its result. A duplicate of a named write gets the original result."""
         state = self.states[-1]
         if self.broken("stale reads") and function in ("get", "range"):
             state = self.states[max(0, self.revision - self.random.randint(1, 5))]
@@ -90,7 +90,7 @@ class Watching:
         self.store, self.name, self.start, self.end = store, name, start, end
         self.next = store.random.randint(1, store.revision + 1)
         self.partial = 0
-        """So many events of revision `next` were heard already."""
+        """The number of events of revision `next` that were already received."""
 
     @property
     def argument(self) -> object:
@@ -170,7 +170,7 @@ class Client:
 
 
 def observed(random: Random, steps: int, clients: int = 4, bug: str = "") -> History:
-    """A run of so many steps: calls, effects, returns, and effects of those whose clients gave up waiting."""
+    """A run of the given length: calls, effects, returns, and late effects of operations whose clients gave up waiting."""
     store = Store(random, bug)
     everybody = [Client(number, store) for number in range(clients)]
     late: list[tuple[str, str | None, object]] = []
@@ -190,7 +190,7 @@ def observed(random: Random, steps: int, clients: int = 4, bug: str = "") -> His
         if not client.is_done:
             if random.random() < 0.1 and function not in ("get", "range", "watch"):
                 if random.random() < 0.5:
-                    # Gave up before it took effect, if it ever will.
+                    # The client gives up before the operation takes effect, if it ever does.
                     if random.random() < 0.6:
                         late.append((function, key, argument))
                     client.retry = (function, key, argument) if function == "write" else None

@@ -1,4 +1,4 @@
-"""Histories by hand: `line` puts operations one after another, `at` gives one its place in time."""
+"""Builders for histories: `line` makes operations sequential, and `at` sets the times of one operation."""
 
 from dataclasses import replace
 
@@ -6,12 +6,12 @@ from quorate.testkit.checkers.histories.history import History, Operation, Outco
 
 
 def did(process: int, function: str, key: str | None, argument: object, result: object = None) -> Operation:
-    """Done and answered; `line` or `at` says when."""
+    """Returns a successful operation. `line` or `at` sets its times."""
     return Operation(process, function, key, argument, result, Outcome.OK, 0, 0)
 
 
 def at(operation: Operation, called: int, returned: int | None) -> Operation:
-    """When it ran; without a return its outcome is unknown."""
+    """Sets an operation's times. Without a return time, its outcome is unknown."""
     if returned is None:
         return replace(operation, result=None, outcome=Outcome.UNKNOWN, called=called, returned=None)
     return replace(operation, called=called, returned=returned)
@@ -22,7 +22,7 @@ def failed(operation: Operation) -> Operation:
 
 
 def line(*operations: Operation, **facts: object) -> History:
-    """One after the other, each returning before the next is called."""
+    """Builds a history in which each operation returns before the next is called."""
     return History(
         tuple(
             replace(operation, called=2 * number, returned=2 * number + 1, line=number + 1) for number, operation in enumerate(operations)

@@ -1,7 +1,7 @@
-"""Small histories by chance, and the slow and obvious way to judge them: try every order.
+"""Small random histories, and a brute-force oracle that tries every order.
 
-`generate` runs clients against a function that answers at once, at a moment of its own between call and return, so its
-histories are linearizable; `spoil` changes one answer, which often is not noticed and often is.
+`generate` executes each operation atomically between its call and its return, so its histories are linearizable. `spoil` changes one
+result, which may or may not make the history invalid.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -56,7 +56,7 @@ def generate(
     failed: float = 0.0,
     facts: dict[str, object] | None = None,
 ) -> History:
-    """`count` operations of `clients` at a time. `answer` holds the object and carries out; it is told the process too."""
+    """Generates `count` operations, `clients` at a time. `answer` holds the object and executes each operation for a given process."""
     operations: list[Operation] = []
     free, next_process, position, started = list(range(clients)), clients, 0, 0
     running: dict[int, tuple[Asked, int]] = {}
@@ -91,7 +91,7 @@ def generate(
 
 
 def spoil(rng: Random, history: History) -> History:
-    """One operation hears what another of the same function heard, if there are any; often two do."""
+    """Gives an operation, and often a second one, the result of another operation of the same function, if there is one."""
     spoiled = _misinform(rng, history)
     return _misinform(rng, spoiled) if rng.random() < 0.7 else spoiled
 

@@ -1,4 +1,4 @@
-"""The bank checker: totals, signs, accounts, half transfers, and the order of transfers and reads."""
+"""The bank checker: totals, signs, accounts, partial transfers, and the order of transfers and reads."""
 
 from collections import Counter
 from itertools import permutations, product
@@ -156,7 +156,7 @@ def test_a_malformed_history_is_refused_with_the_line_number(operation: Operatio
 
 
 def random_history(random: Random, count: int, bent: bool) -> History:
-    """Carried out one by one at a moment between call and return; `bent`: then one balance or one whole read is changed."""
+    """Executes each operation atomically between call and return. With `bent`, one balance or one whole read is then changed."""
     accounts = dict(OPENING)
     spans = []
     position, running = 0, []
@@ -196,7 +196,7 @@ def random_history(random: Random, count: int, bent: bool) -> History:
 
 
 def explains(order: tuple[Operation, ...], initial_balances: dict[str, int] | None) -> bool:
-    """Carry them out: with unknown opening balances the first read tells what they were."""
+    """Executes the operations in order. If the opening balances are unknown, the first read determines them."""
     if initial_balances is None:
         shift = dict.fromkeys("abc", 0)
         for operation in order:

@@ -31,7 +31,7 @@ def easy(key: str, *, wrong: bool = False) -> list[Operation]:
 
 
 class SteppingClock:
-    """A clock that moves by a second with every look at it: one look a turn."""
+    """A clock that advances by a second on each reading, which happens once per turn."""
 
     def __init__(self) -> None:
         self.ms = 0
@@ -130,7 +130,7 @@ def ask(numbers: "count[int]") -> Callable[[Random], Asked]:
 @pytest.mark.parametrize("revisions", [True, False])
 @pytest.mark.parametrize("unknown", [0.0, 0.05])
 def test_two_thousand_operations_of_fifty_clients_are_checked_in_bounded_steps(revisions: bool, unknown: float) -> None:
-    """Good, and with one read in the second half that is stale. The time is shown and the steps are bounded."""
+    """The history is checked as it is, and with one read in the second half that is stale. The time is shown and the steps are bounded."""
     history = generate(Random(5), ask(count()), Service(revisions=revisions).answer, count=2000, clients=50, unknown=unknown)
     began = perf_counter()
     good = check_linearizable(history, MODELS["kv"])
@@ -146,7 +146,7 @@ def test_two_thousand_operations_of_fifty_clients_are_checked_in_bounded_steps(r
 
 
 def stale(history: History) -> History:
-    """One get hears what another of its key heard some six hundred operations before."""
+    """Gives one get the result that another get of its key had about six hundred operations earlier."""
     operations = list(history.operations)
     heard = [n for n, each in enumerate(operations) if each.function == "get" and each.outcome is Outcome.OK and each.result is not None]
     victim = next(n for n in heard if n > 1200)

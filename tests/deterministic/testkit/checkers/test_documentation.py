@@ -24,7 +24,7 @@ SECONDS = re.compile(r'(\bseconds"?:?) [\d.e-]+')
 
 
 def settled(text: str) -> str:
-    """Without what differs from run to run."""
+    """Removes the parts of the output that differ between runs."""
     return SECONDS.sub(r"\1 0", text)
 
 

@@ -1,6 +1,6 @@
-"""A simulated cluster's histories, judged by the checkers: sound engines give such as they accept, broken ones such as they refuse.
+"""The checkers accept the simulated histories of correct engines and reject those of broken engines.
 
-The simulator's own eye on what the ablation breaks is shut, so that only the clients' words can tell.
+The simulator's own check of the ablated property is disabled, so that only the client history can reveal the violation.
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ APPLICATIONS: dict[str, Callable[[], Application]] = {"register": lambda: Regist
 
 
 class IgnoresClientResults(InvariantChecker):
-    """Looks at the nodes' logs, and not at what clients are told."""
+    """Checks the nodes' logs but not the results that clients receive."""
 
     def answers(self, node: Node, operation: Operation) -> None:
         self.acknowledged = max(self.acknowledged, node.machine.applied)

@@ -1,4 +1,4 @@
-"""History files: what can be read, and what is said of those that cannot."""
+"""History files: the supported formats, and the errors for unreadable files."""
 
 import os
 from pathlib import Path
@@ -159,7 +159,7 @@ def test_a_leading_byte_order_mark_is_skipped(tmp_path: Path) -> None:
 
 
 def test_a_pipe_is_read_as_a_file_is(tmp_path: Path) -> None:
-    """One that cannot be rewound: `quorate verify <(zcat run.jsonl.gz)`."""
+    """A pipe is not seekable: `quorate verify <(zcat run.jsonl.gz)`."""
     reading, writing = os.pipe()
     os.write(writing, (HEADER + WRITE + WRITTEN).encode())
     os.close(writing)

@@ -51,7 +51,7 @@ class Service(KeyValueMachine):
 
 
 class KeyValues:
-    """Clients that use all of the service, but for leases."""
+    """Clients that use all of the service, except leases."""
 
     def __init__(self, machine: Callable[[], StateMachine] = Service) -> None:
         self._machine = machine
@@ -144,5 +144,5 @@ class SwapsWithoutComparing(Service):
 
 @pytest.mark.parametrize("machine", [ServesStaleReads, SwapsWithoutComparing])
 def test_a_service_that_lacks_a_safeguard_gives_histories_that_are_refused(machine: type[Service]) -> None:
-    """The engine is whole and the nodes agree: only the clients' words can tell."""
+    """The engine is correct and the nodes agree, so only the client history reveals the bug."""
     assert Validity.INVALID in [judged(seed, KeyValues(machine)).answer for seed in range(4)]

@@ -1,4 +1,4 @@
-"""The key-value model: against the service's own state machine, against every permutation, and anomalies planted by hand."""
+"""The key-value model: against the service's own state machine, against every permutation, and with planted anomalies."""
 
 from dataclasses import replace
 from random import Random
@@ -51,7 +51,7 @@ def test_the_checker_agrees_with_every_permutation(revisions: bool) -> None:
         try:
             verdict = check_linearizable(spoiled, MODEL)
         except BadHistory:
-            continue  # one transaction heard the answers of another that has other operations
+            continue  # one transaction got the results of another that has other operations
         if verdict.answer is Validity.UNKNOWN:
             continue
         expected = explained(MODEL, spoiled.operations, MODEL.initial(spoiled.operations, {}))
@@ -202,7 +202,7 @@ LEARNT_LATE: dict[str, tuple[tuple[Operation, ...], tuple[Operation, ...]]] = {
     "a comparison that was equal tells it": ((TOGETHER, EQUAL, seen("y", 4)), (TOGETHER, EQUAL, seen("y", 5))),
     "a transaction reads its own": ((ITSELF, seen("y", 7)), (ITSELF, seen("y", 8))),
 }  # fmt: skip
-"""What the service may say, and what it may not."""
+"""Histories that the service may and may not produce."""
 
 
 @pytest.mark.parametrize("name", LEARNT_LATE)

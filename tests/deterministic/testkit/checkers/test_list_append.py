@@ -1,4 +1,4 @@
-"""The list-append checker: every anomaly by its own name, none in what a correct executor did, and all that an oracle finds."""
+"""The list-append checker names each anomaly, accepts correct executions, and agrees with an oracle."""
 
 from collections import Counter
 from dataclasses import replace
@@ -159,7 +159,7 @@ def test_the_cycle_shown_is_the_shortest_one() -> None:
 
 
 def test_a_more_severe_cycle_is_preferred_to_a_shorter_connected_one() -> None:
-    # T1 to T3 overwrite each other in a circle; T1 and T4 only read each other.
+    # T1 to T3 overwrite each other in a cycle; T1 and T4 only read each other.
     component = history("ax1 az2 ae1 rd1", "ax2 ay1", "ay2 az1", "ad1 re1", "rx12 ry12 rz12")
     assert {"G0"} == names(component)
 

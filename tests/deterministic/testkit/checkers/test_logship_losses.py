@@ -1,7 +1,7 @@
-"""The control group: log shipping loses acknowledged writes, and every eye of ours must see it. Should one of these tests fail, a checker
-has gone blind, or log shipping has become something better.
+"""A negative control: log shipping loses acknowledged writes, and every checker must detect that.
 
-The worlds are the ordinary ones of their seeds. Left out of them is, for comparison, one thing: the operator who promotes by hand.
+If one of these tests fails, either a checker is broken or log shipping has become safer. The runs are the ordinary ones of their seeds. For
+comparison, they are repeated without manual promotions.
 """
 
 from collections.abc import Callable
@@ -35,7 +35,7 @@ def in_mode(mode: str) -> Engine:
 
 
 def judged(model: str, mode: str, seed: int, omitted: frozenset[int] = frozenset()) -> tuple[Verdict, LogshipChecker, set[str]]:
-    """(what the checker says of the clients' words, what the nodes' logs say, which faults struck)"""
+    """Returns the verdict on the client history, the verdict on the nodes' logs, and the injected faults."""
     recording: SimulationRecorder = SimulationRecorder()
     observer: Observer = recording
     campaign = Campaign(in_mode(mode), seed, application=APPLICATIONS[model](), observer=observer, omitted=omitted)
@@ -59,7 +59,7 @@ def test_acknowledged_writes_are_lost_and_the_history_checkers_detect_it(model: 
 @pytest.mark.parametrize("model", APPLICATIONS)
 @pytest.mark.parametrize("mode", MODES)
 def test_the_same_run_without_a_manual_promotion_loses_nothing(model: str, mode: str) -> None:
-    """Everything else that goes wrong in it still does."""
+    """All other faults of the run still occur."""
     verdict, checker, faults = judged(model, mode, 0, NOBODY_PROMOTES)
 
     assert faults

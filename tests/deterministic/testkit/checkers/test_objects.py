@@ -1,4 +1,4 @@
-"""Locks, semaphores, counters and queues: against every permutation, and anomalies planted by hand."""
+"""Locks, semaphores, counters and queues: against every permutation, and with planted anomalies."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -302,7 +302,7 @@ def test_an_invalid_initial_state_is_refused(model: str, operation: Operation) -
 
 
 def test_an_explanation_accounts_for_later_invocations() -> None:
-    """Who found the queue empty cannot be left out: without that the dequeue of unknown outcome explains the 0."""
+    """The operation that found the queue empty cannot be left out: without that the dequeue of unknown outcome explains the 0."""
     empty = at(did(0, "dequeue", "q", None), 2, 8)
     operations = (
         at(did(4, "enqueue", "q", 1), 0, 1),

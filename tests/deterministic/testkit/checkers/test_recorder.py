@@ -1,4 +1,4 @@
-"""The recorder: what is on the disk when, and what becomes of outcomes that nobody learnt."""
+"""The recorder: when events reach the disk, and how unknown outcomes are recorded."""
 
 import asyncio
 import errno
@@ -102,7 +102,7 @@ def test_a_history_is_never_overwritten(tmp_path: Path) -> None:
 
 
 class FullDisk:
-    """Takes a part of a line, then nothing."""
+    """A disk that accepts part of a line and then nothing more."""
 
     def __init__(self) -> None:
         self.taken: list[bytes] = []
@@ -113,7 +113,7 @@ class FullDisk:
 
 
 def test_after_a_line_that_could_not_be_written_nothing_is_sent(tmp_path: Path) -> None:
-    """The second invocation must not be written behind half a line, and must not be taken for recorded."""
+    """The second invocation must not be written after a partial line, and must not count as recorded."""
     recorder = Recorder(tmp_path / "history", now_ns=Clock())
     disk = FullDisk()
     recorder._file = disk  # type: ignore[assignment]
@@ -194,7 +194,7 @@ async def test_client_results_are_recorded_in_the_models_format(
     (operation,) = recorder.history().operations
     assert got == answer
     assert expected == (operation.function, operation.key, operation.argument, operation.result)
-    check(recorder.history(), "kv")  # knows the shape: no BadHistory
+    check(recorder.history(), "kv")  # the format is valid, so this raises no BadHistory
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ def ask_cas(rng: Random) -> Asked:
 
 
 class Value:
-    """The object itself."""
+    """The register that the operations act on."""
 
     def __init__(self) -> None:
         self.value: object = 0
@@ -63,7 +63,7 @@ def test_the_checker_agrees_with_every_permutation(name: str, ask: Callable[[Ran
 
 
 class WithoutHints(CasRegister):
-    """So that everything is told by the operations that contradict each other."""
+    """A model without hints, so that every violation is explained by contradictory operations."""
 
     def hint(self, stuck: Operation, operations: Sequence[Operation], initial: Hashable) -> None:
         return None
@@ -71,7 +71,8 @@ class WithoutHints(CasRegister):
 
 @pytest.mark.parametrize("seed", range(300))
 def test_an_explanation_is_a_true_counterexample(seed: int) -> None:
-    """Its operations alone cannot be explained, nor with all others at whatever time; its order is one; the stuck ones fail after it."""
+    """The shown operations are invalid alone and with all others at any time. The shown order is valid, and the stuck ones
+    fail after it."""
     rng = Random(seed)
     model = WithoutHints()
     history = spoil(rng, generate(rng, ask_cas, Value().answer, count=14, clients=3, unknown=0.1, failed=0.1, facts={"initial": 0}))
@@ -82,7 +83,7 @@ def test_an_explanation_is_a_true_counterexample(seed: int) -> None:
         order = [shown[position] for position in finding.order]
         assert len(order) == len(finding.states)
         if finding.why.startswith("no order explains more"):
-            continue  # nothing small: the end of the longest order, as a context
+            continue  # without a small counterexample, the end of the longest order is shown as context
         state: object = 0
         for operation, words in zip(order, finding.states):
             fits, state = model.step(state, operation)
@@ -112,7 +113,7 @@ def one(process: int, function: str, argument: object, result: object, called: i
 
 
 def why(*operations: Operation) -> str:
-    """The sentence of the one finding."""
+    """Returns the explanation of the only finding."""
     verdict = check_linearizable(History(operations, {"initial": 0}), MODELS["cas"])
     assert Validity.INVALID is verdict.answer
     return verdict.findings[0].why

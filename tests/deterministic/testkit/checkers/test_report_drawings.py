@@ -1,4 +1,4 @@
-"""What stands where in the drawings: nothing overlaps, order is kept, nothing is left out without a word."""
+"""The layout of the drawings: nothing overlaps, order is preserved, and nothing is omitted silently."""
 
 import re
 from itertools import pairwise
@@ -28,7 +28,7 @@ def findings(draw: st.DrawFn) -> Finding:
             running[client] = position, "v" * draw(st.integers(0, 60))
     operations += [operation(client, "write", value, called=called, returned=None) for client, (called, value) in running.items()]
     operations.sort(key=lambda each: each.called)
-    # By their returns: an order that respects time. Those that never returned come last.
+    # Sorting by return time respects real time. Operations that never returned come last.
     by_return = sorted(range(len(operations)), key=lambda index: operations[index].returned or 10**6)
     order = by_return[: draw(st.integers(0, len(operations)))]
     rest = [index for index in range(len(operations)) if index not in order]
@@ -142,7 +142,7 @@ def test_the_overview_counts_every_operation_of_the_history() -> None:
 
     drawn = str(overview(history(operations), [("f", operations[250])]))
     assert 500 == sum(int(number.replace(",", "")) for number in re.findall(r"([\d,]+) (?:ok|failed|unknown)", drawn))
-    # They were called evenly, so every stretch has its share.
+    # They were called evenly, so every interval has its share.
     titles = re.findall(r"<title>([^<]*(?:ok|unknown))", drawn)
     assert 120 == len(titles)
     assert {4, 5} == {sum(map(int, re.findall(r"\d+", title))) for title in titles}

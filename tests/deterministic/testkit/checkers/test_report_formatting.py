@@ -1,4 +1,4 @@
-"""Operations in words."""
+"""The formatting of operations as text."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The page as text: everything is in it or counted, and nothing of a history is anything but text."""
+"""The HTML report shows or counts everything, and escapes all content of a history."""
 
 import re
 from html import unescape
@@ -19,7 +19,7 @@ TEXTS = (
     ("ink", "lit"),
     ("red", "lit"),
 )
-"""Every colour of words on every colour that is put behind them."""
+"""Every text colour with each of its background colours."""
 
 
 def made(recorded: History, verdict: Verdict) -> str:

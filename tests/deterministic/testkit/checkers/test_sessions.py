@@ -1,4 +1,4 @@
-"""The session checker: exactly once, and no way back in time; each by its name, and nothing in what a correct store answered."""
+"""The session checker names each violation of exactly-once execution and monotonicity, and accepts a correct store."""
 
 from random import Random
 

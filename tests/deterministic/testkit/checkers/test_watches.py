@@ -1,4 +1,4 @@
-"""The watch checker: each broken promise by its name, and nothing in what a correct store told its watchers."""
+"""The watch checker names each violated guarantee, and accepts a correct store."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""List-append histories for tests: built by hand, by executors of known isolation, or at random; and oracles that try everything."""
+"""List-append histories for tests: built explicitly, by executors of known isolation, or at random; and oracles that try everything."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -92,7 +92,7 @@ def plans(random: Random, count: int, keys: int, processes: int, steps_max: int 
 
 
 def carry_out(plan: Plan, state: dict[str, tuple[object, ...]]) -> tuple[tuple[str, str, object], ...]:
-    """The result on this state, which it changes."""
+    """Executes a transaction on the state and returns its result."""
     result: list[tuple[str, str, object]] = []
     for function, key, value in plan.steps:
         if function == "append":
@@ -111,7 +111,7 @@ def as_history(results: Iterable[tuple[Plan, tuple[tuple[str, str, object], ...]
 def serial_history(
     random: Random, count: int, keys: int, processes: int, unknown: float = 0.1, failed: float = 0.1, steps_max: int = 4
 ) -> History:
-    """Carried out one by one, each at a moment between its call and its return; unknown ones then, much later, or never."""
+    """Executes each transaction atomically between its call and its return. An unknown one runs then, much later or never."""
     moments = []
     for plan in plans(random, count, keys, processes, steps_max):
         chance = random.random()
@@ -126,7 +126,7 @@ def serial_history(
     results = []
     for moment, plan, outcome in sorted(moments, key=lambda item: (item[0] is None, item[0] or 0.0)):
         results.append((plan, carry_out(plan, state) if moment is not None else plan.steps, outcome))
-    # An unknown transaction that ended nobody's turn would overlap its process's next one: give it a process of its own.
+    # An unknown transaction would overlap the next one of its process, so it gets a process of its own.
     for number, (plan, _, outcome) in enumerate(results):
         if outcome is UNKNOWN:
             plan.process = 10_000 + number
@@ -187,7 +187,7 @@ def torn_history(random: Random, count: int, keys: int, processes: int, steps_ma
 
 
 def mutated(random: Random, history: History) -> History:
-    """One read of one transaction told another length of the same list: what a stale, or a too early, snapshot would give."""
+    """Changes the length of the list that one read returned, as a stale or premature snapshot would."""
     lists: dict[object, tuple[object, ...]] = {}
     reads = []
     for number, operation in enumerate(history.operations):
@@ -210,7 +210,7 @@ def mutated(random: Random, history: History) -> History:
 
 
 def small_history(random: Random, count_max: int = 5) -> History:
-    """At most so many transactions, of any quality."""
+    """Returns a valid or invalid history with at most the given number of transactions."""
     count, keys, processes, steps_max = random.randint(2, count_max), random.randint(1, 3), random.randint(1, 4), random.randint(1, 4)
     match random.randrange(5):
         case 0:
@@ -225,7 +225,7 @@ def small_history(random: Random, count_max: int = 5) -> History:
 
 
 def read_at_the_end(history: History) -> History:
-    """The same, and one more transaction that reads every key as the longest read, or the order of appends, has it."""
+    """Appends a transaction that reads every key as the longest read, or the order of appends, has it."""
     last = max((o.returned or o.called for o in history.operations), default=0) + 1
     lists: dict[str, tuple[object, ...]] = {}
     for operation in history.operations:
@@ -252,7 +252,7 @@ def _possible(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
 
 
 def explains(order: Sequence[Operation]) -> bool:
-    """Would carrying these out one by one have given what their clients were told?"""
+    """Returns whether executing these transactions serially produces the recorded results."""
     state: dict[object, tuple[object, ...]] = {}
     for operation in order:
         told = operation.result if operation.outcome is OK else operation.argument

@@ -28,17 +28,17 @@ YES, NO, OPEN = Verdict.CONFIRMED, Verdict.REFUTED, Verdict.NOT_DECIDED
     [
         (exact(6), exact(8), YES),
         (exact(8), exact(6), NO),
-        (exact(6), exact(6), NO),  # the same is not lower
+        (exact(6), exact(6), NO),  # equal is not lower
         (of([1, 2, 3]), of([4, 5, 6]), YES),
         (of([4, 5, 6]), of([1, 2, 3]), NO),
         (of([1, 2, 4]), of([3, 5, 6]), OPEN),  # the samples overlap
         (of([1, 2, 3]), of([3, 4, 5]), OPEN),  # they touch
-        (of([1, 2]), of([8, 9]), OPEN),  # too few to say
+        (of([1, 2]), of([8, 9]), OPEN),  # too few samples
         (of([1, 2, 3]), of([9]), OPEN),
         (of([1, 2, 3]), exact(9), YES),
         (of([7] * 6), of([7] * 6), NO),
         (of([7] * 6), exact(7), NO),
-        # Samples overlap, but hardly: of twenty, the medians are surely apart.
+        # The samples barely overlap, and with twenty of them the medians differ significantly.
         (of([*range(19), 60]), of([*range(40, 59), 5]), YES),
         (of([*range(40, 59), 5]), of([*range(19), 60]), NO),
         (of(range(20)), of(range(9, 29)), OPEN),
@@ -68,7 +68,7 @@ def test_election_speed_is_judged_by_the_time_until_there_is_a_leader(raft: list
 @pytest.mark.parametrize(
     ("raft", "zab", "verdict"),
     [
-        ([1, 1, 1], [1, 1, 1], OPEN),  # nobody asked a second time: nothing was seen
+        ([1, 1, 1], [1, 1, 1], OPEN),  # no election was repeated, so there is no evidence
         ([1, 2, 1], [1, 1, 1], YES),
         ([1, 1, 1], [1, 2, 1], NO),
         ([2, 1, 1], [1, 2, 1], NO),
@@ -84,7 +84,7 @@ def test_repeated_elections_are_judged_by_the_seeds_that_needed_them(raft: list[
 
 
 def test_figures_that_display_the_same_are_equal() -> None:
-    """A difference below the digits that are shown is none."""
+    """A difference below the digits that are shown does not count."""
     made = results()
     made.put("lag.3.100000.served", "raft", of([120.004] * 3))
     made.put("lag.3.100000.served", "zab", of([120.031] * 3))
@@ -118,7 +118,7 @@ def test_a_write_that_a_minority_holds_is_not_safe() -> None:
     ("ratios", "verdict"),
     [
         ([0.9, 0.95, 1.0], YES),
-        ([0.8, 0.8, 0.8], YES),  # exactly the aim is reached
+        ([0.8, 0.8, 0.8], YES),  # the target is met exactly
         ([0.8, 0.9, 0.9], YES),
         ([0.5, 0.6, 0.7], NO),
         ([0.7, 0.9, 1.0], OPEN),

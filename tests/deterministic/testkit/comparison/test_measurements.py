@@ -1,4 +1,4 @@
-"""Figures: where the median of all samples surely lies, and when nobody can say."""
+"""Confidence intervals of the median, and when there are too few samples for one."""
 
 from math import comb
 

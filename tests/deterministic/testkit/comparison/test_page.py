@@ -1,4 +1,4 @@
-"""The page, the table and the document: all figures, all verdicts, all reasons, and nothing from outside."""
+"""The page, the table and the document: all figures, all verdicts, all reasons, and no external resources."""
 
 import json
 import re
@@ -51,7 +51,7 @@ def test_the_page_has_no_external_resources_or_scripts() -> None:
     page = render(results())
 
     assert "default-src &#39;none&#39;" in page
-    assert "script-src &#39;sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=&#39;" in page  # of no script at all
+    assert "script-src &#39;sha256-47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=&#39;" in page  # the hash of an empty script
     assert [] == re.findall(r"(?:src|href|url)\s*[=(]", page)
     assert ["http://www.w3.org/2000/svg"] == sorted(set(re.findall(r"https?://[^\"<\s]*", page)))
     assert "<script" not in page

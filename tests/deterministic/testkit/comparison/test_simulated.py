@@ -1,4 +1,4 @@
-"""The steps of a run: which there are, what they give, and that nothing depends on who runs them."""
+"""The steps of a comparison and their results, which do not depend on the worker that runs them."""
 
 import msgpack
 import pytest

@@ -1,4 +1,4 @@
-"""The simulator's own eye on client sessions: what it accepts and what it refuses, entry by entry."""
+"""The simulator's checker of client sessions: what it accepts and what it refuses, entry by entry."""
 
 from random import Random
 
@@ -18,7 +18,7 @@ NONCE = bytes(16)
 
 
 class Log:
-    """Applies commands to one replica and shows every result to the judge."""
+    """Applies commands to one replica and shows every result to the checker."""
 
     def __init__(self) -> None:
         self.judge = ExactlyOnce()
@@ -109,7 +109,7 @@ def test_envelopes_are_described_in_words(data: bytes, said: str) -> None:
 
 
 def test_the_ordinary_workload_exercises_sessions() -> None:
-    """What the judge must see, or it has judged nothing."""
+    """Unless these cases occur, the session checker proves nothing."""
     reached: set[str] = set()
     for seed in range(40):
         reached |= set(Campaign(RAFT, seed).run(4_000, liveness=False).sometimes)

@@ -28,8 +28,8 @@ from tests.support.protocols.measured_options import OPTIONS, RAFT, RAFT_OPTIONS
         ("raft", {"Append": 2, "Appended": 2, "Commit": 2}),
         ("zab", {"Proposal": 2, "Ack": 2, "Commit": 2}),
         ("multipaxos", {"Accept": 2, "Accepted": 2, "Chosen": 2}),
-        # The parked fetch of each follower is answered with the entry; it fetches on at once, tells its new durable offset by the same
-        # fetch, hears of the high watermark, and fetches on.
+        # Each follower's parked fetch is answered with the entry. It fetches again at once, reports its new durable offset with the same
+        # fetch, receives the high watermark, and fetches again.
         ("kraft", {"Fetch": 6, "Fetched": 4}),
     ],
 )
@@ -38,7 +38,7 @@ def test_a_single_write_on_three_nodes_costs_the_expected_messages(engine: str, 
 
     assert kinds == cost.kinds
     assert sum(kinds.values()) == cost.messages
-    # There and back; the follower's fsync lies between, and the leader's own runs meanwhile.
+    # One round trip plus the follower's fsync. The leader's fsync runs in parallel.
     assert (2, 1) == (cost.delays, cost.fsyncs_before)
     assert 3 == cost.fsyncs
 
@@ -58,11 +58,11 @@ def test_two_writes_at_two_nodes_at_once_cost_two_writes_where_one_leader_orders
     cost = contended(RAFT, RAFT_OPTIONS, frame_bytes, 1)
 
     assert (4, 6) == (cost.delays, cost.fsyncs)
-    assert 10 <= cost.messages <= 12  # one notice of the commit index may do for both
+    assert 10 <= cost.messages <= 12  # one notice of the commit index may cover both
 
 
 def test_throughput_with_writers_at_all_nodes_is_limited_by_the_trip_to_the_leader() -> None:
-    """A write takes 4 ms at the leader, and 6 with the way to it, which two thirds of the writers have to go."""
+    """A write takes 4 ms at the leader, and 6 with the trip to it, which two thirds of the writers need."""
     rate, slowest_ms = write_at_all_nodes(RAFT, RAFT_OPTIONS, frame_bytes, 1)
 
     assert 2_900 < rate < 3_200
@@ -94,7 +94,7 @@ def test_an_idle_leader_and_its_followers_exchange_ten_heartbeats_a_second_each_
 
 
 def test_textbook_raft_sends_only_append_entries() -> None:
-    """The commit index rides on the next append, be it a heartbeat."""
+    """The commit index is piggybacked on the next append, which may be a heartbeat."""
     write, read = (single_request(TEXTBOOK_RAFT, RAFT_OPTIONS, frame_bytes, 1, kind=kind) for kind in ("write", "read"))
     messages, _, kinds = idle(TEXTBOOK_RAFT, RAFT_OPTIONS, frame_bytes, 1)
 
@@ -127,7 +127,7 @@ def test_closed_connections_are_detected_at_once_and_silence_after_an_election_t
 
 
 def test_a_disconnect_is_reported_after_the_last_message() -> None:
-    """Else a follower would believe in the dead leader again, and wait for a whole election timeout."""
+    """Else a follower would consider the dead leader alive again, and wait for a whole election timeout."""
     slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 10_000, 1, latencies=Latencies(bytes_per_s=1_000_000))
     leader = slow.boot()
     for _ in range(3):
@@ -174,7 +174,7 @@ def test_catching_up_by_a_snapshot_sends_the_state_instead_of_the_history() -> N
 
 
 def test_an_unused_catch_up_method_is_not_measured() -> None:
-    """What lies within the margin that engines keep below a snapshot is sent from the log."""
+    """Entries within the margin that engines keep below a snapshot are sent from the log."""
     with pytest.raises(MeasurementError, match="to catch up from a snapshot, but it used the log"):
         catch_up(RAFT, RAFT_OPTIONS, frame_bytes, 1, by_snapshot=True, lag=3_000)
 
@@ -207,13 +207,13 @@ def test_the_expected_node_leads_under_each_partition(shape: str, leader: str) -
 
     assert leader == found.leader
     assert (0 if leader == "the old leader" else 1) == found.changes
-    # What is not available is the gap of the election.
+    # The cluster is unavailable only during the election.
     assert 0 < found.gap_ms < (1 - found.available) * DURATION_NS / MILLISECOND + 300
 
 
 @pytest.mark.parametrize("engine", sorted(OPTIONS))
 def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str) -> None:
-    """Whatever its number, and though each of the others would rather lead itself."""
+    """This holds for any node number, although each of the other nodes is a candidate too."""
     found = [measure_partition(load(engine), OPTIONS[engine], frame_bytes, seed, SHAPES[-2]) for seed in (1, 2)]
 
     assert "star, leader at its edge" == SHAPES[-2].name
@@ -264,6 +264,6 @@ def test_frames_wait_for_those_before_them_on_their_link() -> None:
     second = slow.submit(leader)
     slow.run(lambda: first.done and second.done, SECOND, "two writes")
 
-    # 1 ms on the line and 1 ms on the way, there and back; the second frame stands behind the first.
+    # Each direction takes 1 ms of transmission and 1 ms of latency. The second frame queues behind the first.
     assert 4 * MILLISECOND == first.took_ns
     assert second.took_ns == first.took_ns + MILLISECOND

@@ -1,6 +1,6 @@
-"""The shrinker: what it hands back fails with the same invariant, and nothing that is left can be left out.
+"""The shrinker returns a minimal case that violates the same invariant.
 
-First on made-up runs, where it is known what the failure needs; then on engines that lack a safeguard.
+It is tested first on synthetic runs, where the cause of the failure is known, and then on engines that lack a safeguard.
 """
 
 from dataclasses import replace
@@ -14,7 +14,7 @@ from quorate.testkit.engine_simulator.case import Case, SystemUnderTest, format_
 from quorate.testkit.engine_simulator.shrink import NothingToShrink, Run, shrink
 
 STRIKES = 64
-"""One every 100 steps."""
+"""One strike every 100 steps."""
 
 
 class World:
@@ -153,9 +153,9 @@ def test_a_case_is_written_as_the_options_that_replay_it() -> None:
 
 STEPS = 2_000
 SEEDS = 300
-"""Tried in order: which seed misses a safeguard changes with the simulator."""
+"""The seeds are tried in order, because the one that detects an ablation changes with the simulator."""
 STRIKES_MIN = 6
-"""A world in which fewer things went wrong says little about making it small."""
+"""A run with fewer strikes is a poor test of shrinking."""
 
 LACKING = ("TermNotPersisted", "CommitsOldTermsByCounting")
 

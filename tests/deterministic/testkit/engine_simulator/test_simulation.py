@@ -1,4 +1,4 @@
-"""The simulated world itself: deterministic, fast enough, and able to see what it is there to see."""
+"""The engine simulator is deterministic, fast enough, and able to detect violations."""
 
 from dataclasses import replace
 from random import Random
@@ -19,11 +19,11 @@ from quorate.testkit.fault_names import ENGINE_FAULTS
 from tests.deterministic.testkit.engine_simulator.toy_core import TOY, ToyCore
 
 MEMBERSHIP = ("learner", "promote", "remove", "wipe-disk", "flip-bit")
-"""Asked for, or needed to get over it: a member without its disk is replaced."""
+"""Faults that change the membership, directly or because a member without its disk must be replaced."""
 
 
 def toy_settings(seed: int) -> Settings:
-    """What the toy engine can live with: no membership changes, no snapshots."""
+    """Settings that the toy engine supports: no membership changes, no snapshots."""
     settings = swarm(seed)
     settings.compact_every = 0
     settings.weights = tuple(0 if name in MEMBERSHIP else weight for name, weight in zip(ENGINE_FAULTS, settings.weights))
@@ -67,7 +67,7 @@ def test_events_of_one_instant_run_in_a_seeded_order() -> None:
     assert order(1) != order(2)
 
 
-# --- the ordinary workload on a sound engine ---
+# --- the ordinary workload on a correct engine ---
 
 
 @pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 40), marks=pytest.mark.full)], ids=["few", "many"])
@@ -97,7 +97,7 @@ def test_the_toy_engine_keeps_the_invariants_that_it_has() -> None:
     assert [None] * 30 == [run_toy(seed).violation for seed in range(30)]
 
 
-# --- what must be seen is seen: broken drivers and disks under the toy engine ---
+# --- broken drivers and disks are detected under the toy engine ---
 
 
 def found(seeds: range, disk_class: type[SimulatedDisk]) -> set[str]:
@@ -117,7 +117,7 @@ def test_a_disk_that_lies_about_fsync_is_found() -> None:
 
 
 def test_a_healed_quorum_without_progress_is_detected() -> None:
-    """The toy engine elects nobody: with its only leader outside the healed quorum it stands still."""
+    """The toy engine has no elections, so it makes no progress if its only leader is outside the healed quorum."""
     settings = toy_settings(1)
     settings.nodes, settings.clients = 3, 1
     campaign = Campaign(TOY, 1, settings=settings)
@@ -169,7 +169,7 @@ def test_a_refused_proposal_must_not_commit_later_nor_have_committed_before() ->
         before.refused(2, "n1")
 
 
-# --- the checker, on effects that no sound core gives ---
+# --- the checker, on effects that no correct core produces ---
 
 
 def watched(effects: Effects) -> str:
@@ -194,18 +194,18 @@ def test_a_snapshot_past_the_commit_point_is_found() -> None:
 
 
 def test_bounds_are_stated_in_virtual_time() -> None:
-    """Liveness bounds are minutes of virtual time, so that a run that stands still ends."""
+    """Liveness bounds are minutes of virtual time, so that a stuck run ends."""
     campaign = Campaign(RAFT, 1)
 
     assert campaign._timeouts(1) == RAFT.election_ticks * campaign.settings.tick_ns < 10 * SECOND
     assert PROGRESS != CONVERGENCE
 
 
-# --- what is owed ---
+# --- required progress ---
 
 
 def test_clients_stay_awake_while_progress_is_required_and_none_is_required_while_all_sleep() -> None:
-    """KRaft's seed 41590: a lone client slept for longer than the bound."""
+    """KRaft's seed 41590: the only client slept for longer than the bound."""
     campaign = Campaign(RAFT, 1, settings=Settings(clients=1, idle_ppm=1_000_000))
     campaign.run(1, liveness=False)
     while not campaign.workload.idle_ns():

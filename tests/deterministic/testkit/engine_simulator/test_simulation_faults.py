@@ -24,7 +24,7 @@ from tests.contracts.storage import batch, entry, indexes, nobody
 
 
 def quiet(nodes: int = 3, **more: int) -> Campaign:
-    """Clients and no faults."""
+    """A run with clients and no faults."""
     settings = Settings(nodes=nodes, clients=2, compact_every=0)
     for name, value in more.items():
         setattr(settings, name, value)
@@ -49,7 +49,7 @@ def until(world: World, condition: Callable[[], bool], events: int = 50_000) -> 
     raise AssertionError(f"not within {events} events: {list(world.nodes.values())}")
 
 
-# --- death at any act ---
+# --- crashes at any action ---
 
 
 def test_a_crash_point_counts_only_matching_actions() -> None:
@@ -61,11 +61,11 @@ def test_a_crash_point_counts_only_matching_actions() -> None:
 
 @pytest.mark.parametrize("act", STEPS)
 def test_a_node_can_crash_at_every_kind_of_action(act: str) -> None:
-    """Everything that a node does to the world is a place to die: with a trap on each node all kinds of act are met."""
+    """Every external action of a node is a crash point. With a crash point on each node, all kinds of action are reached."""
     campaign = quiet(compact_every=5, snapshot_ns=MILLISECOND, timeout_ns=100 * MILLISECOND)
     campaign._safety(2_000)
     world = campaign.world
-    if act in ("restore", "stream"):  # a follower that was away so long that it needs a snapshot
+    if act in ("restore", "stream"):  # a follower that was down so long that it needs a snapshot
         away = next(node for node in world.nodes.values() if not node.leads)
         world.crash(away)
         end = world.checker.committed_log.end
@@ -127,7 +127,7 @@ def test_a_crash_loop_ends() -> None:
 
 
 def test_all_nodes_may_restart_at_the_same_instant() -> None:
-    """Some of the strikes let every node begin its next life in one instant."""
+    """Some strikes restart all nodes at the same instant."""
     together = 0
     for seed in range(12):
         campaign = only("kill all", seed, nodes=3)
@@ -200,7 +200,7 @@ def test_a_torn_tail_is_seen_at_some_crashes_and_never_without_unsynced_batches(
 
 
 def test_no_bit_of_the_last_synced_batch_is_flipped() -> None:
-    """It would look like a torn tail, and be cut: no log can tell."""
+    """Such a flip is indistinguishable from a torn tail, so the batch would be truncated."""
     schedule, made = disk()
     made.write(batch(1, entry(1)), nobody)
     while schedule.step():
@@ -256,7 +256,7 @@ def answered(world: World, name: str, change: AddLearner | RemoveMember) -> Outc
 
 def test_a_wiped_node_cannot_vote_until_it_is_replaced() -> None:
     """Three nodes, n3 loses its disk. 1. With n2 down as well nobody can be elected and nothing commits: n3 is not heard.
-    2. With n2 back, n3 is taken out and in again under its name. 3. Then n3 makes a quorum with the leader, without n2."""
+    2. With n2 back, n3 is removed and added again under its name. 3. Then n3 makes a quorum with the leader, without n2."""
     campaign = quiet()
     campaign._safety(1_000)
     world = campaign.world
@@ -294,7 +294,7 @@ def test_a_wiped_node_cannot_vote_until_it_is_replaced() -> None:
 
 
 def test_a_node_that_would_accept_any_disk_is_found() -> None:
-    """The rule taken out: a wiped disk votes, and acknowledges, under its old name; seeds of that fault alone find it."""
+    """Without the rule, a wiped disk votes, and acknowledges, under its old name; seeds of that fault alone find it."""
 
     class AcceptsAnyDisk(Node):
         def accepts_disk(self, peer: str, storage: str, claim: tuple[int, ...] = ()) -> bool:

@@ -142,7 +142,7 @@ def test_a_lane_with_a_plain_rule_decides_as_decide_does() -> None:
 
 
 def test_bandwidth_adds_delay_and_leaves_latency_as_it_is() -> None:
-    """1,000 bytes at 1 MB/s are 1 ms on the line: frames sent at once arrive 1 ms apart, one sent later waits for nobody."""
+    """1,000 bytes at 1 MB/s are 1 ms on the line: frames sent at once arrive 1 ms apart, one sent later does not wait."""
     fates = put_all(Rule(delay_ns=7, bytes_per_s=1_000_000), [0, 0, 0, 50 * MILLISECOND])
 
     assert [(MILLISECOND + 7,), (2 * MILLISECOND + 7,), (3 * MILLISECOND + 7,), (MILLISECOND + 7,)] == [
@@ -229,7 +229,7 @@ def test_an_ordered_link_never_lets_one_frame_overtake_another() -> None:
 
 
 class RecordingNetwork:
-    """A network of numbered frames and broken connections, and what came of them."""
+    """A network that records the delivery of numbered frames and the loss of connections."""
 
     def __init__(self, rule: Rule) -> None:
         self.got: list[int] = []
@@ -308,7 +308,7 @@ def test_raising_the_bandwidth_also_speeds_up_queued_frames() -> None:
 
 
 def test_a_corrupt_stream_frame_drops_the_frames_in_flight_even_after_healing() -> None:
-    """1 is damaged and held up; 2 is behind it; both are hurried by the heal, and so is the end of their connection."""
+    """Frame 1 is corrupt and delayed, and frame 2 is behind it. Healing speeds up both, and also the close of their connection."""
     heard = RecordingNetwork(Rule(delay_ns=MILLISECOND, stream=True))
     heard.network.set([("n1", "n2")], Rule(delay_ns=MILLISECOND, drop_ppm=PPM, corrupt_ppm=PPM, stream=True))
     heard.send(1, 2)

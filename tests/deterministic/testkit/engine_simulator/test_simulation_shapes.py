@@ -9,7 +9,7 @@ NAMES = ["n1", "n2", "n3", "n4", "n5"]
 
 
 def reach(cut: list[tuple[str, str]]) -> dict[str, set[str]]:
-    """Whom each node sees both ways, itself included."""
+    """Returns the nodes that each node reaches in both directions, including itself."""
     return {one: {other for other in NAMES if (one, other) not in cut and (other, one) not in cut} for one in NAMES}
 
 

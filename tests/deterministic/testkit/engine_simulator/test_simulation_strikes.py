@@ -1,4 +1,4 @@
-"""Numbered strikes: each has dice of its own, so that any may be left out; and what they reached is counted."""
+"""Each numbered strike has its own random generator, so that any can be omitted. Their coverage is counted."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_a_run_says_which_strikes_it_left_out() -> None:
 
 
 def test_the_choice_of_a_victim_does_not_depend_on_those_that_were_not_chosen() -> None:
-    """Take every other node away: whoever was chosen is chosen still, because it ranks first."""
+    """If other nodes are removed, the same victim is still chosen, because it ranks first."""
     for number in range(30):
         campaign = Campaign(RAFT, 1, nodes=5)
         world = campaign.world

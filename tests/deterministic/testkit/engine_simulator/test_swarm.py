@@ -1,4 +1,4 @@
-"""What seeds make of worlds: every profile, nothing impossible, and no lease where clocks may jump."""
+"""Seeds produce every profile, no impossible settings, and no lease reads where clocks may jump."""
 
 from quorate.protocols.raft import RaftOptions
 from quorate.testkit.engine_simulator import swarm
@@ -35,7 +35,7 @@ def test_lease_reads_are_disabled_where_clocks_may_jump() -> None:
 
 
 def test_raft_is_run_with_consistent_options() -> None:
-    """RaftOptions refuses others; and both paces of elections occur."""
+    """RaftOptions refuses inconsistent options. Both election speeds must occur."""
     tried = [RAFT.options(world) for world in WORLDS]
 
     assert {10, 20} == {options.election_ticks for options in tried if isinstance(options, RaftOptions)}

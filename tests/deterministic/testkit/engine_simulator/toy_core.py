@@ -186,7 +186,7 @@ class ToyCore:
         self._dirty = True
 
     def _spread(self) -> None:
-        """Only what is durable here leaves, so the promise of the term has been durable before it."""
+        """Only locally durable entries are sent, so the promise of the term is durable before them."""
         self._round += 1
         if self._durable >= self._own_from:
             append = ToyAppend(self._term, self._commit, self._round, pack(self._log[: self._durable]))

@@ -1,4 +1,4 @@
-"""The switches for chaos runs: a bad disk and a bad clock, and nothing that was not asked for by its name."""
+"""The fault-injection RPCs for disks and clocks, which inject only the faults that are explicitly requested."""
 
 import asyncio
 from pathlib import Path
@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 
 class Node:
-    """A node that can be made to suffer."""
+    """A node with fault injection enabled."""
 
     def __init__(self, files: FaultyFiles | None) -> None:
         self.manual = VirtualClock()
@@ -101,7 +101,7 @@ async def test_a_fault_expires_after_its_ttl_and_a_later_fault_has_its_own_ttl()
     await until(lambda: not node.told()["disk"] and not node.clock.offset_ms, "the end of both faults")
     node.ask("fault_disk", {"fail_sync": 5}, 1, "")
     node.ask("fault_disk", {"fail_sync": 6}, 60_000, "")
-    await asyncio.sleep(0.002)  # the first one's time is over, and nothing may happen
+    await asyncio.sleep(0.002)  # the first fault's ttl expires, which must have no effect
 
     assert {"fail_sync": 6} == node.told()["disk"]
     with pytest.raises(BadRequest, match="ttl_ms must be from 0"):
@@ -124,7 +124,7 @@ async def test_heal_clears_the_requested_faults_and_their_timers() -> None:
 
 @pytest.mark.parametrize("torn", [False, True])
 async def test_a_crash_reports_unsynced_data_and_then_ends_the_process(tmp_path: Path, torn: bool) -> None:
-    """Nothing of it reaches the disk; torn, all but the end of the last write."""
+    """No unsynced data reaches the disk. In a torn crash, everything except the end of the last write does."""
     node = Node(files := FaultyFiles(RealFiles()))
     path = str(tmp_path / "log")
     file = files.create(path)

@@ -1,4 +1,4 @@
-"""The simulated disk: the journal on it passes the contract of Storage, a crash loses what was not synced, the dead change nothing."""
+"""The simulated disk: its journal meets the Storage contract, a crash loses unsynced data, and dead processes cannot write."""
 
 from random import Random
 
@@ -75,7 +75,7 @@ def test_a_crash_during_the_latency_loses_the_write() -> None:
 
 
 def test_a_write_interrupted_by_a_crash_is_atomic() -> None:
-    """By seed: before the write, between write and sync, after it."""
+    """Depending on the seed, the crash comes before the write, between write and sync, or after the sync."""
     found: set[int] = set()
     for seed in range(40):
         world = DiskWorld()

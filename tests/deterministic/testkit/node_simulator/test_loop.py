@@ -50,7 +50,7 @@ def test_a_timeout_cancels_a_slow_operation(loop: SimulatedLoop) -> None:
 
 
 def test_a_killed_process_runs_no_cleanup(loop: SimulatedLoop) -> None:
-    """What a real `kill -9` does not run either: `finally`, `except`, cancellation, callbacks."""
+    """As with a real `kill -9`, no `finally`, `except`, cancellation or callback runs."""
     done: list[str] = []
 
     async def careful() -> None:
@@ -137,7 +137,7 @@ def test_a_failed_executor_job_raises_in_its_waiter(loop: SimulatedLoop) -> None
 
 
 def test_cancelled_tasks_of_a_group_end_in_the_order_in_which_they_began(loop: SimulatedLoop) -> None:
-    """asyncio keeps them in a set, which would let out the order of their addresses."""
+    """asyncio keeps the tasks in a set, whose order would depend on their memory addresses."""
     ended: list[int] = []
 
     async def member(number: int) -> None:

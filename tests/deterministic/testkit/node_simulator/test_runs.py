@@ -42,20 +42,20 @@ from quorate.testkit.node_simulator.workload import MODEL, ClientBehavior
 
 SEEDS = 4
 SEEDS_OF_CAMPAIGN = 12
-"""With --all: so many reach every fault and every branch of recovery."""
+"""With --all, this many seeds reach every fault and every branch of recovery."""
 SEEDS_OF_OTHERS = (0, pytest.param(1, marks=pytest.mark.full), pytest.param(2, marks=pytest.mark.full))
-"""For each engine but Raft, on which the runtime itself is tested."""
+"""The seeds for each engine except Raft, on which the runtime itself is tested."""
 ABLATED_SEEDS_MAX = 25
-"""About one run in four breaks without a safeguard: so many runs miss it once in a thousand times."""
+"""About one run in four breaks without a safeguard, so this many runs miss it once in a thousand times."""
 
 
 def judged(history: History) -> Verdict:
-    """However long it takes: a busy machine must not change the verdict."""
+    """Checks without a time limit, because a busy machine must not change the verdict."""
     return check(history, MODEL, Budget(seconds=inf))
 
 
 def power_cuts() -> RunSettings:
-    """Slow disks, and a room that loses its power again and again: what was acknowledged before its sync is gone."""
+    """Slow disks and repeated power failures of all nodes, which lose any write that was acknowledged before its sync."""
     return RunSettings(
         fsync_ns=20 * MILLISECOND,
         workers=4,
@@ -71,7 +71,7 @@ def power_cuts() -> RunSettings:
 
 
 def lost_leaders() -> RunSettings:
-    """Leaders go in the middle of requests, so that many have an uncertain end."""
+    """Leaders fail in the middle of requests, so that many outcomes are uncertain."""
     return RunSettings(
         keys=1,
         think_ns=10 * MILLISECOND,
@@ -101,7 +101,7 @@ def test_histories_of_the_runtime_are_accepted(results: list[Result]) -> None:
 
 @pytest.mark.full
 def test_the_runs_cover_all_faults_and_recovery_paths(results: list[Result]) -> None:
-    """Not one seed has to, but all together: every fault, recovery in all its branches, uncertain outcomes."""
+    """The seeds together must reach every fault, every branch of recovery, and uncertain outcomes."""
     faults, events, operations = Counter[str](), Counter[str](), Counter[str]()
     for result in results:
         faults.update(result.faults)
@@ -152,7 +152,7 @@ def test_the_runtime_keeps_its_guarantees_on_every_engine(engine: EngineName, se
 
 @pytest.mark.full
 def test_the_intact_runtime_passes_with_the_ablation_settings() -> None:
-    """The control: otherwise the rejections below would say nothing."""
+    """Without this control, the rejections below would prove nothing."""
     cut = [run(seed, power_cuts(), check=judged) for seed in range(2)]
     led = run(0, lost_leaders(), check=judged)
 
@@ -171,7 +171,7 @@ def test_the_real_log_recovers_from_a_write_that_a_power_cut_has_torn() -> None:
 
 
 class UnsafeRetryingClient(Client):
-    """Without a session it puts again what had an uncertain end, as if that could do no harm."""
+    """A client that retries uncertain puts without a session, which is unsafe."""
 
     def __init__(self, client: Client) -> None:
         self.__dict__ = client.__dict__
@@ -184,7 +184,7 @@ class UnsafeRetryingClient(Client):
 
 
 def without(rules: type[Rules]) -> MakeCore:
-    """Raft but for one rule, in the real runtime."""
+    """Raft without one rule, in the real runtime."""
     factory = engine_without(RAFT, Raft, rules()).factory
 
     def make(config: NodeConfig, initial: Configuration, rng: Random, incarnation: int, recovered: Recovered) -> Core:
@@ -195,7 +195,7 @@ def without(rules: type[Rules]) -> MakeCore:
 
 
 def rejected(one_run: Callable[[int], Result], first: int = 0) -> bool:
-    """Whether a seed's history is rejected. `first`: one that was when this was written; the search goes on from there."""
+    """Returns whether some seed's history is rejected. The search starts at `first`, a seed that was known to be rejected."""
     for seed in range(first, first + ABLATED_SEEDS_MAX):
         verdict = one_run(seed).verdict
         if verdict is not None and verdict.answer is Validity.INVALID:

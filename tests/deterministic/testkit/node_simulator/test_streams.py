@@ -1,4 +1,4 @@
-"""TCP between simulated machines: a stream stays one whatever the links do, and breaks as a kernel would break it."""
+"""TCP between simulated machines keeps its stream semantics under any link fault, and fails as a kernel's would."""
 
 import asyncio
 import socket
@@ -18,7 +18,7 @@ BOTH = [("a", "b"), ("b", "a")]
 
 
 class RecordingProtocol(asyncio.Protocol):
-    """Remembers what it was told."""
+    """A protocol that records its callbacks."""
 
     def __init__(self) -> None:
         self.data = b""

@@ -1,4 +1,4 @@
-"""Frames are found however the bytes come, and are passed on byte for byte."""
+"""Frames are parsed however the bytes are chunked, and are forwarded unchanged."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""Fault transactions on links that nothing listens for, with time in the test's hand."""
+"""Fault transactions on links without listeners, in virtual time."""
 
 import pytest
 from pydantic import ValidationError
@@ -105,10 +105,8 @@ def test_an_invalid_field_is_named(changed: dict[str, object], message: str) -> 
 
 
 async def test_the_newer_of_two_transactions_controls_a_link_until_it_ends() -> None:
-    """
-    1. "slow" takes all links, then "cut" one of them.
-    2. "cut" ends: "slow" rules again there; the other links never changed, and their frames count on.
-    3. "cut" outlives "slow": nothing rules after both.
+    """1. "slow" covers all links, and then "cut" covers one. 2. "cut" ends, so "slow" applies there again. The other links never changed
+    and keep their frame counts. 3. "cut" outlives "slow", and no rule applies after both have ended.
     """
     world = World("n1", "n2", "n3")
     await world.put("slow", {"links": ["*"], "delay_ms": 5}, ttl_s=5)

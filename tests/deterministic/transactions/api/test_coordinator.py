@@ -110,7 +110,7 @@ def test_a_cancel_that_takes_longer_than_the_coordinator_waits_is_called_once() 
 
 
 def test_participants_are_closed_without_an_event_loop_too() -> None:
-    """As those of a Coordinator that is dropped together with its loop."""
+    """This happens when a Coordinator is dropped together with its event loop."""
     participants = Participants()
     participants.add_resource(MemoryDatabase("one", Server({})))
 

@@ -1,4 +1,4 @@
-"""What the coordinator's leader does about transactions that nobody finishes, at chosen times and without I/O."""
+"""How the coordinator's leader drives unfinished transactions, at chosen times and without I/O."""
 
 import pytest
 

@@ -48,7 +48,7 @@ def test_the_nodes_finish_a_transaction_whose_caller_died(is_decided: bool) -> N
                     await group.put("x", "1")
 
         def is_moment() -> bool:
-            """Prepared in a group, before the caller can know it; or prepared in both, and decided."""
+            """Whether the transaction is prepared in one group before the caller can know it, or is prepared in both and decided."""
             states = {transaction.state for machine in world.coordinators() for transaction in machine.unfinished.values()}
             return State.COMMITTED in states if is_decided else any(world.prepared())
 

@@ -1,6 +1,6 @@
 """The coordinator's rules, by seed: commands come twice, late and in any order, as a network and impatient clients deliver them.
 
-Each rule is taken out once, and then a seed must find what goes wrong.
+Each rule is removed in turn, and a seed must then find a violation.
 """
 
 from random import Random
@@ -37,7 +37,7 @@ def writing_branch(name: str) -> tuple[object, ...]:
 
 
 class Log:
-    """One replica, and the time that its commands bear."""
+    """One replica, and the timestamp of its commands."""
 
     def __init__(self) -> None:
         self.machine = CoordinatorMachine()
@@ -72,7 +72,7 @@ class World:
         self.log = Log()
         self.delivered: list[tuple[object, ...]] = []
         self.outcomes: dict[str, State] = {}
-        """What somebody was told."""
+        """The outcomes that were reported to callers."""
         self.voted: dict[str, set[str]] = {}
         self.registered: dict[str, set[str]] = {}
 
@@ -110,7 +110,7 @@ class World:
                 return Command.FINISH, [(gid, each, done, "") for each in open_branches]
 
     def new_short_command(self, gid: str) -> tuple[object, ...]:
-        """Of a transaction that the log does not know before it is decided."""
+        """Returns a command of a transaction that the log does not know before it is decided."""
         match self.rng.choice(("commit", "roll back", "expire")):
             case "commit":
                 return Command.COMMIT, gid, "w1", [branch("b1"), branch("b2")]
@@ -141,7 +141,7 @@ class World:
         self.check_locks()
 
     def check(self, gid: str) -> None:
-        """Whoever asks is told the same for ever, and a commit has the votes of all that may have been done."""
+        """Checks that a reported outcome never changes, and that a commit has the votes of all branches that may have done work."""
         answer = self.log.ask(Query.OUTCOME, gid)
         state = State(int(str(answer[1]))) if answer[0] in (ResultTag.OK, ResultTag.CLOSED) else State.ACTIVE
         told = self.outcomes.get(gid)
@@ -230,7 +230,7 @@ def test_a_snapshot_of_the_first_release_is_read() -> None:
 
     assert ("c1", [gid(2), gid(3)]) == (restored.id, list(restored.unfinished))
     assert State.ROLLED_BACK == restored.outcomes.get(gid(1))
-    assert FIRST_SNAPSHOT == b"".join(restored.freeze()()).hex()  # without locks it can still be read there
+    assert FIRST_SNAPSHOT == b"".join(restored.freeze()()).hex()  # without locks, the first release can still read it
 
 
 def test_locks_are_in_the_snapshot() -> None:
@@ -250,15 +250,15 @@ def test_a_row_lock_is_released_on_commit_or_after_the_undo() -> None:
         return log.write(Command.LOCK, gid(number), "w1", 5_000, 2, writing_branch(name), list(rows))
 
     assert [ResultTag.OK, 0] == lock(1, "a", b"r1")
-    assert [ResultTag.OK, 1] == lock(1, "b", b"r1", b"r2")  # its own
+    assert [ResultTag.OK, 1] == lock(1, "b", b"r1", b"r2")  # the transaction's own lock
     assert [ResultTag.TAKEN, gid(1), State.ACTIVE, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
-    assert [ResultTag.OK, 0] == lock(3, "a", b"r3")  # nobody has it
+    assert [ResultTag.OK, 0] == lock(3, "a", b"r3")  # the row is free
     log.write(Command.DECIDE, gid(3), True, ["a"], [], "")
     log.write(Command.DECIDE, gid(1), False, [], [], "")
     assert [ResultTag.TAKEN, gid(1), State.ROLLED_BACK, NOW_MS, b"r2"] == lock(2, "a", b"r2", b"r3")
     log.write(Command.FINISH, [(gid(1), "b", BranchState.ROLLED_BACK, "")])
     assert [ResultTag.OK, 0] == lock(2, "a", b"r2", b"r3")
-    assert ResultTag.TAKEN == lock(2, "b", b"r1")[0]  # the first branch's, which is still to be undone
+    assert ResultTag.TAKEN == lock(2, "b", b"r1")[0]  # held by the first branch, which is not undone yet
 
 
 def test_a_forgotten_transaction_is_reported_as_forgotten_and_not_as_rolled_back() -> None:

@@ -1,4 +1,4 @@
-"""Which transaction has which rows."""
+"""The table of which transaction has locked which rows."""
 
 from quorate.steps import run_at_once
 from quorate.transactions.coordinator.row_locks import RowLocks

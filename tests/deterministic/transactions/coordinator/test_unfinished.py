@@ -1,4 +1,4 @@
-"""What operators are told of unfinished transactions: at chosen times, and by real nodes in virtual time."""
+"""The reports on unfinished transactions: at chosen times, and by real nodes in virtual time."""
 
 from random import Random
 
@@ -18,7 +18,7 @@ from tests.support.transactions.memory_database import MemoryDatabase, Server
 
 
 def client_report(world: World, at_ms: int) -> StatusReport:
-    """As it arrives at a client."""
+    """Returns the report as a client receives it."""
     found = build_report(world.machine, world.driver, limit=10, now_ms=at_ms, unix_ms=NOW_MS + at_ms)
     return StatusReport.from_row(unpackb(packb(found.row)))
 

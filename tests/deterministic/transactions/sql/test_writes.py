@@ -1,4 +1,4 @@
-"""`is_write` tells the statements that change data from those that only read it or control the session."""
+"""`is_write` distinguishes the statements that change data from those that only read it or control the session."""
 
 import pytest
 

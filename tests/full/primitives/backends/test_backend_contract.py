@@ -1,4 +1,4 @@
-"""The lock backends on a cluster of real processes and on a ZooKeeper server keep the contract."""
+"""The lock backends on a cluster of real processes and on a ZooKeeper server meet the contract."""
 
 from collections.abc import Iterator
 from contextlib import AsyncExitStack

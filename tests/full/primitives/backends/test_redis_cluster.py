@@ -1,4 +1,4 @@
-"""Locks on a Redis Cluster keep the contract, and survive slot migrations and failovers, as do locks behind a Sentinel."""
+"""Locks on a Redis Cluster meet the contract, and survive slot migrations and failovers, as do locks behind a Sentinel."""
 
 import asyncio
 from collections.abc import Iterator

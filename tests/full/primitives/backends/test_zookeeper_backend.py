@@ -1,4 +1,4 @@
-"""What can go wrong between a program and ZooKeeper, beside what every place for locks has to bear."""
+"""Failures that are specific to the ZooKeeper backend, beyond the contract of all lock backends."""
 
 import asyncio
 from contextlib import AsyncExitStack

@@ -25,7 +25,7 @@ async def serve():
 
 asyncio.run(serve())
 """
-"""What a web server does with the program."""
+"""Runs the program as a web server would."""
 RUNS = re.compile(r"process (\d+) runs the jobs, token (\d+)\n")
 
 
@@ -48,11 +48,11 @@ def test_one_of_eight_workers_runs_the_jobs_and_another_takes_over_when_it_dies(
         workers[worker.pid] = worker
     os.close(writing)
     leaders: dict[int, int] = {}
-    """By the token."""
+    """Keyed by fencing token."""
     with open(reading) as said:
 
         def read() -> tuple[int, int]:
-            """The next that runs the jobs, and its token."""
+            """The next worker that runs the jobs, and its token."""
             while not (found := RUNS.fullmatch(said.readline())):
                 pass
             pid, token = map(int, found.groups())
@@ -64,7 +64,7 @@ def test_one_of_eight_workers_runs_the_jobs_and_another_takes_over_when_it_dies(
                 first, token = read()
             workers[first].send_signal(signal.SIGKILL)
             while (then := read())[0] == first:
-                pass  # what it had printed before
+                pass  # skips its earlier output
 
             assert then[1] > token
             assert len(leaders) < WORKER_COUNT, "the others wait"

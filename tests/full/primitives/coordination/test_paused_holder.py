@@ -1,7 +1,7 @@
-"""A holder that stands still, wherever it does, harms nobody after it: on a real cluster, a real Redis and a real ZooKeeper server.
+"""A holder that is paused at any point does not affect its successor, on a real cluster, Redis and ZooKeeper.
 
-What it writes late is refused by a resource that knows a larger token, its block is cancelled and raises LockLost, and what it still sends
-to renew or release its lock leaves the next holder alone.
+A resource that has seen a larger token refuses its late writes, and its block is cancelled and raises LockLost. Its late renewals and
+releases do not affect the next holder.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ EVERY_PHASE = {WAITS, WORKS, LEAVES, ENDED}
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[LocalCluster]:
-    """A cluster of one, which is up soon; it becomes ready while the other servers start."""
+    """A single-node cluster, which starts quickly; it becomes ready while the other servers start."""
     with LocalCluster.create(tmp_path / "cluster", nodes=1) as cluster:
         cluster.start()
         yield cluster
@@ -54,14 +54,14 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 class Event(NamedTuple):
-    """What a holder told."""
+    """An event that a holder reported."""
 
     name: str
     token: int
 
 
 class FencedCell:
-    """Refuses what comes with a smaller token than it has seen."""
+    """Refuses a write whose token is smaller than one that it has seen."""
 
     def __init__(self) -> None:
         self.highest = 0
@@ -87,7 +87,7 @@ async def holders(kind: str, address: str, name: str, turns: tuple[int, ...]) ->
 
 
 async def read_events(process: asyncio.subprocess.Process, turns: tuple[int, ...]) -> Events:
-    """What happens until all stand still or have ended."""
+    """Returns the events until all holders are paused or have exited."""
     assert process.stdout is not None
     found: Events = {turn: [] for turn in turns}
     while words := (await process.stdout.readline()).split():
@@ -96,9 +96,11 @@ async def read_events(process: asyncio.subprocess.Process, turns: tuple[int, ...
 
 
 async def pause(kind: str, address: str, turns: tuple[int, ...], meanwhile: Callable[[], Awaitable[None]] | None = None) -> set[str]:
-    """Stop a holder in each of these turns, let another in, and the first one go on. Gives what they were doing. `meanwhile` comes between
-    the two grants."""
-    name = f"paused/{secrets.token_hex(4)}"  # what a test that fails leaves behind is in nobody's way
+    """Pauses a holder in each of these turns, lets another acquire, and resumes the first. Returns what the holders were doing.
+
+    `meanwhile` runs between the two grants.
+    """
+    name = f"paused/{secrets.token_hex(4)}"  # locks left by a failed test do not block other tests
     async with backend_at(kind, address) as on, holders(kind, address, name, turns) as process:
         before = await read_events(process, turns)
         if meanwhile is not None:
@@ -131,7 +133,7 @@ async def pause_in(
 
 
 def judge(before: list[Event], after: list[Event], next_token: int) -> str:
-    """What the holder was doing when it stopped, after a look at how it went on."""
+    """Checks how the holder behaved after resuming, and returns what it was doing when it was paused."""
     cell = FencedCell()
     assert all(cell.takes(event.token) for event in before if event.name == "writes")
     assert all(event.token < next_token for event in before)

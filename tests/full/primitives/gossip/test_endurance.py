@@ -1,4 +1,4 @@
-"""The program that watches real processes for minutes works; here it watches a few for a moment."""
+"""A short run of the endurance script, which normally observes real processes for minutes."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""A shared limit does not take missing rights for an outage, in which each process would go on by itself."""
+"""A distributed rate limiter does not mistake missing permissions for an outage, in which each process would continue locally."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""`quorate chaos` as a person types it, on a cluster that `quorate up --proxy --faults` began. However it ends, nothing stays broken."""
+"""`quorate chaos` as a person types it, on a cluster that `quorate up --proxy --faults` started. However it ends, no fault remains."""
 
 import json
 import signal
@@ -22,7 +22,7 @@ class ChaosTerminal(Terminal):
         return answer
 
     def hold(self, *words: str) -> "subprocess.Popen[str]":
-        """A fault in the foreground; returns when the command has said what it holds."""
+        """Runs a fault in the foreground, and returns once the command has reported it."""
         running = self.begin("chaos", *words)
         assert running.stdout is not None
         assert "press Ctrl-C to end it" in running.stdout.readline()
@@ -109,7 +109,7 @@ def test_a_killed_node_is_restarted_however_the_command_ends_and_outlives_it(ter
 
 
 async def test_killed_and_removed_nodes_are_restored_although_the_command_was_killed(terminal: ChaosTerminal) -> None:
-    """A dead node, and a member that was taken out. A second heal finds nothing: they are back for good."""
+    """The faults are a killed node and a removed member. A second heal finds nothing, because both are restored permanently."""
     cluster = terminal.cluster
     with terminal.hold("kill", "n3", "--for", "5m") as running:
         assert not cluster.is_running("n3")
@@ -153,7 +153,7 @@ async def test_the_end_of_an_older_fault_leaves_that_of_another_command_alone(te
 
 
 def voters(cluster: LocalCluster) -> set[str]:
-    """As the node that leads knows them."""
+    """Returns the voters according to the leader."""
     said = [each.groups["default"] for each in cluster.statuses().values() if each is not None]
     return {member.name for group in said if group.role == "leader" for member in group.members if member.voter}
 

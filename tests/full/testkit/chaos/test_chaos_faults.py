@@ -1,4 +1,4 @@
-"""Each kind of live fault on real nodes behind a real proxy: what it does, whom it hits, and that it is taken back."""
+"""Each kind of live fault on real nodes behind a real proxy: its effect, its targets, and its removal."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
@@ -193,7 +193,7 @@ async def test_heal_finds_faults_injected_by_others(cluster: LocalCluster, injec
 async def test_a_power_cut_loses_what_was_not_synced_and_nothing_that_was_acknowledged(
     cluster: LocalCluster, injector: FaultInjector
 ) -> None:
-    """Torn: the beginning of the last write reached the disk, and the node says so when it starts."""
+    """In a torn crash, the beginning of the last write reached the disk, and the node says so when it starts."""
     async with Workload(cluster.endpoints) as load:
         for how in ("--lose-unsynced", "--torn-tail"):
             await load.progress(100)
@@ -290,7 +290,7 @@ async def test_a_clone_is_refused(cluster: LocalCluster, injector: FaultInjector
 
 
 async def test_a_node_that_refuses_its_directory_is_replaced_by_heal(cluster: LocalCluster, injector: FaultInjector) -> None:
-    """Whose disk is set aside beside those that were damaged before."""
+    """The node's directory is set aside next to those that were damaged before."""
     await write(cluster)
     injection = await injector.begin(parse("kill one-follower"))
     [name] = injection.nodes
@@ -306,7 +306,7 @@ async def test_a_node_that_refuses_its_directory_is_replaced_by_heal(cluster: Lo
 
     assert healed.healed, healed
     assert [name] == healed.replaced
-    assert storage == cluster.status(name, timeout_s=PATIENCE_S).storage  # what is healed already is left alone
+    assert storage == cluster.status(name, timeout_s=PATIENCE_S).storage  # a healed node is left unchanged
     assert (cluster.directory.node_path(name) / "data.damaged.2" / "wal").is_dir()
 
 
@@ -323,7 +323,7 @@ async def test_a_node_whose_disk_was_wiped_does_not_vote_until_it_is_replaced(cl
 
 @pytest.mark.parametrize("text", ["wipe-disk n1,n2", "flip-bit n1,n2"])
 async def test_a_disk_is_not_wiped_if_the_other_nodes_form_no_quorum(cluster: LocalCluster, injector: FaultInjector, text: str) -> None:
-    """And refusing it costs nobody a disk or a process."""
+    """The refusal itself wipes no disk and kills no process."""
     before = [(cluster.pid(name), cluster.status(name, timeout_s=PATIENCE_S).storage) for name in cluster.names]
     with pytest.raises(NotAFault, match="are not a quorum"):
         await injector.begin(parse(text))
@@ -368,7 +368,7 @@ async def test_leadership_is_transferred(cluster: LocalCluster, injector: FaultI
     assert leader not in injection.nodes
 
 
-# -- what cannot be
+# -- impossible faults
 
 
 @pytest.mark.parametrize(

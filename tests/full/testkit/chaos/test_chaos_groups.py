@@ -1,4 +1,4 @@
-"""Faults of members, and healing, on a cluster with several groups: what is done to a member is done in all of them."""
+"""On a cluster with several groups, membership faults and healing apply to all groups."""
 
 import asyncio
 from collections.abc import Iterator
@@ -23,13 +23,13 @@ def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[LocalClu
 
 
 async def voters(cluster: LocalCluster) -> dict[str, frozenset[str]]:
-    """By group, as its leader knows them."""
+    """Returns the voters of each group according to its leader."""
     async with connect(cluster.endpoints) as client:
         return {name: frozenset([member.name for member in await client.group(name).members() if member.voter]) for name in GROUPS}
 
 
 async def test_a_member_is_removed_from_every_group_and_healing_adds_it_back_to_each(cluster: LocalCluster) -> None:
-    """1: removed as a fault, and ended. 2: missing in one further group alone, which only healing can see."""
+    """1. A fault removes the member and is ended. 2. The member is missing from only one other group, which only healing detects."""
     everybody = dict.fromkeys(GROUPS, frozenset({"n1", "n2", "n3"}))
     async with FaultInjector(cluster) as injector:
         injection = await injector.begin(parse("remove n3"))

@@ -1,4 +1,4 @@
-"""Whole chaos runs on real nodes: those that pass, those that must not, and those that come to nothing and heal first."""
+"""Complete chaos runs on real nodes: runs that pass, runs that must fail, and inconclusive runs, which heal before they end."""
 
 import asyncio
 import json
@@ -37,7 +37,7 @@ async def run(
 
 
 def test_killing_leaders_loses_no_acknowledged_write(tmp_path: Path) -> None:
-    """Run by the matrix of scripts/chaos, whose row says the same as the record."""
+    """The test uses the matrix of scripts/chaos, whose row must agree with the record."""
     words = "--engines", "raft", "--scenarios", "leader-kill-loop", "--duration", f"{CONCLUSIVE_S}s", "--first-seed", "5"
     [row] = json.loads(play("matrix", *words, "--out", str(tmp_path / "matrix"), "--json").stdout)
     require_passed(RunVerdict(row["verdict"]), row["reasons"])
@@ -60,7 +60,7 @@ CONTROLS = [name for name in scenario_files.names() if scenario_files.named(name
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("control", CONTROLS)
 async def test_negative_controls_fail(tmp_path: Path, control: str) -> None:
-    """Disks that lie, clients without sessions, log shipping: checkers that pass these are blind.
+    """The checkers must reject disks that ignore fsync, clients without sessions, and log shipping.
 
     Whether clients observe the damage of one live run is chance, so the control is repeated until both checkers have found it. Only
     `kv` can find stale reads, because a client that always reads from one node never goes back in time.
@@ -104,7 +104,7 @@ async def test_a_run_that_expects_snapshots_and_sees_none_is_inconclusive(tmp_pa
 
 
 async def test_a_node_that_dies_by_itself_is_a_violation_although_it_was_started_again(tmp_path: Path) -> None:
-    """1. Frames are doubled. 2. n2 aborts. 3. The healing starts it, all converge, and every history is right."""
+    """1. Frames are duplicated. 2. n2 aborts. 3. The healing starts it, all converge, and every history is right."""
     scenario = tmp_path / "doubled.yaml"
     scenario.write_text("name: doubled\ndoc: Frames are doubled.\nduration: 5s\nschedule: [{at: 0s, for: 5s, fault: duplicate 20%}]\n")
     stand = ClusterUnderTest.of(scenario_files.find(str(scenario)), "raft", tmp_path / "cluster")
@@ -122,7 +122,7 @@ async def test_a_node_that_dies_by_itself_is_a_violation_although_it_was_started
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    """For a run on a cluster that it did not start, which it must leave whole."""
+    """A cluster that the run did not start, and must leave healthy."""
     with running_cluster(tmp_path / "cluster", settings=FAULTS_ON, proxied=True) as made:
         yield made
 

@@ -25,7 +25,7 @@ PROGRAMS = sorted(path.stem for path in FOLDER.glob("*.py") if path.stem not in 
 
 @pytest.fixture
 def running(tmp_path: Path) -> Iterator[Path]:
-    """The directory of a cluster that the program must leave whole."""
+    """The directory of a cluster that the program must leave healthy."""
     directory = tmp_path / "cluster"
     with running_cluster(directory, proxied=True) as cluster:
         yield directory

@@ -55,7 +55,7 @@ class Control:
         assert healed["healed"], healed
 
     async def counts(self) -> dict[str, int]:
-        """Frames of all links by what became of them."""
+        """Counts the frames of all links by outcome."""
         links = (await self.links()).values()
         return {kind: sum(int(str(link[kind])) for link in links) for kind in KINDS}
 
@@ -70,13 +70,13 @@ def sockets_of(pid: int) -> set[str]:
 
 
 def connections_to(ports: set[int]) -> dict[str, int]:
-    """Of this machine, by the inode of the dialling side's socket: the port that was dialled."""
+    """Maps the socket inode of each local outgoing connection to its destination port."""
     rows = [line.split() for line in Path("/proc/net/tcp").read_text("ascii").splitlines()[1:]]
     return {row[9]: port for row in rows if row[3] == ESTABLISHED and (port := int(row[2].partition(":")[2], 16)) in ports}
 
 
 async def write_without(cluster: LocalCluster, absent: str) -> None:
-    """Writes and reads through the others alone. The load's own writes wait where they were sent, with the absent one."""
+    """Writes and reads only through the other nodes. The load's own writes keep waiting at the unavailable node."""
     others = ",".join(cluster.client_address(name) for name in cluster.names if name != absent)
     async with connect(others, timeout=PATIENCE_S) as client:
         for number in range(20):
@@ -124,7 +124,7 @@ async def test_the_leader_is_isolated_and_healed_and_no_acknowledged_write_is_lo
 
 @pytest.mark.failover
 async def test_a_leader_that_cannot_send_is_replaced(cluster: LocalCluster) -> None:
-    """One way: it hears everybody, nobody hears it."""
+    """The partition is one-way: the leader receives messages, but its own are lost."""
     async with Control(cluster) as control, Workload(cluster.endpoints) as load:
         await load.progress(100)
         leader = await asyncio.to_thread(cluster.wait_leader)

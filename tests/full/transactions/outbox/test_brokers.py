@@ -1,4 +1,4 @@
-"""Each publisher on its real broker: a message arrives as it was sent, and one that is refused is told apart from a broker that is away."""
+"""Each publisher on its real broker: a message arrives unchanged, and a rejection is distinguished from an outage."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

@@ -20,7 +20,7 @@ TABLES = "CREATE TABLE orders (seller INT, number INT)", "CREATE TABLE bill (pla
 PLACE = {"postgresql": "SERIAL PRIMARY KEY", "mariadb": "INT AUTO_INCREMENT PRIMARY KEY"}
 KILLS = 8
 SOLD = 5
-"""By each shop between two kills."""
+"""The number of orders that each shop takes between two kills."""
 
 
 async def start(url: str, what: str) -> Process:

@@ -127,7 +127,7 @@ async def test_a_relay_notices_the_messages_of_other_processes_and_the_inbox_wor
     monkeypatch.setattr("quorate.transactions.outbox.relay.POLL_INTERVAL_S", 3_600)  # Only being woken makes the relay look.
     monkeypatch.setattr(
         "quorate.transactions.outbox.notifications.RECONNECT_DELAY_S", 3_600
-    )  # An error while polling would end it for good.
+    )  # An error while polling would end it permanently.
     relaying, billed = Connections("bank", pooled), []
     sending, inbox = Connections("bank", relaying.engine.url), Inbox(relaying)
 

@@ -31,7 +31,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 class Forgetful(TopicsResource):
-    """Of a process that dies after its local commit: it tells nobody."""
+    """The resource of a process that dies after its local commit, without reporting it."""
 
     async def finish(self, branch: BranchId, *, commit: bool, details: Mapping[str, str | int]) -> BranchResult:
         raise Unavailable("this process is dead")
@@ -45,7 +45,7 @@ def shop_of(cluster: LocalCluster, folder: Path, topic: str) -> Shop:
 async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_committed_and_dropped_if_not(
     cluster: LocalCluster, tmp_path: Path, has_worker: bool
 ) -> None:
-    """By another program with the same database, or by `quorate transactions work`."""
+    """The messages are resolved by another program with the same database, or by `quorate transactions work`."""
     topic = f"left {has_worker}"
     dead = shop_of(cluster, tmp_path, topic)
     dead.tx._messages = dead.tx._participants.resources[TOPICS] = Forgetful()
@@ -55,10 +55,10 @@ async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_comm
         held = await dead.tx._messages.begin(BranchId(dead.tx._opened().id, dead.tx._opened().new_gid(), TOPICS), timeout=LASTS_S)
         held.decider = dead.database._resource.deciders[0]
         held.add(topic, {"order": 2}, key="", id="")
-        await held.prepare()  # and its database has never heard of it
+        await held.prepare()  # its database has no record of this transaction
 
     async with Coordinator(cluster.endpoints) as stranger:
-        other = shop_of(cluster, tmp_path / "another", topic)  # its database has the same name, and knows nothing
+        other = shop_of(cluster, tmp_path / "another", topic)  # its database has the same name, but no records
         (tmp_path / "another").mkdir()
         async with other.tx:
             await other.create()
@@ -80,7 +80,7 @@ async def test_messages_of_a_dead_process_are_delivered_if_its_database_has_comm
 
 
 async def no_more_held(tx: Coordinator) -> None:
-    """Once no message waits for its transaction."""
+    """Waits until no message waits for its transaction."""
     assert tx._cluster is not None
     topics = TopicsAdministration(tx._cluster, "", token_hex)
 
@@ -111,7 +111,7 @@ async def test_the_nodes_deliver_what_the_coordinator_has_committed_though_no_pr
                 raise LookupError
         held = await dead._messages.begin(BranchId(dead._opened().id, dead._opened().new_gid(), TOPICS), timeout=LASTS_S)
         held.add("seats", "13A", key="", id="")
-        await held.prepare()  # and the coordinator has never heard of it
+        await held.prepare()  # the coordinator has no record of this transaction
 
     async with connect(cluster.endpoints) as client:
         topics = TopicsAdministration(client, "", token_hex)

@@ -1,4 +1,4 @@
-"""Requests under way in tests, and what became of them."""
+"""Helpers for requests in flight and their outcomes."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -14,7 +14,7 @@ def start(work: Coroutine[object, object, object]) -> "asyncio.Task[object]":
 
 
 async def failure(task: "asyncio.Task[object]") -> QuorateError:
-    """What the task raised."""
+    """Returns the exception that the task raised."""
     with pytest.raises(QuorateError) as caught:
         await task
     return caught.value

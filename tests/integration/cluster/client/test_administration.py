@@ -1,4 +1,4 @@
-"""Membership, status and hand-over through the client; and how it finds and judges nodes."""
+"""Membership, status and leadership transfers through the client, and how it discovers and selects nodes."""
 
 import asyncio
 
@@ -132,7 +132,7 @@ async def test_changes_follow_the_leader_and_are_sent_once(cluster: FakeCluster)
 
 
 async def test_a_manual_promotion_is_sent_to_its_target(cluster: FakeCluster) -> None:
-    """Whoever leads, or nobody."""
+    """The current leader, if there is one, does not matter."""
     client = await cluster.connected()
     await until(lambda: all(endpoint.name for endpoint in client._network.endpoints))
 

@@ -1,4 +1,4 @@
-"""Connecting is all or nothing: who gives up on it leaves no task and no connection behind."""
+"""A cancelled connect leaves no task and no connection behind."""
 
 import asyncio
 

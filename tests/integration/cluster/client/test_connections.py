@@ -1,4 +1,4 @@
-"""Connections when things go wrong: silent leaders, full windows, garbled replies, a process that stood still."""
+"""Connections when things go wrong: silent leaders, full windows, garbled replies, a paused process."""
 
 import asyncio
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 
 async def test_a_silent_leader_is_abandoned_within_about_a_second(cluster: FakeCluster) -> None:
-    """The kernel still accepts and buffers for a stopped process; only a ping tells."""
+    """The kernel still accepts and buffers for a stopped process; only a ping detects it."""
     client = await cluster.connected()
     await client.put("x", "0")
     await until(lambda: len(cluster["n2"].connections) == 1)
@@ -88,7 +88,7 @@ async def test_a_slow_leader_that_answers_pings_is_not_abandoned(cluster: FakeCl
 
 
 async def test_a_resumed_client_reads_pending_replies_before_timing_out(cluster: FakeCluster) -> None:
-    """1. A write is under way. 2. This process is stopped for a minute; the reply lies in the socket. 3. It counts."""
+    """1. A write is in flight. 2. This process is paused for a minute, while the reply waits in the socket. 3. The reply is accepted."""
     client = await cluster.connected()
     await client.put("x", "0")
     put = start(client.put("x", "1"))

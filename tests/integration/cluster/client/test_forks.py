@@ -1,4 +1,4 @@
-"""A client that was copied by fork() refuses in the child, and works on in the parent as if nothing had happened."""
+"""A client that was copied by fork() refuses in the child, and keeps working in the parent."""
 
 import asyncio
 import threading

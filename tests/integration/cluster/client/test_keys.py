@@ -220,7 +220,7 @@ async def test_an_unanswered_read_raises_unavailable(cluster: FakeCluster) -> No
 
 
 async def test_repeated_refusals_are_retried_with_backoff(cluster: FakeCluster) -> None:
-    """A node that claims to lead and refuses is asked with pauses, not as fast as it answers."""
+    """A node that claims to lead and refuses is retried with backoff, not as fast as it answers."""
     client = await cluster.connected()
     cluster["n1"].errors.extend(NotLeader() for _ in range(1000))
     read = asyncio.ensure_future(client.get("x", consistency=Consistency.LEADER))

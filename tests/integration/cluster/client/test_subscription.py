@@ -1,4 +1,4 @@
-"""Methods of services and their notifications: asked at the leader, in order, and never with a silent gap."""
+"""Methods of services and their notifications: served by the leader, in order, and never with a silent gap."""
 
 import asyncio
 

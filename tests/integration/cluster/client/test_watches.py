@@ -199,7 +199,7 @@ async def test_a_slow_reader_costs_a_bounded_buffer_and_misses_nothing(cluster: 
 
 
 async def test_a_watch_leaves_a_node_that_has_lost_the_cluster(cluster: FakeCluster) -> None:
-    """Its connection is fine and it answers; only it has nothing to tell, and would not have for ever."""
+    """The node's connection works and it responds, but it would never deliver another event."""
     client = await cluster.connected()
     await all_known(cluster, client)
     async with client.watch("k") as watch:

@@ -1,4 +1,4 @@
-"""Writes when things go wrong: redirected, repeated without being applied twice, given up in time, and said so."""
+"""Writes under faults are redirected, retried without being applied twice, or time out with an accurate error."""
 
 import asyncio
 
@@ -65,7 +65,7 @@ async def test_a_redirect_loop_does_not_hold_a_request_forever(cluster: FakeClus
 
 
 async def test_a_write_whose_reply_was_lost_is_retried_and_applied_once(cluster: FakeCluster) -> None:
-    """1. The leader applies the write and crashes before the reply leaves. 2. n2 leads. 3. The repetition finds the result."""
+    """1. The leader applies the write and crashes before the reply leaves. 2. n2 leads. 3. The retry finds the result."""
     client = await cluster.connected()
     await client.put("count", "0")
     n1 = cluster["n1"]
@@ -178,7 +178,7 @@ async def test_a_write_without_a_reply_is_uncertain_at_its_deadline(cluster: Fak
 
 
 async def test_an_abandoned_write_cannot_apply_after_a_later_write(cluster: FakeCluster) -> None:
-    """1. A write is held on its way and given up. 2. Later writes are applied: their mark is above it. 3. It arrives: stale."""
+    """1. A write is delayed and abandoned. 2. Later writes are applied with a mark above it. 3. It arrives and is refused as stale."""
     client = await cluster.connected()
     await client.put("x", "0")
     n1 = cluster["n1"]
@@ -253,7 +253,7 @@ async def test_a_session_that_expired_while_idle_is_replaced_transparently(clust
 
 
 async def test_a_write_in_doubt_when_its_session_expires_is_reported_as_uncertain(cluster: FakeCluster) -> None:
-    """1. Applied, reply lost. 2. The session expires. 3. The repetition is refused: whether it was applied, nobody knows."""
+    """1. The write is applied, and its reply is lost. 2. The session expires. 3. The retry is refused, so the outcome is unknown."""
     client = await cluster.connected()
     await client.put("x", "0")
     n1 = cluster["n1"]

@@ -69,7 +69,7 @@ async def test_a_silent_connection_is_replaced_after_a_timeout_and_a_request_bef
             await values(client, b"key")
             with between.stalled(new=True):
                 errors = []
-                for _ in range(3):  # A ping that was already under way can make the connection survive the first timeout.
+                for _ in range(3):  # A ping that was already in flight can make the connection survive the first timeout.
                     with pytest.raises(RpcError) as raised:
                         await client.call("Range", pb.RangeRequest(key=b"key"), timeout_s=0.02)
                     errors.append((type(raised.value), raised.value.code))

@@ -1,4 +1,4 @@
-"""What machines ask a node: over real HTTP on loopback."""
+"""A node's probes and metrics, over real HTTP on loopback."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ from tests.support.waiting import PATIENCE_S, until
 
 
 class ScriptedAdminServer:
-    """An admin server whose node says what the test wants."""
+    """An admin server whose node returns scripted responses."""
 
     def __init__(self) -> None:
         self.health = (True, "")

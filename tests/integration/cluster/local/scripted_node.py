@@ -1,7 +1,7 @@
-"""A process that stands in for a node: it listens where its configuration says and tells a canned status.
+"""A process that stands in for a node: it listens on its configured address and reports a canned status.
 
-Settings under [script] decide how it behaves: `exit` ends it at once with that code, `deaf` ignores SIGTERM, `failed` tells of a replica
-that has stopped, `mute` answers nothing.
+Settings under [script] control it: `exit` exits at once with that code, `deaf` ignores SIGTERM, `failed` reports a stopped replica, and
+`mute` never responds.
 """
 
 import os
@@ -57,7 +57,7 @@ def main() -> int:
     with Server((host, int(port)), Answering) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         ended = threading.Event()
-        # In slices: a signal may reach another thread, and then does not wake this one, which runs the handlers.
+        # Wait in slices: a signal may reach another thread, and then does not wake this one, which runs the handlers.
         while not ended.wait(SLICE_S):
             pass
     return 0

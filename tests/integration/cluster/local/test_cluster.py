@@ -80,7 +80,7 @@ def test_a_paused_node_does_not_answer_and_can_be_resumed_or_stopped(cluster: Lo
 
 
 def test_ensure_running_restarts_every_failed_node(cluster: LocalCluster) -> None:
-    """n1 is well, n2 was killed, the replica of n3 has stopped although its process lives."""
+    """n1 is healthy, n2 was killed, the replica of n3 has stopped although its process lives."""
     cluster.configure("n3", {"script": {"failed": True}})
     cluster.start()
     cluster.wait_ready()
@@ -351,7 +351,7 @@ def test_a_wiped_node_has_lost_its_data_and_nothing_else(cluster: LocalCluster) 
 
 
 def test_an_interrupted_wipe_leaves_no_partial_data_directory(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node refuses one: it was the end of `wipe-disk` for good."""
+    """A node refuses a partial directory, so `wipe-disk` could never recover from one."""
     data = cluster.data_path("n2")
     data.mkdir(parents=True)
     (data / "log").write_bytes(b"x")

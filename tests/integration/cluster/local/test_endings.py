@@ -1,4 +1,4 @@
-"""Which nodes ended by themselves: those that nobody here had told to."""
+"""The detection of nodes that exited without being asked to stop."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Ports that are given out belong to somebody, although nobody listens on them."""
+"""An allocated port stays reserved even while nothing listens on it."""
 
 import socket
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What peers say to the groups that a node hosts."""
+"""Peer messages to the groups that a node hosts."""
 
 import asyncio
 import zlib

@@ -1,4 +1,4 @@
-"""What a node tells Prometheus, and the page that says so."""
+"""The Prometheus metrics of a node, and their reference page."""
 
 import dataclasses
 import re
@@ -22,11 +22,11 @@ from tests.support.paths import ROOT
 
 PAGE = ROOT / "docs/reference/metrics.md"
 OF_PEERS = {"peer_up", "peer_messages_dropped", "match_index", "certificate_expiry_timestamp_seconds"}
-"""There only where there are peers, or TLS."""
+"""Metrics that exist only with peers or with TLS."""
 
 
 def written(name: str) -> str:
-    """As a scrape has it."""
+    """Returns the form that appears in a scrape."""
     return f"{PREFIX}{name}_total" if METRICS[name][0] == "counter" else PREFIX + name
 
 
@@ -51,7 +51,7 @@ def test_the_page_lists_every_metric() -> None:
 
 
 def test_every_log_statistic_is_exported_with_the_correct_metric_type() -> None:
-    """What can fall is a gauge: a counter that falls is a restart to Prometheus, and its rates are nonsense."""
+    """A value that can decrease must be a gauge. Prometheus treats a decreasing counter as a restart, which corrupts its rates."""
     counters = Counters(sync_ns_last=5, sync_ns_sum=7, queued_bytes=10, taken_bytes=4)
     values = {name.removeprefix(f"{PREFIX}log_"): (kind, value) for name, kind, _, _, value in samples(log_readings(counters))}
 

@@ -132,7 +132,7 @@ sys.stdin.read()
 
 @asynccontextmanager
 async def open_files(most: int) -> AsyncIterator[None]:
-    """This process may have so many files open."""
+    """Limits the number of files that this process may open."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
     try:
@@ -150,7 +150,7 @@ async def held_connections(address: str, count: int) -> AsyncIterator[None]:
         assert b"connected\n" == await process.stdout.readline()
         yield
     finally:
-        await process.communicate(b"")  # which ends it
+        await process.communicate(b"")  # closing its input makes it exit
 
 
 async def takes_snapshot(client: Client) -> bool:

@@ -1,4 +1,4 @@
-"""Services are found by their entry points, with their settings and state machines; a wrong one is named with its cure."""
+"""Services are found by their entry points, with their settings and state machines; an invalid one is reported with a remedy."""
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
@@ -176,7 +176,7 @@ async def test_a_node_serves_without_a_group_of_a_service_that_cannot_be_hosted(
 ) -> None:
     install_tally({"quorate.services": {"tally": "tally:Broken"}})
     config = alone(tmp_path)
-    for _ in range(2):  # when it is founded, and after a restart
+    for _ in range(2):  # when it is created, and after a restart
         async with running(config) as n1:
             await until(lambda: "cannot host a service group" in capsys.readouterr().out)
             assert ((True, ""), (True, "")) == (n1.node.ready(), n1.node.health())

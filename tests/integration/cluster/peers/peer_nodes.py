@@ -14,7 +14,7 @@ GROUP = "default"
 
 
 class Node:
-    """One node as far as its peer connections go."""
+    """A node that consists only of its peer connections."""
 
     def __init__(self, name: NodeId, *, cluster: str = "demo", link_queue_max: int = 1 << 20) -> None:
         self.configuration = Configuration()

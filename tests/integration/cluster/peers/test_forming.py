@@ -1,4 +1,4 @@
-"""How an empty disk begins: with all others, later than the others, or not at all. Real connections on loopback."""
+"""How a node with an empty disk bootstraps: with all others, after them, or not at all. The connections are real, on loopback."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -15,7 +15,7 @@ from tests.support.ports import reserved_address
 
 
 class Member:
-    """One node as far as forming goes: a listener, a storage id, and perhaps a cluster that it knows."""
+    """The parts of a node that bootstrapping needs: a listener, a storage id, and perhaps a cluster that it knows."""
 
     def __init__(self, name: str, storage: str) -> None:
         self.known = Configuration()
@@ -109,7 +109,7 @@ async def test_a_peer_that_disconnects_is_retried() -> None:
 
 
 async def test_the_reply_of_a_later_member_does_not_hide_the_initial_configuration() -> None:
-    """n1 took the place of an initial member: it knows the cluster, but not its beginning. n2 knows both."""
+    """n1 has replaced an initial member, so it knows the cluster but not the initial configuration. n2 knows both."""
     async with members("n1", "n2", "n3") as made:
         initial = config("n2", made).configuration({name: f"disk-{name}" for name in made})
         made["n1"].knows(Configuration(), initial)

@@ -27,7 +27,7 @@ GROUPS = ("orders", "users", "stock")
 
 
 class Listener(Node):
-    """A node that notes who said what in which group, and counts its frames."""
+    """A node that records each message with its sender and group, and counts its frames."""
 
     def __init__(self, name: NodeId) -> None:
         super().__init__(name)
@@ -143,7 +143,7 @@ async def test_a_damaged_frame_closes_its_connection_and_is_counted() -> None:
 
 
 class Wire:
-    """Between the groups of two nodes: every turn's frames are noted, and carried when the test says so."""
+    """A link between the groups of two nodes, which records each turn's frames and delivers them on request."""
 
     def __init__(self, leaders: int) -> None:
         self.clock = VirtualClock()
@@ -193,7 +193,7 @@ class Group:
 
 
 async def led(wire: Wire) -> None:
-    """n2 votes for n1 in every group, and says that it has whatever it is sent."""
+    """n2 votes for n1 in every group, and acknowledges whatever it is sent."""
     from quorate.protocols.raft.messages import Appended, PreVote, PreVoteReply, VoteReply
     from quorate.protocols.shared.log import unpack
 

@@ -1,4 +1,4 @@
-"""First members that are found by DNS or in a file: whole nodes, and a name server of the test's own on loopback."""
+"""Initial members that are found by DNS or in a file: whole nodes, and a name server of the test's own on loopback."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -24,7 +24,7 @@ TIMING = {"election_timeout_ms": 300, "heartbeat_ms": 50, "lease_ms": 100}
 
 
 class NameServer(asyncio.DatagramProtocol):
-    """An SRV record for each of `nodes`, under host names that say nothing of them."""
+    """An SRV record for each of `nodes`, under host names that differ from the node names."""
 
     def connection_made(self, transport: asyncio.DatagramTransport) -> None:
         self.nodes: list[Node] = []
@@ -48,7 +48,7 @@ async def names() -> AsyncIterator[NameServer]:
 
 
 def settings(path: Path, name: str, **discover: object) -> NodeConfig:
-    """With other ports each time, and with TLS if there are certificates."""
+    """Returns settings with new ports on each call, and with TLS if there are certificates."""
     files = {"certificate": path / f"{name}.pem", "key": path / f"{name}.key", "authority": path / "authority.pem"}
     tls = {"mode": "required", **files} if files["key"].exists() else {}
     return alone(path, tls=tls, node=name, data=str(path / name), members={}, discover=discover, timing=TIMING)

@@ -1,4 +1,4 @@
-"""Connections between nodes, on loopback: the contract of a Transport, who is let in, and how links come back."""
+"""Connections between nodes, on loopback: the contract of a Transport, admission, and reconnection."""
 
 import asyncio
 import gc
@@ -50,7 +50,7 @@ class LoopbackWorld:
             connection._transport.resume_reading()
 
     async def arrived(self, peer: NodeId) -> list[Message]:
-        # Messages keep their order, so a last one that arrives says that all did.
+        # Messages keep their order, so the arrival of a final marker proves that all have arrived.
         stream = self.here.network.links[peer]._stream
         assert stream is not None
         await until(lambda: stream.unsent_size == 0)
@@ -75,7 +75,7 @@ class TestLoopbackTransport(TransportContract):
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[dict[NodeId, Node]]:
-    """Two that listen and know nothing of each other yet."""
+    """Two listening nodes that do not know each other yet."""
     made = {name: await Node(name).listen() for name in ("n1", "n2")}
     yield made
     for node in made.values():
@@ -125,7 +125,7 @@ async def test_a_peer_of_another_version_gets_both_versions_regardless_of_the_re
 
 
 async def test_a_connection_that_sends_nothing_is_closed(nodes: dict[NodeId, Node]) -> None:
-    """Else a few thousand of them would use up the node's file descriptors."""
+    """Else a few thousand such connections would use up the node's file descriptors."""
     node = nodes["n1"]
     reader, _ = await dialled(node)
     await until(lambda: node.network.inbound)
@@ -156,7 +156,7 @@ async def test_a_peer_that_listens_only_later_is_reached_and_one_that_restarts_t
 
 
 async def test_the_loss_of_a_peer_is_reported_again_after_its_last_messages(nodes: dict[NodeId, Node]) -> None:
-    """They make a dead leader sound alive: without another word of its loss, its successor would wait a whole election timeout."""
+    """Late messages make a dead leader appear alive. Without a second report, its successor would wait a whole election timeout."""
     one = nodes["n1"]
     one.network.connect({"n2": nodes["n2"].address})
     _, last_words = await dialled(one, hello("n2", one))
@@ -175,7 +175,7 @@ async def test_the_loss_of_a_peer_is_reported_again_after_its_last_messages(node
 
 
 async def test_an_unresolvable_address_does_not_terminate_the_link(nodes: dict[NodeId, Node]) -> None:
-    """Such a member may be in the log already; once it has a better address, or is removed, all must go on."""
+    """Such a member may already be in the log. Everything must keep working once it gets a valid address or is removed."""
     one = nodes["n1"]
     one.network.connect({"n2": "nowhere", "n3": f"{'x' * 80}.example:1"})
     links = dict(one.network.links)
@@ -188,7 +188,7 @@ async def test_an_unresolvable_address_does_not_terminate_the_link(nodes: dict[N
 
 
 async def test_a_connection_that_ends_before_the_welcome_leaves_nothing_for_the_garbage_collector(nodes: dict[NodeId, Node]) -> None:
-    """A node hardly ever collects, and dials a peer that is down twice a second: behind a proxy each time kept 80 KB, for ever."""
+    """A node rarely collects garbage, and dials a dead peer twice a second. Behind a proxy, each attempt used to leak 80 KB."""
     near = nodes["n1"]
     closing = await asyncio.start_server(lambda reader, writer: writer.close(), "127.0.0.1", 0)
     gc.collect()
@@ -206,9 +206,8 @@ async def test_a_connection_that_ends_before_the_welcome_leaves_nothing_for_the_
 
 
 async def test_an_unknown_peer_is_answered_while_any_of_its_connections_is_open(nodes: dict[NodeId, Node]) -> None:
-    """
-    1. A leader that we do not know dials us: we dial it back, to answer its appends.
-    2. A cut that nobody tells us of; the leader dials again, and only then the old connection ends.
+    """1. A leader that we do not know dials us: we dial it back, to answer its appends.
+    2. The link fails silently; the leader dials again, and only then the old connection ends.
     """
     one, two = nodes["n1"], nodes["n2"]
     _, old = await dialled(one, hello("n2", one, address=two.address))
@@ -272,7 +271,7 @@ def test_a_node_that_joined_later_has_no_initial_configuration_to_compare() -> N
     "payload", [b"", b"\xc1", b"\x91\xcd\xff\xfe", b"\x91\x0c", b"\x92\x0c\xa1x", b"\x93\x0c\x01\x01", b"\x80", b"\x92\x0c\xff\xff"]
 )
 async def test_a_malformed_message_closes_its_connection_and_reaches_no_core(nodes: dict[NodeId, Node], payload: bytes) -> None:
-    """Its checksum is right: whoever sent it speaks another language."""
+    """The checksum is valid, so the sender must use another protocol."""
     node = nodes["n1"]
     reader, _ = await dialled(node, hello("n9", node), [2, "m", [GROUP, zlib.crc32(payload), payload]], carried(TimeoutNow(3)))
     await reader.read()
@@ -319,7 +318,7 @@ async def test_the_listed_address_is_tried_where_another_node_has_the_recorded_o
 
 
 async def test_a_connection_that_ends_before_anybody_awaits_its_welcome_logs_nothing() -> None:
-    """As when the dial is cancelled just after the connection was made."""
+    """This happens when the dial is cancelled just after the connection was made."""
     logged: list[str] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context["message"]))
     stream = PeerOutbound(Node("n1").identity, "n2", None)

@@ -1,7 +1,7 @@
 """The TLS of a node, with real OpenSSL on the loopback, while its files change, days pass, callers come and it dials a peer.
 
-The clock of the event loop stands still, so no timeout ends anything. OpenSSL reads the real clock and the node that of the campaign, so a
-certificate that has ended by the campaign's clock begins no handshake, unless it has ended by both.
+The clock of the event loop is frozen, so no timeout ends anything. OpenSSL reads the real clock and the node that of the campaign, so a
+certificate that has expired by the campaign's clock begins no handshake, unless it has expired by both.
 """
 
 import asyncio
@@ -107,7 +107,7 @@ class _Campaign:
     # Files and time
 
     async def replace_one_file(self) -> None:
-        """The first of a new pair, or the second."""
+        """Replaces the first or the second file of a new pair."""
         files = self._model.on_disk
         if files.certificate != files.key:
             newer = max(files.certificate, files.key)
@@ -129,7 +129,7 @@ class _Campaign:
         self._install_pair(OWN, is_key_readable=False)
 
     async def check(self) -> None:
-        """As the node does every second."""
+        """Runs the check that the node runs every second."""
         self._tls.check()
         self._model.read_files()
         if bool(self._tls.problem) == self._model.on_disk.are_usable():

@@ -63,7 +63,7 @@ class Model:
             self.in_use = self.on_disk
 
     def refusal_of_caller(self, connection: Connection, port: str) -> str:
-        """Empty if it is served."""
+        """Returns the reason for refusing a caller, which is empty if it is served."""
         if not connection.is_encrypted:
             return "no TLS" if self.is_required else ""
         if connection.other is None:
@@ -75,19 +75,19 @@ class Model:
         return "authority dropped during the handshake" if self.why_ended(connection) else ""
 
     def refusal_of_dialled(self, connection: Connection) -> str:
-        """Empty if it is taken for n2."""
+        """Returns the reason for refusing a dialled peer, which is empty if it is accepted as n2."""
         if why := self.refusal_of_caller(connection, "peer"):
             return why
         return "" if connection.other is None or connection.other.holder.is_node("n2") else "another name"
 
     def takes_for_node(self, connection: Connection, port: str) -> bool:
-        """At the peer port: for n2. At the client port: for any node."""
+        """Whether the other side counts as n2 at the peer port, or as any node at the client port."""
         if connection.other is None:
             return port == "peer"
         return connection.other.holder.is_node("n2") if port == "peer" else connection.other.holder.is_any_node()
 
     def why_ended(self, connection: Connection) -> str:
-        """Empty if it stays open."""
+        """Returns the reason for closing a connection, which is empty if it stays open."""
         if connection.other and connection.other.authority not in self.in_use.authorities:
             return "authority dropped"
         if connection.other and connection.other.last_day < self.day:

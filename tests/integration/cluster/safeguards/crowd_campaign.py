@@ -1,4 +1,4 @@
-"""A crowd at a port with real OpenSSL: callers that are prompt, slow, stalled in the handshake, or silent from the start.
+"""Many callers at a port with real OpenSSL. They are prompt, slow, stalled in the handshake, or silent from the start.
 
 Only the campaign advances the clock. The event loop runs only once what a caller has sent is in the listener's socket, so what happens in
 each of its iterations does not depend on the speed of the machine.
@@ -25,7 +25,7 @@ from tests.support.waiting import PATIENCE_S, wait_until
 AT_ONCE, SLOT_MS, SILENT_MS = 4, 50, 2_000
 """The promises, stated apart from the product's constants."""
 SERVED_MS_MAX = 2 * SLOT_MS
-"""After a caller's answer."""
+"""The longest time from a caller's answer until it is served."""
 CALLER_COUNT = 28
 KINDS = {"prompt": 2, "slow": 6, "stalled": 1, "silent": 1}
 QUIET_ITERATIONS = 16
@@ -59,7 +59,7 @@ class _Caller:
     kind: str
     connected: socket.socket = field(repr=False)
     descriptor: int = field(repr=False)
-    """Of the listener's end."""
+    """The file descriptor of the listener's end."""
     arrived_ms: int
     begun_ms: int | None = None
     answered_ms: int | None = None

@@ -35,7 +35,7 @@ AUTHORITIES = {name: _signed(name, key, name, 1_000, x509.BasicConstraints(True,
 
 
 def certificate_and_key(issued: Issued) -> tuple[str, str]:
-    """In PEM. The common name is the serial."""
+    """Returns a certificate and its key in PEM format. The common name is the serial number."""
     key, (node, user, host) = ec.derive_private_key(issued.serial, ec.SECP256R1()), issued.holder
     uris = [f"quorate:{kind}:{name}" for kind, name in (("node", node), ("user", user)) if name]
     names = x509.SubjectAlternativeName([*map(x509.UniformResourceIdentifier, uris), *([x509.DNSName(host)] if host else [])])
@@ -83,7 +83,7 @@ class OtherSide:
         return await self.read()
 
     async def read(self) -> bytes:
-        """One byte; none if the connection has ended."""
+        """Reads one byte, or nothing if the connection is closed."""
         with suppress(OSError):
             return await self._repeat(lambda: self.socket.recv(1))
         return b""

@@ -21,7 +21,7 @@ LOOPBACK = ["127.0.0.1", "127.8.9.10", "[::1]", "localhost"]
 BEYOND = ["0.0.0.0", "[::]", "", "192.0.2.1", "[2001:db8::1]", "n1.example", "localhost.example"]
 MODES = [("off", "open"), ("both", "open"), ("required", "open"), ("both", "observe"), ("required", "observe"), ("required", "required")]
 CONTRADICTING_MODES = [("off", "observe"), ("off", "required"), ("both", "required")]
-"""Both are of TLS and of access."""
+"""Pairs of a TLS mode and an access mode."""
 
 
 class Case(NamedTuple):

@@ -1,4 +1,4 @@
-"""Each rule of certificates, of crowds at a port and of a safe start has a seed that fails without it, and holds with it."""
+"""Each rule of certificates, of connection pacing and of a safe start has a seed that fails without it, and passes with it."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A stand-in for the timers of an event loop, which the test fires by hand."""
+"""A stand-in for the timers of an event loop, which the test fires manually."""
 
 import asyncio
 

@@ -53,7 +53,7 @@ TABLE = [
     (USERS, ("status_of", "default")),
     (USERS, ("access_catch_up",)),
     (USERS, ("etcd_url",)),
-    (USERS, ("keep_alive", "default", 1)),  # of no lease: whose a lease is, see test_users.py
+    (USERS, ("keep_alive", "default", 1)),  # an unknown lease; test_users.py covers ownership
     (USERS, ("locks_subscribe", 1, "default", 1)),
     (USERS, ("locks_unsubscribe", 1)),
     (USERS, ("unwatch", "default", 1)),
@@ -132,7 +132,7 @@ TABLE = [
     (NONE, write(c.prepare("b", 1, [(b"app/x", 0)], [], []))),
     (NONE, write(c.prepare("b", 1, [], [(b"app/", b"app0", 0, 0)], []))),
 ]
-"""Who is let in, beside administrators."""
+"""The users who are admitted, besides administrators."""
 
 
 async def is_admitted(call, request):
@@ -159,7 +159,7 @@ async def test_each_method_admits_only_users_with_its_permissions(tmp_path, monk
 
 
 def changed(value, rng):
-    """With one part, at any depth, exchanged for another or written in another way."""
+    """Returns variants in which one part, at any depth, is replaced or encoded differently."""
     if isinstance(value, list | tuple) and value and rng.random() < 0.9:
         at = rng.randrange(len(value))
         return [*value[:at], *(changed(value[at], rng) for _ in range(rng.choice([0, 1, 1, 1, 1, 1, 1, 2]))), *value[at + 1 :]]

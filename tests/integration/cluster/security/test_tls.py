@@ -1,4 +1,4 @@
-"""Certificates, their files and their ends, between two ends of a real connection."""
+"""Certificates, their files and their expiry, tested over real connections."""
 
 import asyncio
 import gc
@@ -43,7 +43,7 @@ class Echo(asyncio.Protocol):
 
 
 class Server:
-    """The TLS of n1, whose time is the test's."""
+    """The TLS endpoint of n1, with a clock that the test controls."""
 
     refusal = ""
 

@@ -1,4 +1,4 @@
-"""Users at one node: how they log in, what is theirs, and what happens when their rights change."""
+"""Users at one node: how they log in, what they own, and what happens when their permissions change."""
 
 import asyncio
 import gc

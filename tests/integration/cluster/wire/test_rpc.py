@@ -1,5 +1,7 @@
-"""msgpack-RPC against what clients may send: garbage, half frames, huge frames, wrong types. The connection may close, with
-a reason; the server goes on serving the others, and nothing of a few bytes takes much memory."""
+"""msgpack-RPC against bad client input: garbage, partial frames, huge frames and wrong types.
+
+The connection may be closed with a reason, but the server keeps serving other clients, and small inputs never take much memory.
+"""
 
 import asyncio
 import tracemalloc
@@ -21,7 +23,7 @@ async def server() -> AsyncIterator[Server]:
 
 
 async def assert_serves(server: Server) -> None:
-    """A connection of its own is answered."""
+    """Asserts that the server answers on a new connection."""
     peer = await connected(server)
     assert [1, 1, None, b"still here"] == await peer.ask(0, 1, "echo", [b"still here"])
     peer.writer.close()
@@ -170,7 +172,7 @@ async def test_a_frame_just_below_the_limit_is_accepted(server: Server) -> None:
 
 @pytest.mark.parametrize("header", [b"\xdd\xff\xff\xff\xff", b"\xdd\x00\x3f\xff\xff", b"\xdf\x00\x3f\xff\xff", b"\xc6\x00\x3f\xff\xff"])
 async def test_a_huge_declared_length_allocates_little_memory(server: Server, header: bytes) -> None:
-    """Arrays of millions of elements inside one another, of which none ever comes."""
+    """The input declares nested arrays of millions of elements, none of which is sent."""
     peer = await connected(server)
     await until(lambda: server.connections)
     tracemalloc.start()
@@ -201,7 +203,7 @@ async def test_requests_beyond_the_pending_limit_are_refused_as_overload(server:
 
 
 async def test_a_request_without_an_id_is_not_accepted(server: Server) -> None:
-    """A reply to it would free a place among those that wait which it never took, and so undo the bound."""
+    """A reply would free a pending slot that the request never took, which would defeat the bound."""
     peer = await connected(server)
     peer.writer.write(msgpack.packb((0, 1, "hold", [])) + msgpack.packb((2, "echo", [b"x"])) * 3)
     peer.writer.write_eof()
@@ -239,7 +241,7 @@ async def test_hundreds_of_idle_connections_do_not_block_other_clients(server: S
 
 
 def test_a_connection_that_only_passes_small_frames_takes_little_memory() -> None:
-    """A node may have thousands of them."""
+    """A node may have thousands of such connections."""
     tracemalloc.start()
     try:
         streams = [Stream(frame_size_max=CLIENT_FRAME_MAX) for _ in range(20)]

@@ -1,4 +1,4 @@
-"""Names whose server is silent hold up nothing but themselves; names with several addresses work if one of these does."""
+"""A hanging DNS lookup blocks no other lookup, and a name with several addresses works if one of them does."""
 
 import asyncio
 import socket
@@ -30,7 +30,7 @@ SILENT = "silent.test"
 
 
 class NameServer:
-    """Answers for every name but one, for which it says nothing until `answer`."""
+    """Answers for every name but one, whose lookup hangs until `answer`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.answer = threading.Event()
@@ -87,7 +87,7 @@ def address(port: int) -> Address:
 
 
 async def test_a_hanging_lookup_does_not_block_others(names: NameServer) -> None:
-    """More of them than asyncio has threads for all look-ups."""
+    """More lookups hang than asyncio has resolver threads."""
     waiting = [asyncio.ensure_future(resolve(SILENT, port)) for port in range(1, 100)]
     await asyncio.sleep(0)
     found = await resolve("localhost", 7001)

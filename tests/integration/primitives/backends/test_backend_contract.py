@@ -1,4 +1,4 @@
-"""The lock backends keep the contract: in memory, on a Quorate node in this process, and on a Redis server."""
+"""The lock backends meet the contract: in memory, on a Quorate node in this process, and on a Redis server."""
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, contextmanager

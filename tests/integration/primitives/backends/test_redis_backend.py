@@ -1,4 +1,4 @@
-"""What can go wrong between a program and Redis, beside what every place for locks has to bear."""
+"""Failures that are specific to the Redis backend, beyond the contract of all lock backends."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
@@ -80,7 +80,7 @@ async def test_a_program_that_gives_up_and_exits_does_not_block_others(
 
 
 async def test_a_waiter_recovers_from_a_lost_notification(own_redis: Server, entered: AsyncExitStack, name: str) -> None:
-    world = RedisWorld(entered, own_redis)  # all its subscribers are cut off
+    world = RedisWorld(entered, own_redis)  # a private server, because all its subscribers are disconnected
     backend, other = await world.backend(), await world.backend()
     hold = await backend.acquire(lock(name, ttl=1000))
     waiting = await start_waiter(other, lock(name, ttl=1000))

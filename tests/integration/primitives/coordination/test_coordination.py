@@ -1,4 +1,4 @@
-"""Queues, barriers, latches and counters keep their contracts in memory and on a Quorate node in this process."""
+"""Queues, barriers, latches and counters meet their contracts in memory and on a Quorate node in this process."""
 
 import asyncio
 from contextlib import AsyncExitStack, contextmanager

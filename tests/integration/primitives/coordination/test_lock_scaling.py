@@ -1,4 +1,4 @@
-"""Locks cost the same in any crowd: in memory, and on a Quorate node in this process."""
+"""The cost of a lock does not grow with its waiters: in memory, and on a Quorate node in this process."""
 
 from contextlib import AsyncExitStack
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""The DNS server, asked by dnspython and by dig, on data of a place in this process."""
+"""The DNS server, queried by dnspython and dig, with an in-memory backend."""
 
 import asyncio
 import shutil
@@ -137,7 +137,7 @@ async def test_unconfirmed_records_are_marked_stale_and_later_not_served(memory:
         async def away() -> None:
             raise Unavailable
 
-        server._directory.confirm = away  # the place in this process cannot be away
+        server._directory.confirm = away  # an in-memory backend cannot become unavailable
         memory.store.timing.advance(4)
         fresh = await ask(server, "billing.internal", use_edns=0)
         memory.store.timing.advance(8)

@@ -112,7 +112,7 @@ async def test_instances_stay_cached_during_a_cluster_outage_and_new_ones_are_fo
             away = await billing.instances()
             for node in cluster.nodes.values():
                 await node.start()
-            await cluster.timing.run_ms(1_000)  # until it is tried again
+            await cluster.timing.run_ms(1_000)  # until the retry
             async with Registration("billing", address="10.0.0.2:80", on=client):
                 await cluster.timing.run_ms(1_000)
                 found = await billing.instances()

@@ -1,4 +1,4 @@
-"""Calls through a Service, while its instances are killed, slow down, come and go."""
+"""Calls through a ServiceClient, while its instances are killed, slow down, come and go."""
 
 import asyncio
 import sys
@@ -155,7 +155,7 @@ async def test_a_call_that_may_have_happened_is_retried_only_if_it_is_idempotent
 
 
 async def patiently(billing: ServiceClient, call: Coroutine[object, object, object], error: type[Exception]) -> None:
-    """Let the pauses between attempts pass."""
+    """Advances the clock through the backoff between attempts."""
     calling = asyncio.ensure_future(call)
     await until(lambda: calling.done() or billing._timing.advance(0.1))
     with pytest.raises(error):

@@ -21,7 +21,7 @@ from tests.support.waiting import PATIENCE_S, until
 
 
 class Cable(Sockets):
-    """One that can be pulled out."""
+    """A network connection that the test can unplug."""
 
     is_out = False
 
@@ -35,7 +35,7 @@ class Cable(Sockets):
 
 
 async def until_event(events: AsyncIterator[Event], kind: type[Event]) -> str:
-    """Of whom."""
+    """Waits for an event and returns the member that it concerns."""
     async with asyncio.timeout(PATIENCE_S):
         async for event in events:
             if isinstance(event, kind):

@@ -1,4 +1,4 @@
-"""Encrypted gossip: who has no key neither reads nor is heard, and keys change while members run."""
+"""Encrypted gossip: a node without the key can neither read nor send, and keys rotate while members run."""
 
 from base64 import b64encode
 from dataclasses import replace

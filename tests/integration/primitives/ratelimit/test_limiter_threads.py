@@ -1,4 +1,4 @@
-"""Limiter and ConcurrencyLimiter can be shared by threads, by their event loops, and across a fork."""
+"""RateLimiter and ConcurrencyLimiter can be shared by threads, by their event loops, and across a fork."""
 
 import asyncio
 import logging

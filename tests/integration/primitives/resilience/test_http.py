@@ -1,4 +1,4 @@
-"""Guards in a real FastAPI application, and a Service in front of a real server that never answers."""
+"""Guards in a real FastAPI application, and a ServiceClient in front of a real server that never answers."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""The cluster of a run, before anything runs: where its clients go, and which running cluster will do."""
+"""The setup of a chaos run's cluster: where clients connect, and which running clusters are suitable."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,7 +23,7 @@ from quorate.testkit.proxy.tap import KEEP_MAX
     ],
 )
 def test_clients_go_through_the_proxy_if_their_links_are_to_fail(tmp_path: Path, faults: str, is_proxied: bool) -> None:
-    """Else such a fault touched nothing, whatever it did."""
+    """Otherwise a fault on client links would have no effect."""
     stand = ClusterUnderTest.of(scenario_files.from_text(f"name: x\ndoc: y.\n{faults}\n", "x.yaml"), "raft", tmp_path / "cluster")
     record = stand.cluster.record
     assert record.proxy is not None
@@ -64,7 +64,7 @@ async def test_after_a_run_an_existing_cluster_stops_capturing_frames_and_a_temp
 
 
 class FaultyCluster(LocalCluster):
-    """No process runs; n2 says what it is made to say of its disk and its clock."""
+    """A cluster without processes, in which n2 reports scripted disk and clock faults."""
 
     said: Mapping[str, object] = {}
 
@@ -87,7 +87,7 @@ class FaultyCluster(LocalCluster):
 async def test_a_cluster_with_an_active_fault_is_refused_and_the_fault_stays_active(
     tmp_path: Path, transactions: list[object], toxics: int, said: Mapping[str, object], complaint: str
 ) -> None:
-    """Only the proxy's transactions were looked at: bad disks, clocks and toxics were ended by the run without a word."""
+    """The run used to check only the proxy's transactions, and silently ended disk faults, clock faults and toxics."""
     healed: list[str] = []
     answers = {"/faults": transactions, "/links": {"links": [{"link": "n1>n2", "toxics": toxics}]}, "/heal": {"healed": True}}
 

@@ -46,7 +46,7 @@ class Bench:
         return [finding.name for finding in verdict.findings]
 
     def forget_everything(self) -> None:
-        """The service begins anew, as one does that has lost what it had acknowledged."""
+        """Resets the service, as if it had lost its acknowledged writes."""
         self._cluster.store = KeyValueMachine()
         self._cluster.machine = Sessions(self._cluster.store)
 
@@ -69,7 +69,7 @@ async def test_nothing_is_reported_before_the_first_compaction(cluster: FakeClus
 
 
 async def test_an_empty_store_has_no_past_to_be_compared_with(cluster: FakeCluster) -> None:
-    """Found by a run whose first look came before its first write: what was there at revision 0 was read as what is there now."""
+    """Found by a run whose first check preceded its first write: a read at revision 0 returned the current state."""
     bench = await Bench.of(cluster)
     await cluster.finish(bench.compactor.once())
     await bench.rounds("a", "b")

@@ -1,4 +1,4 @@
-"""The clients of a run, on a cluster in this process: what they ask is recorded, counted, and ends with an answer."""
+"""The clients of a run, on a cluster in this process: each operation is recorded, counted, and ends with an answer."""
 
 import asyncio
 from collections import Counter
@@ -21,7 +21,7 @@ LOAD = Load(clients=6, rate=6_000, keys=8, timeout_s=PATIENCE_S)
 
 
 class Stopwatch:
-    """Time since the start, moved on by the test beside its own passing."""
+    """The real time since the start, plus an offset that the test advances."""
 
     def __init__(self) -> None:
         self._boot = BootClock()
@@ -66,7 +66,7 @@ async def test_client_operations_are_recorded_and_the_history_is_valid() -> None
 
 
 async def test_two_runs_on_one_cluster_with_one_seed_share_no_key_and_touch_no_other() -> None:
-    """Found by a second run with --data: "no order explains key 'k1.0'", for it read what the first had written."""
+    """Found by a second run with --data: "no order explains key 'k1.0'", because it read what the first had written."""
     load = Load(clients=2, rate=6_000, keys=2, timeout_s=PATIENCE_S)
     async with FakeCluster("n1") as cluster:
         await mine(cluster)

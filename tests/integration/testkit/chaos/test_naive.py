@@ -1,4 +1,4 @@
-"""The client that must be found out: what is uncertain it sends again, and it takes effect twice."""
+"""A deliberately broken client: it resends uncertain writes, which then take effect twice."""
 
 import asyncio
 

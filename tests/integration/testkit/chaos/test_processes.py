@@ -1,4 +1,4 @@
-"""Power fails everywhere at once: no node dies while the disk of another still takes something."""
+"""Power fails everywhere at once: no node dies while the disk of another still accepts writes."""
 
 import asyncio
 from collections.abc import Mapping
@@ -16,7 +16,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class FakeCluster(LocalCluster):
-    """No process runs; its nodes live until they are killed, or their switches are asked to crash them."""
+    """A cluster without processes, whose nodes are alive until they are killed or crashed by fault injection."""
 
     dead: frozenset[str] = frozenset()
 
@@ -28,7 +28,7 @@ class FakeCluster(LocalCluster):
 
 
 class RecordingFaults(NodeFaults):
-    """What was asked of whom, in order; each answer takes a turn of the loop."""
+    """Records each request and its target in order. Each reply takes one event loop iteration."""
 
     def __init__(self, cluster: FakeCluster, silent: str) -> None:
         super().__init__(cluster)
@@ -65,7 +65,7 @@ async def cut_power(directory: Path, silent: str = "") -> tuple[Injection, Recor
 
 
 async def test_all_disks_are_frozen_before_all_nodes_are_killed_together(tmp_path: Path) -> None:
-    """One after the other they died a quarter of a second apart, and the last had synced what the first ones lost."""
+    """When killed sequentially, the nodes died a quarter of a second apart, and the last had synced what the first ones lost."""
     injection, switches = await cut_power(tmp_path)
 
     steps = [f"{name}{what}" for what in ("'s disk stands still", " is told", " dies") for name in NAMES]
@@ -74,7 +74,7 @@ async def test_all_disks_are_frozen_before_all_nodes_are_killed_together(tmp_pat
 
 
 async def test_a_node_that_does_not_answer_dies_with_the_others(tmp_path: Path) -> None:
-    """Found by a run that killed the leader at the same moment: the others died, and were not started again, for this had failed."""
+    """Found by a run that killed the leader at the same moment: the others died, and were not restarted because this fault had failed."""
     injection, switches = await cut_power(tmp_path, silent="n2")
 
     assert set(NAMES) == switches.cluster.dead

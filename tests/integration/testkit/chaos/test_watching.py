@@ -50,7 +50,7 @@ def test_the_reason_for_missing_convergence_is_reported(change: dict[str, GroupS
 
 
 class ScriptedMonitor(ClusterMonitor):
-    """n1 leads at 100; n2 has just come back and says another thing each time."""
+    """n1 leads at index 100. n2 has just restarted and reports a different status each time."""
 
     applied = [0, 7, 7, 60, 100, 200]
 
@@ -68,7 +68,7 @@ async def test_a_node_is_ready_only_when_it_has_caught_up_with_the_others(tmp_pa
 
 
 async def test_a_node_does_not_wait_for_what_only_a_replaced_primary_has(tmp_path: Path) -> None:
-    """Log shipping: n1 was cut off at 100 and n2 made primary by hand at 7. That tail will never be anybody else's."""
+    """Log shipping: n1 was isolated at index 100, and n2 was promoted manually at 7. No other node will ever get n1's tail."""
 
     class ReplacedPrimaryMonitor(ScriptedMonitor):
         applied = [7, 7, 8]
@@ -115,7 +115,7 @@ def test_the_link_state_comes_from_the_proxys_fault(fault: dict[str, object], st
 
 
 def test_a_long_curve_is_downsampled_with_a_note() -> None:
-    class FakeObserver:  # as an Observer
+    class FakeObserver:  # stands in for an observer
         timelines = {"n1": NodeTimeline(progress=[Progress(at, at, at) for at in range(3 * PROGRESS_MAX)])}
 
     curves, said = progress(FakeObserver())  # type: ignore[arg-type]

@@ -38,7 +38,7 @@ BY_ADDRESS = 'held.append(object()); value = f"{value} {id(held[-1]) // 16}"'
 
 
 def outputs(program: str) -> set[str]:
-    """What processes with different string hashing print."""
+    """Returns the output of processes with different hash seeds."""
     found = set()
     for hash_seed in ("0", "4242"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
@@ -55,7 +55,7 @@ def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
 
 @pytest.mark.parametrize("leak", [OVER_A_SET, *(pytest.param(leak, marks=pytest.mark.full) for leak in (BY_THE_WALL_CLOCK, BY_ADDRESS))])
 def test_the_trace_hash_reveals_nondeterminism(leak: str) -> None:
-    """The control: someone goes through a set, reads the clock, or uses an address."""
+    """A negative control, in which code iterates over a set, reads the real clock or uses a memory address."""
     assert 1 < len(outputs(LEAKS.format(leak=leak)))
 
 

@@ -5,7 +5,7 @@ import sys
 
 
 def test_closing_the_loop_prints_no_warnings() -> None:
-    """Tasks that were under way are destroyed pending: in a process of its own, whose standard error can be looked at."""
+    """Unfinished tasks are destroyed while pending. The test uses a subprocess, so that it can inspect standard error."""
     program = """
 import asyncio
 from random import Random

@@ -24,7 +24,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class Node:
-    """One node as far as its peer connections go."""
+    """A node that consists only of its peer connections."""
 
     def __init__(self, name: NodeId) -> None:
         self.name = name

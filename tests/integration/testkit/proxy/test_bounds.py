@@ -1,4 +1,4 @@
-"""What the proxy holds is bounded, however the two sides behave."""
+"""The proxy's memory is bounded, however the two sides behave."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -30,10 +30,8 @@ async def world() -> AsyncIterator[World]:
 
 
 async def test_a_stalled_reader_blocks_the_writer_and_later_receives_everything() -> None:
-    """
-    1. Nobody reads behind the proxy: it stops reading, long before it holds what it may hold for delays.
-    2. The writer is stopped by its own full socket.
-    3. Somebody reads: everything arrives.
+    """1. The destination does not read, so the proxy stops reading, long before its delay buffer is full. 2. The writer blocks on its own
+    full socket. 3. The destination reads, and everything arrives.
     """
     reading = asyncio.Event()
     received = 0

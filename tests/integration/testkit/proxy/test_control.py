@@ -43,7 +43,7 @@ async def test_a_heal_of_one_transaction_says_what_is_still_faulty(api: Api) -> 
 
 
 async def test_a_probe_of_a_link_that_is_not_open_fails(api: Api) -> None:
-    """The port is gone behind the back of the transactions: a heal that only forgot its faults would not see it."""
+    """The port is closed outside any fault transaction. A heal that only cleared its own faults would not notice."""
     api.world.proxy.ports["n1", "n2"].enabled = False
     await api.world.proxy.adjust()
     _, healed = await api.ask("POST", "/heal", {"verify": True})

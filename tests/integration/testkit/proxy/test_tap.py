@@ -1,4 +1,4 @@
-"""What a tap says of each frame is what became of it."""
+"""A tap records the actual outcome of each frame."""
 
 import tracemalloc
 
@@ -140,7 +140,8 @@ def test_the_ring_buffer_keeps_the_newest_frames_and_counts_the_dropped_ones() -
 
 
 def test_a_duplicate_of_an_evicted_frame_is_not_attributed_to_another_frame() -> None:
-    """1: a frame is doubled, and waits. 2: the ring goes once around. 3: both copies arrive, and the frame in that place hears nothing."""
+    """1. A frame is duplicated and delayed. 2. The ring buffer wraps around. 3. Both copies arrive without changing the
+    frame in that slot."""
     line = tapped(Fault(Rule(duplicate_ppm=PPM, delay_ns=10 * MS)), keep=2)
     line.beats(1)
     line.link.open()
@@ -151,7 +152,7 @@ def test_a_duplicate_of_an_evicted_frame_is_not_attributed_to_another_frame() ->
 
 
 def test_a_ring_buffer_does_not_grow_while_it_fills() -> None:
-    """Nor does what it keeps of a frame outlive the frame: 10,000 of them would be two megabytes."""
+    """A record must not keep its frame alive either: 10,000 frames would take two megabytes."""
     tap, frame = Tap(VirtualClock(1_000), 10_000), frame_of(Heartbeat(7, 0, 1))
     tap.see("n1>n2", frame.kind, frame.term)
     tracemalloc.start()

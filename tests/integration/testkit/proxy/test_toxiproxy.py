@@ -1,4 +1,4 @@
-"""Toxiproxy's API: by the client for it from PyPI, and by plain HTTP as its documentation has it."""
+"""Toxiproxy's API, used through its Python client from PyPI and through plain HTTP as documented."""
 
 import asyncio
 from collections.abc import Callable
@@ -28,7 +28,7 @@ def _client_uses_the_proxy(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def aside(work: Callable[[], T]) -> T:
-    """The client blocks, and the proxy runs in this loop."""
+    """Runs a call in a thread, because the client blocks and the proxy runs on this event loop."""
     return await asyncio.to_thread(work)
 
 
@@ -174,7 +174,7 @@ async def test_each_toxic_does_what_its_documentation_says(
     try:
         answer = await echoing
     except ConnectionResetError:
-        answer = b""  # a timeout that was over before the question came
+        answer = b""  # the timeout expired before the request arrived
 
     assert expected == answer
 

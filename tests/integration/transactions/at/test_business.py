@@ -1,4 +1,4 @@
-"""Many transactions at once that move things between rows and fail half-way: in the end nothing is lost, and nothing is left."""
+"""Many concurrent transactions move amounts between rows and fail halfway. No data is lost, and no records remain."""
 
 import asyncio
 from contextvars import Context
@@ -21,8 +21,8 @@ async def test_concurrent_failing_transactions_lose_no_data_and_leave_no_records
     outcomes: list[str] = []
 
     async def move(rng: Random) -> None:
-        """In two local transactions, of which the second may never come."""
-        source, target = sorted(rng.sample(range(ROWS), 2))  # in the opposite order two would wait for each other
+        """Moves an amount in two local transactions, the second of which may never run."""
+        source, target = sorted(rng.sample(range(ROWS), 2))  # opposite orders would deadlock
         async with shop.tx.begin(timeout=PATIENCE_S):
             for id, change in (source, -7), (target, 7):
                 async with shop.database.session() as session:

@@ -1,4 +1,4 @@
-"""What fails around the local commit: lost answers, killed processes, and undos that others have to do."""
+"""Failures around the local commit: lost answers, killed processes, and undos that others have to do."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator

@@ -1,4 +1,4 @@
-"""Sessions of the AT mode beside what else a transaction can have: messages, steps, and other processes."""
+"""AT sessions combined with the other parts of a transaction: messages, saga steps and other processes."""
 
 import asyncio
 from contextvars import Context
@@ -60,7 +60,7 @@ async def test_saga_steps_and_rows_are_rolled_back_together(shop: Shop) -> None:
 
 
 async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_change(shop: Shop) -> None:
-    """They look as if the caller had nothing to undo, until the service's change is undone."""
+    """The rows look as if the caller had nothing to undo, until the service's change is undone."""
     await shop.execute(ITEM, ITEMS)
 
     async def serve(header: str) -> None:

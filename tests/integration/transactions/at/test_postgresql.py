@@ -1,4 +1,4 @@
-"""What only PostgreSQL has: writes that no statement shows, and images that survive its types and settings."""
+"""AT mode on PostgreSQL: hidden writes, and row images that survive its types and settings."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -139,7 +139,7 @@ async def test_a_row_is_read_for_update_only_once_it_is_committed(shop: Shop) ->
 
 
 async def test_concurrently_inserted_rows_are_neither_changed_nor_missed(shop: Shop) -> None:
-    """Many at once, each of which adds to what it finds."""
+    """Many transactions run concurrently, and each adds to the rows that it finds."""
     await shop.execute(*TABLES[:2])
 
     async def add(number: int) -> None:

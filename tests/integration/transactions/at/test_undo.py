@@ -1,4 +1,4 @@
-"""What a local transaction has changed is undone if the whole is rolled back, on each database."""
+"""On each database, the changes of a local transaction are undone if the global transaction rolls back."""
 
 import asyncio
 from contextlib import suppress
@@ -143,7 +143,7 @@ async def test_without_the_image_comparison_concurrent_changes_are_lost(shop: Sh
 
 
 async def parked(shop: Shop, gid: str) -> str:
-    """What an operator reads, once there is something."""
+    """Waits for and returns the report that an operator sees."""
 
     async def note() -> str | None:
         transaction = await shop.tx._opened().show(gid)
@@ -175,7 +175,7 @@ async def no_check(keys: list[bytes], *, wait_s: float) -> None: ...
 
 
 async def late(shop: Shop) -> object:
-    """What is there after a branch was undone before it committed."""
+    """Returns the rows after a branch was undone before its local commit."""
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
         database = shop.database._resource
@@ -245,13 +245,13 @@ async def test_a_session_that_cannot_be_undone_does_not_block_the_undo_of_earlie
                 for statement in "UPDATE item SET n = 1 WHERE id = 1", "DELETE FROM item WHERE id = 3":
                     async with shop.database.session() as session:
                         await run(session, statement)
-                await shop.execute("INSERT INTO item VALUES (4, 40, 'table')")  # its name is unique, so the other cannot come back
+                await shop.execute("INSERT INTO item VALUES (4, 40, 'table')")  # the unique name prevents restoring the other row
                 raise Stop
 
     assert [(1, 10, "chair"), (2, 20, None), (4, 40, "table")] == await shop.rows(ALL)
 
 
-@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)  # the others have no such tables
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)  # the other databases have no such tables
 async def test_a_table_that_replaces_rows_implicitly_is_refused(shop: Shop) -> None:
     await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY ON CONFLICT REPLACE, n INT, name VARCHAR(20))", ITEMS)
     async with shop.tx:
@@ -288,7 +288,7 @@ async def test_a_session_that_waits_for_its_database_until_the_block_has_ended_i
     assert START == await shop.rows(ALL)
 
 
-@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)  # the others have other names for it
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)  # the other databases have other names for it
 async def test_randomly_selected_rows_are_undone_correctly(shop: Shop) -> None:
     await shop.execute(ITEM, f"INSERT INTO item VALUES {', '.join(f'({id}, 1, NULL)' for id in range(1000))}")
     async with shop.tx:

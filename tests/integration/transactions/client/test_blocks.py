@@ -1,5 +1,7 @@
-"""What becomes of a transaction's block that ends otherwise than its author thought: cancelled, left early, entered twice, outlived by its
-tasks. One embedded coordinator and databases in memory."""
+"""Transaction blocks that end unusually: cancelled, left early, entered twice or outlived by their tasks.
+
+The tests use one embedded coordinator and in-memory databases.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -253,7 +255,7 @@ async def test_actions_deferred_by_three_phase_commit_run_inside_the_transaction
     assert 11 == shop.server.values["a"]
 
 
-# What is told
+# Reported outcomes
 
 
 async def test_an_irreversible_step_is_never_reported_as_rolled_back(shop: Shop) -> None:

@@ -27,7 +27,7 @@ from tests.support.waiting import PATIENCE_S, until
 
 
 class World:
-    """A shop that calls a stock, each with its own Coordinator and database."""
+    """A shop that calls a stock service, each with its own Coordinator and database."""
 
     def __init__(self) -> None:
         self.shop_server, self.stock_server = Server({"a": 10}), Server({"a": 10})
@@ -231,7 +231,7 @@ async def test_an_invalid_transaction_header_is_refused_with_a_message(world: Wo
 
 @asynccontextmanager
 async def served(app: web.Application) -> AsyncIterator[str]:
-    """Its address."""
+    """Serves the application and provides its address."""
     runner = web.AppRunner(app)
     await runner.setup()
     await (site := web.TCPSite(runner, "127.0.0.1", 0)).start()

@@ -1,4 +1,4 @@
-"""What the caller is told when a rollback is incomplete: pending, mixed, or in the hands of a service that joined."""
+"""The outcome that the caller sees when a rollback is incomplete: pending, mixed, or in the hands of a service that joined."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -14,7 +14,7 @@ FAST = RelaySettings(attempts=3, lease_s=60, backoff_s_max=0.01)
 
 
 class Receiver:
-    """Keeps what it gets. `answer` may raise instead, or wait."""
+    """Records the messages that it receives. `answer` may raise or wait instead."""
 
     def __init__(self, answer: Callable[[object], Awaitable[None]] | None = None) -> None:
         self.received: list[object] = []

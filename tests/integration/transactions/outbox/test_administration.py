@@ -1,4 +1,4 @@
-"""`quorate transactions outbox`, and what it stands on in each database."""
+"""`quorate transactions outbox`, and its queries in each database."""
 
 import asyncio
 import json
@@ -17,7 +17,7 @@ __all__ = ["quorate"]
 
 
 async def new_backlog(shop: Connections) -> None:
-    """One waits, one is claimed, two were given up."""
+    """A backlog with one waiting message, one claimed message and two dead letters."""
     store = await new_store(shop)
     await send(shop, store, *(message(number) for number in range(4)))
     claimed = await store.claim(3, LONG_S)

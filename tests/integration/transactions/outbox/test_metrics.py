@@ -1,4 +1,4 @@
-"""The figures of an outbox in a program's own metrics."""
+"""An outbox's metrics in the application's own registry."""
 
 from pathlib import Path
 

@@ -24,7 +24,7 @@ SETTINGS = RelaySettings(attempts=3, lease_s=60, backoff_s_max=1)
 
 
 async def sender(shop: Connections, closing: AsyncExitStack) -> Outbox:
-    """Of a process that has no relay."""
+    """The sender of a process that has no relay."""
     outbox = Outbox(shop, None, SETTINGS)
     await outbox.start()
     closing.push_async_callback(outbox.stop)
@@ -54,7 +54,7 @@ async def test_a_commit_wakes_the_relays_of_other_processes(server_shop: Connect
     woken = asyncio.Event()
     listening = asyncio.create_task(listen(server_shop, woken.set))
     async with asyncio.timeout(PATIENCE_S):
-        await woken.wait()  # it listens
+        await woken.wait()  # the relay is listening now
         woken.clear()
         outbox = await sender(server_shop, closing)
         async with AsyncSession(server_shop.engine) as session, session.begin():

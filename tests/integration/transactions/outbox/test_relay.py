@@ -1,4 +1,4 @@
-"""The relay between a database and a receiver that fails as told: nothing is lost, order is kept, and a consumer acts once."""
+"""The relay between a database and a receiver that fails on request: nothing is lost, order is kept, and a consumer acts once."""
 
 import asyncio
 
@@ -38,7 +38,7 @@ async def test_a_message_committed_before_a_crash_is_published_by_the_next_relay
 
 
 async def test_a_message_that_is_published_twice_takes_effect_once(shop: Connections) -> None:
-    """The first relay dies after it has published, and before it can say so."""
+    """The first relay dies after it has published, and before it can record that."""
     inbox, billed = Inbox(shop), []
 
     async def bill(body: object) -> None:
@@ -145,7 +145,7 @@ async def test_an_unavailable_topic_does_not_block_others(shop: Connections) -> 
 
 
 async def test_a_long_outage_does_not_make_a_message_a_dead_letter(shop: Connections) -> None:
-    """Neither when it is refused once afterwards, nor when a process dies with it."""
+    """This holds even if the message is then refused once, or if a process dies while holding it."""
     errors: list[Exception] = [ConnectionError("the broker is away")] * 10 + [ValueError("it has just started")]
     is_away = False
 

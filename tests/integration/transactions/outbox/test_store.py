@@ -1,4 +1,4 @@
-"""The backlog in each database: who may claim a message, and whose mark counts."""
+"""The outbox table in each database: which relay may claim a message, and which may record its result."""
 
 import asyncio
 from dataclasses import replace

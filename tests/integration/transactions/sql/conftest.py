@@ -13,7 +13,7 @@ __all__ = ["ledger", "mariadb", "mysql", "mysql8", "postgresql"]
 
 @pytest.fixture(params=WITH_MYSQL)
 def server(request: pytest.FixtureRequest) -> Server:
-    """One of each kind, shared with other tests."""
+    """One server of each kind, shared with other tests."""
     return request.getfixturevalue(request.param)
 
 

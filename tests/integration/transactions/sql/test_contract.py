@@ -1,7 +1,7 @@
-"""SQL databases keep the contract of resource managers."""
+"""SQL databases meet the contract of resource managers."""
 
 from tests.contracts.resource_manager import ResourceManagerContract
 
 
 class TestSqlDatabase(ResourceManagerContract):
-    """On each server, with each driver."""
+    """Runs the contract on each server with each driver."""

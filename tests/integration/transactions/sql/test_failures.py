@@ -1,4 +1,4 @@
-"""What can fail at a participant, each at its place: processes, connections and servers that die around PREPARE and COMMIT."""
+"""Failures of a participant: processes, connections and servers that die around PREPARE and COMMIT."""
 
 import asyncio
 import json
@@ -53,7 +53,7 @@ async def lossy(server: Server) -> AsyncIterator[tuple[Account, Relay]]:
 
 
 async def working_process(account: Account, branch: BranchId, *, prepares: bool) -> tuple[asyncio.subprocess.Process, dict[str, str | int]]:
-    """One that has worked on the branch, and waits; with the branch's details."""
+    """Starts a process that works on the branch and then waits. Provides the process and the branch's details."""
     command = [sys.executable, "-c", PROCESS, account.url, COORDINATOR, str(prepares), *branch]
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     assert process.stdout is not None
@@ -86,7 +86,7 @@ async def test_another_process_finishes_the_prepared_branch_of_a_dead_process(ac
 
 
 async def test_another_process_finishes_the_prepared_branch_of_a_paused_process(account: Account) -> None:
-    """MariaDB lets nobody finish it while the connection is open."""
+    """MariaDB lets no other connection finish the branch while the original one is open."""
     manager, branch = await account.manager(), new_branch()
     process, details = await working_process(account, branch, prepares=True)
     process.send_signal(signal.SIGSTOP)
@@ -199,7 +199,7 @@ async def test_a_function_whose_commit_is_lost_reports_the_actual_outcome(lossy:
         async def work(session: AsyncSession, lost: Lost = lost) -> str:
             await add(session, 1)
             await session.execute(text(f"SELECT '{lost.name}'"))
-            between.lose(lost, "COMMIT", after=lost.name)  # the manager's own cleaning commits too, on another connection
+            between.lose(lost, "COMMIT", after=lost.name)  # the manager's own cleanup commits too, on another connection
             return "done"
 
         try:
@@ -211,7 +211,7 @@ async def test_a_function_whose_commit_is_lost_reports_the_actual_outcome(lossy:
 
 
 class TestRestart:
-    """Of a server that other tests do not use."""
+    """Restarts of a private server."""
 
     @pytest.fixture(params=[*KINDS.values(), pytest.param(MySQL, marks=pytest.mark.full)], ids=[*KINDS, "mysql"])
     def server(self, request: pytest.FixtureRequest) -> Iterator[Server]:
@@ -262,7 +262,7 @@ class TestRestart:
 
 @pytest.mark.parametrize("lost", list(Lost))
 async def test_a_local_commit_whose_answer_is_lost_is_looked_up(server: Server, lost: Lost) -> None:
-    """It decides about the messages of its transaction."""
+    """The local commit decides the outcome of the messages of its transaction."""
     async with relay(server.port) as between, new_account(server, port=between.port, mode="local") as account:
         database, branch = await account.manager(), new_branch()
         work = await database.begin(branch, timeout=PATIENCE_S)
@@ -270,7 +270,7 @@ async def test_a_local_commit_whose_answer_is_lost_is_looked_up(server: Server, 
         await work.prepare()
         assert isinstance(work.session, AsyncSession)
         await work.session.execute(text(f"SELECT '{lost.name}'"))
-        between.lose(lost, "COMMIT", after=lost.name)  # the manager's own cleaning commits too, on another connection
+        between.lose(lost, "COMMIT", after=lost.name)  # the manager's own cleanup commits too, on another connection
         has_committed = True
         try:
             await work.commit()

@@ -1,4 +1,4 @@
-"""Try, Confirm and Cancel take effect once, whatever comes twice, late or never."""
+"""Try, Confirm and Cancel take effect once, even if calls are duplicated, delayed or lost."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE_S, until
 
 TRY, CONFIRM, CANCEL = Operation.TRY, Operation.CONFIRM, Operation.CANCEL
 AMOUNTS = {TRY: 1, CONFIRM: 10, CANCEL: 100}
-"""Each operation adds its own, so the balance tells what took effect."""
+"""Each operation adds a distinct amount, so the balance shows which ones took effect."""
 
 
 @pytest.fixture(params=["sqlite-aiosqlite", *DRIVERS_WITH_MYSQL])
@@ -157,7 +157,7 @@ async def test_a_cancelled_function_has_not_taken_effect(account: Account) -> No
 
 
 async def test_sqlite_counts_concurrent_increments_of_ordinary_sessions_too(tmp_path: Path) -> None:
-    """Read, then write: most are lost or fail if its transactions begin as Python's module begins them."""
+    """Most read-modify-write increments are lost or fail if transactions begin as in Python's sqlite3 module."""
     account = Account(f"sqlite+aiosqlite:///{tmp_path}/account.db", "local")
     await account.create()
     database = await account.manager()

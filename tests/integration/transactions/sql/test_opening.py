@@ -1,4 +1,4 @@
-"""What stands in the way of a database is said in a sentence, when it is declared or opened."""
+"""An unusable database is reported clearly when it is declared or opened."""
 
 import asyncio
 import uuid
@@ -69,7 +69,7 @@ async def test_a_database_that_does_not_exist_is_named(server: Server) -> None:
 
 
 async def test_missing_privileges_are_reported_with_the_statements_to_run(server: Server, account: Account) -> None:
-    """And that is enough."""
+    """Running the suggested statements must be sufficient."""
     user, name = f"u{uuid.uuid4().hex[:8]}", account.url.rpartition("/")[2]
     if server.kind == "postgresql":
         await server.execute(f"CREATE USER {user}")
@@ -148,7 +148,7 @@ async def test_a_user_supplied_engine_stays_open(account: Account) -> None:
 
 
 async def test_expired_rows_are_removed(account: Account) -> None:
-    """But not those that the longest transaction still needs."""
+    """Rows that the longest transaction may still need are kept."""
     database = await account.manager()
     old, recent = (
         branch._replace(gid=f"{unix_ms() - age_ms - 86_400_000:012x}{branch.gid[12:]}")

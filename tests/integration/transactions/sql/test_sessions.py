@@ -99,7 +99,8 @@ async def test_after_a_failed_statement_that_was_swallowed_nothing_is_lost_silen
 
 @pytest.mark.parametrize("where", ["engine", "session"])
 async def test_the_users_isolation_level_is_kept(world: Account, where: str) -> None:
-    """At READ COMMITTED a transaction sees what others commit meanwhile, at REPEATABLE READ it does not: one of them is no default."""
+    """At READ COMMITTED a transaction sees what others commit meanwhile, at REPEATABLE READ it does not: one of the two is
+    not the default."""
     seen = {}
     for level in ("READ COMMITTED", "REPEATABLE READ"):
         engine = create_async_engine(world.url, **({"isolation_level": level} if where == "engine" else {}))

@@ -1,7 +1,7 @@
 """A cluster in the test's own process: real TCP, framing and state machine, one log, and every step under the test's control.
 
 All nodes share one state machine; a node that does not lead refuses as a real one would. A node can hold requests back,
-lose replies, fall silent, crash and come back. Time is a `VirtualClock` that moves only when told.
+lose replies, fall silent, crash and come back. Time is a `VirtualClock` that only the test advances.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class FakeNode:
-    """One node. `requests` is what it was asked; `errors` are raised for the next proposals and queries, one each."""
+    """One node. `requests` records its requests; `errors` are raised for the next proposals and queries, one each."""
 
     def __init__(self, cluster: "FakeCluster", name: str, number: int) -> None:
         self.cluster = cluster
@@ -53,7 +53,7 @@ class FakeNode:
         self.hub = WatchHub(cluster.store, lambda job, _: self._jobs.append(job), Counter())
         self.watchers: dict[tuple[ServerConnection, int], Sink] = {}
         self.followers: dict[tuple[ServerConnection, int], str] = {}
-        """Of a service: who follows what, with the client's number for it."""
+        """The subscriptions to a service, each with its connection and the client's ID for it."""
         self.lags = False
         self.skips_events = True
         self.sent_event_count = 0
@@ -92,7 +92,7 @@ class FakeNode:
         self._server = await asyncio.get_running_loop().create_server(make, "127.0.0.1", self.port)
 
     def crash(self) -> None:
-        """Gone at once, connections and all. `start` brings it back on the same port."""
+        """Stops the node and its connections at once. `start` restarts it on the same port."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -104,7 +104,7 @@ class FakeNode:
             connection.abort("crashed")
 
     def release(self) -> None:
-        """Carry out what was held back, and hold nothing from now on."""
+        """Executes the held requests and stops holding new ones."""
         self.holds.clear()
         held, self._held = self._held, []
         for work in held:
@@ -229,20 +229,20 @@ class FakeNode:
         connection.reply(id, None)
 
     def tell(self, what: str, *news: object) -> None:
-        """Notify all who follow it."""
+        """Notifies all subscribers."""
         for (connection, number), followed in self.followers.items():
             if followed == what:
                 connection.notify("follow", [number, *news])
 
     def feed(self) -> None:
-        """Send watchers what there is, unless this node lags."""
+        """Sends the pending events to watchers, unless this node lags."""
         self.hub.advance()
         while not self.lags and self._jobs:
             self._jobs.popleft()()
 
 
 class _Sink(Sink):
-    """A watcher's way to its connection."""
+    """Forwards a watcher's events to its connection."""
 
     def __init__(self, node: FakeNode, connection: ServerConnection) -> None:
         super().__init__(node.hub)
@@ -275,7 +275,7 @@ class FakeCluster:
         self.member_names = set(names)
         self.free_number: int | None = len(names) + 1
         self.watches_break_after: deque[int] = deque()
-        """The next watches lose their connection after so many batches, one number each; then none does."""
+        """For each of the next watches, the number of batches after which it loses its connection. Later watches keep theirs."""
         self.leader: FakeNode | None = next(iter(self.nodes.values()))
         self.timing = VirtualClock(1_000)
         self._clients: list[Client] = []
@@ -326,7 +326,7 @@ class FakeCluster:
         return await task
 
     def lead(self, name: str | None) -> None:
-        """That node leads from now on, in a new term; None: nobody does."""
+        """Makes the node the leader of a new term. With None, there is no leader."""
         self.leader = self.nodes[name] if name else None
         if name:
             self.term += 1

@@ -1,4 +1,4 @@
-"""A replica whose core, disk, network and clock are the test's: everything happens when the test says so."""
+"""A replica whose core, disk, network and clock the test controls."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator
@@ -34,7 +34,7 @@ SNAPSHOT_BYTES = 1 << 20
 
 
 class ScriptedCore:
-    """Says what the test has it say, and remembers what it was told."""
+    """Returns scripted effects and records its inputs."""
 
     def __init__(self) -> None:
         self.leader: NodeId | None = "n1"
@@ -46,7 +46,7 @@ class ScriptedCore:
         self.fed: list[tuple[object, ...]] = []
         self.script: list[Effects] = []
         self.broken: Exception | None = None
-        """Raised by whatever is asked next."""
+        """The error that the next call raises."""
 
     @property
     def status(self) -> Status:
@@ -95,11 +95,11 @@ class ScriptedCore:
         return self.script.pop(0) if self.script else None
 
     def all(self, kind: str) -> list[tuple[object, ...]]:
-        """What it was told of this kind."""
+        """Returns the recorded calls of this kind."""
         return [what[1:] for what in self.fed if what[0] == kind]
 
     def token(self) -> int:
-        """Of the last thing asked of it."""
+        """The token of the latest request."""
         token = next(
             part
             for what in reversed(self.fed)
@@ -159,7 +159,7 @@ class Words:
 
 
 class Answers:
-    """A responder: what was answered, by request id."""
+    """A responder that records replies by request ID."""
 
     def __init__(self) -> None:
         self.replies: dict[int, object] = {}
@@ -191,7 +191,7 @@ class Directory:
 
 
 class World:
-    """One replica of "n1"; `sent` is what left it, `tasks` the work that it started."""
+    """One replica of "n1"; `sent` lists its outgoing messages, `tasks` the work that it started."""
 
     def __init__(
         self, path: Path, machine: StateMachine | None = None, files: Files | None = None, shared: SnapshotResources | None = None
@@ -235,7 +235,7 @@ class World:
         self.tasks.append(asyncio.ensure_future(work))
 
     async def finish(self) -> None:
-        """Let all started work end; what it raises would have ended the node."""
+        """Awaits the started tasks. An exception from one of them would have stopped the node."""
         while self.tasks:
             await self.tasks.pop(0)
 

@@ -20,11 +20,11 @@ Campaign = Callable[[int], object]
 
 
 class Violation(AssertionError):
-    """A promise was broken: "kind: facts"."""
+    """A guarantee was violated: "kind: facts"."""
 
 
 class Ablation(NamedTuple):
-    """One rule, taken out by replacing `name` in `owners`. The campaign of `seed` then ends with a Violation that matches `caught_by`."""
+    """One rule, removed by replacing `name` in `owners`. The campaign of `seed` then ends with a Violation that matches `caught_by`."""
 
     owners: list[object]
     name: str

@@ -1,4 +1,4 @@
-"""A journal driven by hand: no threads, a loop that is a queue, lives that follow each other."""
+"""A manually driven journal that can be restarted. It has no threads, and its event loop is a queue."""
 
 from collections import deque
 from collections.abc import Callable
@@ -11,7 +11,7 @@ OPTIONS = JournalOptions(segment_bytes=4096, segments_max=3, threads=False)
 
 
 class ManualLoop:
-    """Runs what was posted when told to."""
+    """Runs posted callbacks on request."""
 
     def __init__(self) -> None:
         self.queue: deque[tuple[Callable[..., object], tuple[object, ...]]] = deque()

@@ -74,7 +74,7 @@ class Peer:
         return await self.reply()
 
     async def ended(self) -> None:
-        """The server has closed this connection; what it sent before is read."""
+        """Waits until the server closes this connection, reading any data that it sent before."""
         try:
             while await self.reader.read(1 << 16):
                 pass

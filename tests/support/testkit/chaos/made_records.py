@@ -1,4 +1,4 @@
-"""Records of runs that never were: one that passed, one in which a write was lost behind a partition."""
+"""Synthetic records of chaos runs: one that passed, one in which a write was lost behind a partition."""
 
 import json
 import re
@@ -226,11 +226,11 @@ def said(text: str) -> str:
 WORDS = frozenset(
     {"name", "engine", "commit", "command", "started", "text", "type", "digest", "reason", "why", "reasons", "left_out", "truncations"}
 )
-"""Fields of a record, at any depth, that hold somebody's words."""
+"""Fields of a record, at any depth, that hold free text."""
 
 
 def evil() -> RunRecord:
-    """Every word of the record is somebody's attempt to be more than a word."""
+    """Returns a record in which every text field attempts an injection."""
 
     def poisoned(value: object, field: str) -> object:
         match value:

@@ -5,13 +5,13 @@ from collections.abc import Iterable
 from html.parser import HTMLParser
 
 TEXT_CONTRAST = 4.5
-"""WCAG 2.1, 1.4.3: what text must stand out by at the least."""
+"""WCAG 2.1, 1.4.3: the minimum contrast of text."""
 VOID = frozenset({"meta", "br", "input"})
 EVIL = "</script></style></title><script>alert(1)</script><img src=x onerror=alert(1)>\"'{{ 7 * 7 }}"
 
 
 class Reader(HTMLParser):
-    """The elements of a page; an error where one is closed that is not open."""
+    """Parses the elements of a page, and fails on an unmatched closing tag."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ def luminance(color: str) -> float:
 
 
 def faint(style: str, scheme: int, pairs: Iterable[tuple[str, str]]) -> list[tuple[str, str, float]]:
-    """Pairs of (colour of words, colour behind them) that do not stand out; the scheme is 0 for light, 1 for dark."""
+    """Returns the (text, background) colour pairs with too little contrast. The scheme is 0 for light and 1 for dark."""
     roots = re.findall(r":root \{(.*?)\}", style, re.DOTALL)
     colors = dict(re.findall(r"--([\w-]+): (#\w{6})", " ".join(roots[scheme::2])))
 

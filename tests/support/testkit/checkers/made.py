@@ -1,4 +1,4 @@
-"""Histories and verdicts made by hand: what the page and the command are shown before any checker has run."""
+"""Synthetic histories and verdicts, for testing the page and the command without a checker."""
 
 from collections.abc import Iterable
 
@@ -20,7 +20,7 @@ def operation(
     failed: bool = False,
     times: bool = True,
 ) -> Operation:
-    """`returned` None: its outcome is unknown."""
+    """Builds an operation. If `returned` is None, its outcome is unknown."""
     outcome = Outcome.UNKNOWN if returned is None else Outcome.FAILED if failed else Outcome.OK
     return Operation(
         process,

@@ -1,4 +1,4 @@
-"""Results made by hand: every row of every engine, with figures that a test can change."""
+"""Synthetic results: every row of every engine, with figures that a test can change."""
 
 from quorate.testkit.comparison.measurements import Cell, exact, of
 from quorate.testkit.comparison.results import IDLE, LAGGING, PAXOS, READS, SECTIONS, TEXTBOOK, WRITE, Results
@@ -8,7 +8,7 @@ ENGINES = ("raft", "zab", "kraft", "multipaxos", "fastpaxos", "logship")
 
 
 def results(engines: tuple[str, ...] = ENGINES, samples: int = 12) -> Results:
-    """Everything measured, everywhere something else."""
+    """Returns complete results, with a different value in every cell."""
     made = Results(engines, facts={"date": "today", "commit": "abc"})
     for section in SECTIONS:
         for place, row in enumerate(section.rows):

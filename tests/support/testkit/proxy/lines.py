@@ -1,4 +1,4 @@
-"""A pipe between two ends that only remember, and time that stands still until told."""
+"""A pipe between two recording ends, in virtual time."""
 
 import zlib
 from dataclasses import dataclass, field
@@ -24,7 +24,7 @@ class RememberingEnd:
 
     timing: VirtualClock
     written: list[tuple[float, bytes]] = field(default_factory=list)
-    """(ms since the beginning, what)."""
+    """Pairs of (ms since the start, event)."""
     takes: bool = True
     wanted: int = 0
     reading: bool = True
@@ -63,7 +63,7 @@ class Line:
         self.connect()
 
     def connect(self, identity: str = "the same two") -> None:
-        """One more connection, welcomed."""
+        """Opens another connection and completes its handshake."""
         self.source, self.sink = RememberingEnd(self.timing), RememberingEnd(self.timing)
         self.pipe = Pipe(self.link, self.timing, self.source, self.sink)
         self.pipe.identity = identity
@@ -78,7 +78,7 @@ class Line:
         self.send(*(Heartbeat(1, 0, number) for number in range(count)))
 
     def rounds(self) -> list[int]:
-        """Of the heartbeats that arrived whole, in order."""
+        """Returns the rounds of the heartbeats that arrived intact, in order."""
         framer = PeerFramer()
         data = b"".join(piece for _, piece in self.sink.written)
         return [msgpack.unpackb(msgpack.unpackb(frame.data)[2][2])[3] for frame in framer.feed(data)]
@@ -88,7 +88,7 @@ class Line:
 
 
 def packed(message: Message) -> bytes:
-    """As a node sends it."""
+    """Encodes a message as a node does."""
     payload = encode(message)
     return bytes(msgpack.packb((2, "m", ("default", zlib.crc32(payload), payload))))
 

@@ -20,10 +20,10 @@ SERVERS = KINDS[1:]
 
 
 class Shop:
-    """A database, its coordinator, and what is seen past them."""
+    """A database, its coordinator, and direct access that bypasses them."""
 
     def __init__(self, kind: str, url: str, data: Path, *, through: tuple[str, str] = ("", "")) -> None:
-        """`through`: what to replace in the address, so that the coordinator goes another way."""
+        """`through` is a replacement in the address, which routes the coordinator's connections elsewhere."""
         self.kind = kind
         self.url = url.replace(*through)
         self.data = data
@@ -77,7 +77,7 @@ class Shop:
                 await run(session, *statements)
 
     async def records(self) -> int:
-        """What is left of undo records."""
+        """Returns the number of remaining undo records."""
         return len(await self.rows("SELECT gid FROM quorate_undo WHERE length(changes) > 0"))
 
     async def close(self) -> None:
@@ -114,7 +114,7 @@ class Stop(Exception):
 
 
 async def change(shop: Shop, statement: str, *, lock_s: float = 0.1) -> None:
-    """In a transaction of its own, which waits so long for locks."""
+    """Makes a change in its own transaction, with the given lock timeout."""
 
     async def work() -> None:
         deal = shop.tx.begin()

@@ -27,7 +27,7 @@ async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 @pytest.fixture(params=DRIVERS_WITH_MYSQL)
 async def server_shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Connections]:
-    """Of a kind in which several transactions write at once."""
+    """A database of a kind that supports concurrent writers."""
     connections = Connections("shop", await new_database(request, tmp_path))
     yield connections
     await connections.close()

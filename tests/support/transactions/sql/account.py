@@ -22,7 +22,7 @@ class Account:
         self._managers: list[SqlDatabase] = []
 
     async def execute(self, *statements: str) -> None:
-        """Past every transaction of ours."""
+        """Executes SQL outside any distributed transaction."""
         engine = create_async_engine(self.url)
         async with engine.begin() as connection:
             for statement in statements:
@@ -53,14 +53,14 @@ class Account:
 
 @asynccontextmanager
 async def new_account(server: Server, driver: str = "", *, port: int = 0, mode: Mode = "xa") -> AsyncIterator[Account]:
-    """In a database of its own. `port`: where its managers reach the server, if not at its own."""
+    """Creates an account in its own database. `port` overrides the port at which its managers reach the server."""
     name = await server.new_database()
     account = Account(server.url(name, driver or server.drivers[0]).replace(f":{server.port}/", f":{port or server.port}/"), mode)
     await account.create()
     yield account
     await account.close()
     if server.kind == "postgresql":
-        # Each is 300 files. All of them together, once they are on the disk, take half a minute to remove at the end of a run.
+        # Each database has 300 files. Removing them all at the end of a run, once they are on disk, takes half a minute.
         with suppress(DBAPIError):  # the test has left a branch prepared there
             await server.execute(f"DROP DATABASE {name} WITH (FORCE)")
 

@@ -35,7 +35,7 @@ class Shop:
             return list((await connection.execute(text("SELECT id FROM orders ORDER BY id"))).scalars())
 
     async def messages(self, group: str = "all") -> list[object]:
-        """All that are visible, as a new group sees them."""
+        """Returns all visible messages, as a new consumer group sees them."""
         await self.tx.send(self.topic, "last")
         bodies: list[object] = []
         async for message in self.tx.messages(self.topic, group=group):

@@ -19,7 +19,7 @@ def row(id: str, topic: str = TOPIC, key: str = "", body: object = None) -> tupl
 
 
 class Log:
-    """One replica, and the time that its commands bear."""
+    """One replica, and the timestamp of its commands."""
 
     def __init__(self) -> None:
         self.machine = TopicsMachine()
@@ -27,7 +27,7 @@ class Log:
         self.index = 0
 
     def write(self, *operation: object) -> list[object]:
-        """Alone in its entry."""
+        """Applies one operation in an entry of its own."""
         self.index += 1
         entry = Entry(self.index, 1, self.index, Kind.COMMAND, stamped(self.now_ms, packb([operation])))
         [answer] = unpackb(self.machine.apply(entry))

@@ -1,4 +1,4 @@
-"""Who gets which message, in virtual time: consumers fail, fall silent, die and come back, and another node takes the lead."""
+"""Message delivery in virtual time, while consumers fail, hang, die and return, and the leader changes."""
 
 from collections import Counter
 from random import Random
@@ -66,7 +66,7 @@ class World:
         self.log = Log()
         self.done: Counter[str] = Counter()
         self.order: dict[str, list[str]] = {}
-        """What was done first, by key."""
+        """The first completions, by key."""
         self.log.write(Operation.JOIN, TOPIC, GROUP)
         self.lead()
         self.programs = [Program(self, f"w{number}") for number in range(3)]
@@ -74,7 +74,7 @@ class World:
             program.subscribe()
 
     def lead(self) -> None:
-        """Another node, which knows only the log."""
+        """Switches to a new leader, which knows only the log."""
         self.delivery = self.log.machine.listener = Delivery(self.log.machine, self.log.now_ms, lambda: None)
 
     def on_delivered(self, program: Program, message: Message) -> None:

@@ -1,6 +1,6 @@
 """The rules of topics, by seed: operations come twice, late and in any order, as a network and impatient clients deliver them.
 
-Each rule is taken out once, and then a seed must find what goes wrong.
+Each rule is removed in turn, and a seed must then find a violation.
 """
 
 from random import Random
@@ -29,9 +29,9 @@ class World:
         self.log = Log()
         self.delivered: list[tuple[object, ...]] = []
         self.decisions: dict[str, State] = {}
-        """What the first who asked for one was told."""
+        """The first decision that was returned for each transaction."""
         self.sequences: dict[str, int] = {}
-        """Of the messages that were ever visible, by id."""
+        """The sequence numbers of the messages that were ever visible, by id."""
         self.done: set[int] = set()
         self.position = 0
 

@@ -1,4 +1,4 @@
-"""What the leader keeps of its clients, with connections that only note what they are told."""
+"""The state that the leader keeps for its clients, tested with connections that only record messages."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

@@ -17,14 +17,14 @@ from tests.support.waiting import until
 
 
 class Log:
-    """Answers when it is told to."""
+    """A log that replies when the test lets it."""
 
     def __init__(self) -> None:
         self.commands: list[list[object]] = []
         self.sizes: list[int] = []
         self.answers = asyncio.Event()
         self.failures: list[QuorateError] = []
-        """What the next calls meet."""
+        """The errors that the next calls raise."""
 
     def group(self, name: str) -> "Log":
         return self
