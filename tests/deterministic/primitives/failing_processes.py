@@ -15,7 +15,7 @@ class FailingProcesses(ABC):
     """Processes under faults. A killed process is replaced at once."""
 
     exactly_once = True
-    """Whether clients find out what became of a write whose reply was lost. Else that is left to the primitives."""
+    """Whether clients find out what became of a write whose reply was lost. Otherwise that is left to the primitives."""
 
     def __init__(self, cluster: SimulatedCluster, rng: Random, processes: int) -> None:
         self.cluster = cluster

@@ -131,7 +131,7 @@ class Mistakes:
 
             async with self.bank.session() as session:
                 await session.execute(update)
-            await asyncio.get_running_loop().create_task(other(), context=Context())  # else it would join the transaction here
+            await asyncio.get_running_loop().create_task(other(), context=Context())  # otherwise it would join the transaction here
 
     async def the_quorate_transaction_header_names_an_unknown_transaction(self) -> None:
         async with self.coordinator() as tx, tx.join("0" * 32):

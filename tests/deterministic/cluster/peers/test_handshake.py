@@ -53,7 +53,7 @@ def test_a_foreign_peer_is_refused_with_an_error_that_names_both_sides(changes: 
 
 
 def test_a_replaced_member_is_accepted_by_a_node_whose_configuration_is_older_than_the_replacement() -> None:
-    """Else the replaced node could lead and never reach those that lag behind its replacement."""
+    """Otherwise the replaced node could lead and never reach those that lag behind its replacement."""
     assert identity().welcome(hello(storage="disk-9", claim=[0, 41])).storage
 
 
@@ -69,7 +69,7 @@ def test_an_uncommitted_change_does_not_exclude_a_member_that_was_replaced_later
 def test_a_joiner_answers_the_leader_whose_former_disk_its_old_log_names() -> None:
     """Seed 13 of wiped disks in the simulator. 1. n2 lost its disk, was replaced, and leads. 2. n1 is replaced too: the log that
     it is given begins with configurations that name n2's former disk. 3. It must dial n2 all the same, to acknowledge what it
-    was given: else it never gets to the newer configuration. 4. Any disk other than the accepted one is still refused."""
+    was given, or it never gets to the newer configuration. 4. Any disk other than the accepted one is still refused."""
     joiner = identity()
     with pytest.raises(BadRequest):
         joiner.check_storage("n2", "disk-9")

@@ -123,7 +123,7 @@ async def test_the_newer_of_two_consecutively_installed_snapshots_wins(world: Wo
     """
     1. A long snapshot (index 5) is being restored, step by step.
     2. Meanwhile the core accepts a short newer one (index 9), whose restoration would be done first.
-    3. Entry 10 commits. On the state of 5 it would make a copy that differs from the others for ever.
+    3. Entry 10 commits. On the state of 5 it would make a copy that differs from the others forever.
     """
     await world.install(world.written(5, *(b"old%d" % i for i in range(50))))
     await world.install(world.written(9, b"new"))
@@ -176,7 +176,7 @@ async def test_a_paused_applier_applies_nothing_and_loses_nothing(world: World) 
 
 
 async def test_a_task_waiting_for_a_pause_is_notified_when_the_replica_stops(world: World) -> None:
-    """Else the node would wait for that task for ever when it stops."""
+    """Otherwise the node would wait for that task forever when it stops."""
 
     async def pause() -> None:
         async with world.applier.paused():

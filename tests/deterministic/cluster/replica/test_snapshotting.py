@@ -72,7 +72,7 @@ async def test_a_snapshot_is_taken_automatically_once_the_log_has_grown(world: W
 
 
 async def test_recovered_entries_count_towards_the_snapshot_threshold(tmp_path: Path) -> None:
-    """A node that restarts before every snapshot would let its log grow for ever."""
+    """A node that restarts before every snapshot would let its log grow forever."""
     world = World(tmp_path)
     await world.work.attach(world.replica, None, SNAPSHOT_BYTES)
     await world.commit_words(b"a")

@@ -194,7 +194,7 @@ async def test_an_idle_core_receives_its_ticks_together_when_something_is_due() 
 
 
 async def test_an_idle_core_catches_up_on_ticks_before_it_handles_an_event() -> None:
-    """Else its election timer would count from too early, and fire while the leader is heard."""
+    """Otherwise its election timer would count from too early, and fire while the leader is heard."""
     world = World()
     group = world.group("a", due_ticks=100)
     group.driver.start()

@@ -31,7 +31,7 @@ SHARES = {
     (permissions, "LEASES_PER_USER_MAX"): permissions.LEASES_MAX,
     (watches, "WATCHES_PER_USER_MAX"): watches.WATCHERS_MAX,
 }
-"""Also gives the capacity of which each limit is a share."""
+"""The limits, each with the capacity of which it is a share."""
 
 
 class LimitsCampaign(UsersCampaign):

@@ -147,7 +147,7 @@ def test_a_disk_that_fails_from_any_step_on_loses_nothing_that_was_reported_dura
 
 
 @pytest.mark.parametrize("faults", [Faults(fail_sync=EIO), Faults(fail_write=EIO)], ids=["sync", "write"])
-def test_what_a_restart_reads_after_a_failure_survives_a_power_cut(tmp_path: Path, step_count: int, faults: Faults) -> None:
+def test_data_that_a_restart_reads_after_a_failure_survives_a_power_cut(tmp_path: Path, step_count: int, faults: Faults) -> None:
     """The process ends and the machine runs on, so the next process reads pages that may never have reached the disk."""
     acknowledged_less = 0
     for fail_at in range(step_count):

@@ -15,7 +15,7 @@ from quorate.cluster.storage.journal import JournalOptions
 from quorate.cluster.storage.snapshots import SnapshotStore
 from quorate.protocols.core import INCARNATION_MAX, Kind
 from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
-from tests.contracts.storage import CONFIGURATION, Promised, batch, entry, nobody
+from tests.contracts.storage import CONFIGURATION, Promised, batch, entry, ignore_result
 from tests.support.cluster.storage.world import ManualLoop
 
 OPTIONS = JournalOptions(segment_bytes=4096, threads=False)
@@ -117,7 +117,7 @@ def test_the_bootstrap_is_recorded_once(tmp_path: Path) -> None:
 def test_after_a_clean_shutdown_the_next_start_requires_the_complete_log(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as directory:
         journal = directory.open_journal(ManualLoop(), OPTIONS)
-        journal.group("g").write(batch(1, entry(1, 1, b"x" * 100)), nobody)
+        journal.group("g").write(batch(1, entry(1, 1, b"x" * 100)), ignore_result)
         directory.close_journal(journal)
         end = journal.position
     FaultyFiles(RealFiles()).flip(str(tmp_path / "data" / "wal" / "segment-0000000001.wal"), end.offset - 50)
@@ -171,7 +171,7 @@ def test_a_failed_log_leaves_no_clean_mark(tmp_path: Path) -> None:
     with opened(tmp_path / "data", files) as directory:
         journal = directory.open_journal(ManualLoop(), OPTIONS)
         files.faults.fail_sync = 5
-        journal.group("g").write(batch(1, entry(1)), nobody)
+        journal.group("g").write(batch(1, entry(1)), ignore_result)
         journal.step()
         files.faults.fail_sync = None
         directory.close_journal(journal)
@@ -230,10 +230,10 @@ def make_fixture(path: Path) -> None:
             writing.write(b"the state at index 2")
             taken = writing.finish()
         group = journal.group("default")
-        group.write(batch(1, entry(1), entry(2), entry(3), promise=Promised(1, "n2")), nobody)
-        group.write(batch(2, entry(3, 2, b"other"), truncate=2, snapshot=taken, promise=Promised(2, None)), nobody)
+        group.write(batch(1, entry(1), entry(2), entry(3), promise=Promised(1, "n2")), ignore_result)
+        group.write(batch(2, entry(3, 2, b"other"), truncate=2, snapshot=taken, promise=Promised(2, None)), ignore_result)
         journal.step()
-        journal.group("other").write(batch(1, entry(1, 9)), nobody)
+        journal.group("other").write(batch(1, entry(1, 9)), ignore_result)
         directory.close_journal(journal)
     (path / "lock").unlink()
 
@@ -263,7 +263,7 @@ def test_the_log_can_be_appended_to_in_a_directory_of_format_1(tmp_path: Path) -
             journal = directory.open_journal(ManualLoop(), OPTIONS)
             group = journal.group("default")
             assert 1 + life == len(group.load().entries)
-            group.write(batch(1, entry(4 + life)), nobody)
+            group.write(batch(1, entry(4 + life)), ignore_result)
             directory.close_journal(journal)
 
 

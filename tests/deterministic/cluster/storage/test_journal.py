@@ -17,7 +17,7 @@ from quorate.cluster.storage.retention import GroupRetention
 from quorate.cluster.storage.segments import Segments
 from quorate.protocols.core import Effects
 from quorate.testkit.node_faults.faulty_files import Faults, FaultyFiles
-from tests.contracts.storage import Promised, batch, entry, indexes, nobody, snapshot
+from tests.contracts.storage import Promised, batch, entry, ignore_result, indexes, snapshot
 from tests.support.cluster.storage.world import JournalWorld
 
 
@@ -48,7 +48,7 @@ def test_writes_queued_during_a_sync_share_the_next_sync(tmp_path: Path) -> None
 def test_one_device_write_takes_a_bounded_amount(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path), options=JournalOptions(threads=False))
     for serial in range(1, 6):
-        world.storage("g").write(batch(serial, entry(serial, 1, bytes(MERGE_BYTES_MAX // 2))), nobody)
+        world.storage("g").write(batch(serial, entry(serial, 1, bytes(MERGE_BYTES_MAX // 2))), ignore_result)
     world.settle()
 
     assert 3 == world.journal.counters.sync_count
@@ -56,7 +56,7 @@ def test_one_device_write_takes_a_bounded_amount(tmp_path: Path) -> None:
 
 def test_a_batch_larger_than_a_segment_gets_a_larger_segment(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
-    world.storage("g").write(batch(1, entry(1, 1, bytes(50_000))), nobody)
+    world.storage("g").write(batch(1, entry(1, 1, bytes(50_000))), ignore_result)
     world.settle()
     world.crash()
 
@@ -66,7 +66,7 @@ def test_a_batch_larger_than_a_segment_gets_a_larger_segment(tmp_path: Path) -> 
 def test_packed_entries_are_written_without_repacking(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
     effects = batch(1, entry(1, 1, b"packed once"), entry(2))
-    world.storage("g").write(effects, nobody)
+    world.storage("g").write(effects, ignore_result)
     world.settle()
 
     assert effects.packed in Path(f"{world.directory}/segment-0000000001.wal").read_bytes()
@@ -74,7 +74,7 @@ def test_packed_entries_are_written_without_repacking(tmp_path: Path) -> None:
 
 def test_entries_that_came_without_a_blob_are_packed(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
-    world.storage("g").write(Effects(1, entries=[entry(1)]), nobody)
+    world.storage("g").write(Effects(1, entries=[entry(1)]), ignore_result)
     world.settle()
     world.crash()
 
@@ -115,17 +115,17 @@ def fill(world: JournalWorld, first: int, last: int) -> None:
     for index in range(first, last):
         mark = snapshot(index - 1) if index > 1 else None
         promise = Promised(4, "n3") if index == 1 else None
-        world.storage("busy").write(batch(index, entry(index, 1, b"x" * 500), snapshot=mark, promise=promise), nobody)
+        world.storage("busy").write(batch(index, entry(index, 1, b"x" * 500), snapshot=mark, promise=promise), ignore_result)
         world.settle()
 
 
 def test_a_group_that_left_only_a_mark_or_a_truncation_keeps_them(tmp_path: Path) -> None:
     """The truncation is in a later segment than the entries that it removed, and that segment has no entries."""
     world = JournalWorld(str(tmp_path))
-    world.storage("marked").write(batch(1, snapshot=snapshot(9)), nobody)
-    world.storage("cut").write(batch(1, *[entry(index) for index in range(1, 10)]), nobody)
+    world.storage("marked").write(batch(1, snapshot=snapshot(9)), ignore_result)
+    world.storage("cut").write(batch(1, *[entry(index) for index in range(1, 10)]), ignore_result)
     fill(world, 1, 10)
-    world.storage("cut").write(batch(2, truncate=6), nobody)
+    world.storage("cut").write(batch(2, truncate=6), ignore_result)
     fill(world, 10, 120)
     world.crash()
 
@@ -137,9 +137,9 @@ def test_a_group_that_left_only_a_mark_or_a_truncation_keeps_them(tmp_path: Path
 def test_an_idle_group_does_not_hold_old_segments(tmp_path: Path) -> None:
     """Its promise, mark and remaining entries are rewritten in the order that recovery needs."""
     world = JournalWorld(str(tmp_path))
-    world.storage("idle").write(batch(1, *[entry(index) for index in range(1, 10)], promise=Promised(3, "n2")), nobody)
-    world.storage("idle").write(batch(2, entry(7, 5), truncate=6, snapshot=snapshot(4)), nobody)
-    world.storage("voted").write(batch(1, promise=Promised(9, None)), nobody)
+    world.storage("idle").write(batch(1, *[entry(index) for index in range(1, 10)], promise=Promised(3, "n2")), ignore_result)
+    world.storage("idle").write(batch(2, entry(7, 5), truncate=6, snapshot=snapshot(4)), ignore_result)
+    world.storage("voted").write(batch(1, promise=Promised(9, None)), ignore_result)
     fill(world, 1, 200)
     rewritten = world.journal.counters.rewritten_count
     world.crash()
@@ -161,11 +161,11 @@ def bytes_added_by_a_large_idle_group(directory: Path, *, takes_snapshots: bool)
 
     def take_snapshot(sizes: dict[str, int]) -> None:
         if takes_snapshots and "large" in sizes:
-            world.storage("large").write(batch(LARGE_COUNT + 1, snapshot=snapshot(LARGE_COUNT)), nobody)
+            world.storage("large").write(batch(LARGE_COUNT + 1, snapshot=snapshot(LARGE_COUNT)), ignore_result)
 
     world.journal.on_held_back = take_snapshot
     for index in range(1, LARGE_COUNT + 1):
-        world.storage("large").write(batch(index, entry(index, 1, b"x" * 500)), nobody)
+        world.storage("large").write(batch(index, entry(index, 1, b"x" * 500)), ignore_result)
         world.settle()
     before = world.journal.counters.byte_count
     fill(alone, 1, 300)
@@ -198,7 +198,7 @@ def test_a_segment_is_read_once_for_all_idle_groups_in_it(tmp_path: Path, monkey
 
     monkeypatch.setattr(journal, "read_bodies", recorded)
     for number in range(8):
-        world.storage(f"idle{number}").write(batch(1, entry(1, number + 1)), nobody)
+        world.storage(f"idle{number}").write(batch(1, entry(1, number + 1)), ignore_result)
     fill(world, 1, 45)
     world.crash()
 
@@ -210,7 +210,7 @@ def test_a_segment_is_read_once_for_all_idle_groups_in_it(tmp_path: Path, monkey
 def test_a_write_does_not_examine_the_other_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world, examined, oldest = JournalWorld(str(tmp_path)), set(), GroupRetention.oldest
     for number in range(8):
-        world.storage(f"idle{number}").write(batch(1, entry(1)), nobody)
+        world.storage(f"idle{number}").write(batch(1, entry(1)), ignore_result)
     fill(world, 1, 3)
 
     def recorded(kept: GroupRetention, current: int) -> int:
@@ -228,7 +228,7 @@ def test_a_group_that_still_writes_is_reported_and_not_copied(tmp_path: Path) ->
     reports: list[dict[str, int]] = []
     world.journal.on_held_back = reports.append
     for index in range(1, 60):
-        world.storage("large").write(batch(index, entry(index, 1, b"x" * 500)), nobody)
+        world.storage("large").write(batch(index, entry(index, 1, b"x" * 500)), ignore_result)
         world.settle()
 
     assert 0 == world.journal.counters.rewritten_count
@@ -238,7 +238,7 @@ def test_a_group_that_still_writes_is_reported_and_not_copied(tmp_path: Path) ->
 def test_a_rarely_written_group_without_snapshots_is_eventually_copied(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
     for index in range(1, 40):
-        world.storage("seldom").write(batch(index, entry(index)), nobody)
+        world.storage("seldom").write(batch(index, entry(index)), ignore_result)
         fill(world, 7 * index - 6, 7 * index + 1)
         assert world.journal.segment_count <= 3 * world.options.segments_max + 1
     world.crash()
@@ -249,13 +249,13 @@ def test_a_rarely_written_group_without_snapshots_is_eventually_copied(tmp_path:
 def test_a_rewrite_that_a_new_write_overtook_is_dropped(tmp_path: Path) -> None:
     """1. The log requests a rewrite. 2. The group writes. 3. The rewrite, now stale, reaches the log."""
     world = JournalWorld(str(tmp_path))
-    world.storage("idle").write(batch(1, entry(1), entry(2), promise=Promised(1, None)), nobody)
+    world.storage("idle").write(batch(1, entry(1), entry(2), promise=Promised(1, None)), ignore_result)
     serial = 0
     for serial in range(2, 60):
         index = serial - 1
         mark = snapshot(index - 1) if index > 1 else None
-        world.storage("busy").write(batch(serial, entry(index, 1, b"x" * 500), snapshot=mark), nobody)
-        world.storage("idle").write(batch(serial, entry(2, serial), promise=Promised(serial, None)), nobody)
+        world.storage("busy").write(batch(serial, entry(index, 1, b"x" * 500), snapshot=mark), ignore_result)
+        world.storage("idle").write(batch(serial, entry(2, serial), promise=Promised(serial, None)), ignore_result)
         world.settle()
     world.crash()
     idle = world.storage("idle").load()
@@ -275,7 +275,7 @@ def test_a_write_during_a_segment_roll_takes_precedence_over_the_rewrite(tmp_pat
             rolls += 1
             if rolls % world.options.segments_max == 0:  # just when what it wrote last is rewritten
                 newest += 1
-                world.storage("idle").write(batch(newest, *[entry(1, newest)][:entries], promise=Promised(newest, None)), nobody)
+                world.storage("idle").write(batch(newest, *[entry(1, newest)][:entries], promise=Promised(newest, None)), ignore_result)
 
     files.trace = meanwhile
     fill(world, 1, 120)
@@ -344,7 +344,7 @@ def test_a_stalled_sync_delays_the_answer_and_nothing_else(tmp_path: Path) -> No
     files = FaultyFiles(RealFiles(), sync_below=False, sleep=naps.append)
     world = JournalWorld(str(tmp_path), files)
     files.faults.sync_delay_ms = 250
-    world.storage("g").write(batch(1, entry(1)), nobody)
+    world.storage("g").write(batch(1, entry(1)), ignore_result)
     world.settle()
 
     assert [0.25] == naps
@@ -399,7 +399,7 @@ async def test_with_threads_a_failure_is_reported_on_the_event_loop(tmp_path: Pa
 def test_the_entries_of_a_damaged_segment_are_not_replaced_by_an_incomplete_copy(tmp_path: Path) -> None:
     world = JournalWorld(str(tmp_path))
     for index in (1, 2):
-        world.storage("idle").write(batch(index, entry(index)), nobody)
+        world.storage("idle").write(batch(index, entry(index)), ignore_result)
         world.journal.step()
     world.files.flip(world.journal.segment_path(1), world.journal.position.offset - 10)
     fill(world, 1, 100)

@@ -5,7 +5,7 @@ from random import Random
 
 from quorate.protocols.core import Configuration, Effects, Entry, Kind, Member
 from quorate.protocols.multipaxos import MultiPaxosOptions, Promised, multipaxos
-from tests.contracts.storage import nobody
+from tests.contracts.storage import ignore_result
 from tests.support.cluster.storage.world import JournalWorld
 
 
@@ -17,7 +17,7 @@ def after_a_crash(path: Path, *batches: Effects) -> tuple[JournalWorld, list[tup
     """Writes and syncs each batch, crashes, and returns the recovered state."""
     world = JournalWorld(str(path))
     for batch in batches:
-        world.storage("g").write(batch, nobody)
+        world.storage("g").write(batch, ignore_result)
         world.settle()
     world.crash()
     return world, [(entry.index, entry.term, entry.data) for entry in world.storage("g").load().entries]
@@ -45,13 +45,13 @@ def test_rewriting_an_idle_group_keeps_all_its_current_votes(tmp_path: Path) -> 
     """1. Slots 1 to 4 stand in one segment. 2. Slot 2 is voted for again, in a later segment, which holds nothing higher. 3. Others
     write, and the idle group's votes are gathered into the newest segment: those above slot 2 are still votes."""
     world = JournalWorld(str(tmp_path))
-    world.storage("idle").write(Effects(1, entries=[vote(slot, 5, b"first") for slot in range(1, 5)]), nobody)
+    world.storage("idle").write(Effects(1, entries=[vote(slot, 5, b"first") for slot in range(1, 5)]), ignore_result)
     for serial in range(1, 6):
-        world.storage("busy").write(Effects(serial, entries=[vote(serial, 5, bytes(1_000))]), nobody)
+        world.storage("busy").write(Effects(serial, entries=[vote(serial, 5, bytes(1_000))]), ignore_result)
         world.settle()
-    world.storage("idle").write(Effects(2, entries=[vote(2, 9, b"again")]), nobody)
+    world.storage("idle").write(Effects(2, entries=[vote(2, 9, b"again")]), ignore_result)
     for serial in range(6, 40):
-        world.storage("busy").write(Effects(serial, entries=[vote(serial, 5, bytes(1_000))]), nobody)
+        world.storage("busy").write(Effects(serial, entries=[vote(serial, 5, bytes(1_000))]), ignore_result)
         world.settle()
     rewritten = world.journal.counters.rewritten_count
     world.crash()

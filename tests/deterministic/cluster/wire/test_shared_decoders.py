@@ -35,7 +35,7 @@ async def test_a_connection_between_requests_holds_no_decoder() -> None:
 @pytest.mark.parametrize(
     "intruder", [note("whole"), note("partial")[:-3], note("whole") + b"\x94\x00", b"\x92\xc1", b"\x01" + note("next")]
 )
-async def test_what_one_connection_sends_never_reaches_another(intruder: bytes) -> None:
+async def test_data_from_one_connection_never_reaches_another(intruder: bytes) -> None:
     received: list[str] = []
     connection, frame = connected(received), note("mine")
     for cut in range(1, len(frame)):

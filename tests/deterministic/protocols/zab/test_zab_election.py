@@ -356,7 +356,7 @@ def test_a_peer_that_receives_nothing_is_answered_once_per_tick() -> None:
 
 
 def test_an_unknown_disk_is_accepted_once_the_lost_disk_has_been_silent_for_a_timeout() -> None:
-    """Seed 7010918: n1 came back on a new disk and led; n2, which lagged, followed n1's third incarnation for ever."""
+    """Seed 7010918: n1 came back on a new disk and led; n2, which lagged, followed n1's third incarnation forever."""
     node = SingleNode(members=FIVE)
     node.votes("n5", stamp=(3 << COUNTER_BITS) | 130)
     node.votes("n5", stamp=(1 << COUNTER_BITS) | 1)

@@ -30,7 +30,7 @@ NOBODY_PROMOTES = frozenset(range(MANUAL_PROMOTION_FIRST_NUMBER, MANUAL_PROMOTIO
 
 
 def in_mode(mode: str) -> Engine:
-    """The same worlds, all nodes in one mode."""
+    """Puts all nodes of the ordinary runs in one mode."""
     return replace(LOGSHIP, options=lambda settings: replace(options(settings), semisync=MODES[mode]))
 
 

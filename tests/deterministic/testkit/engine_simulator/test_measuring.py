@@ -127,7 +127,7 @@ def test_closed_connections_are_detected_at_once_and_silence_after_an_election_t
 
 
 def test_a_disconnect_is_reported_after_the_last_message() -> None:
-    """Else a follower would consider the dead leader alive again, and wait for a whole election timeout."""
+    """Otherwise a follower would consider the dead leader alive again, and wait for a whole election timeout."""
     slow = Harness(RAFT, RAFT_OPTIONS, lambda message: 10_000, 1, latencies=Latencies(bytes_per_s=1_000_000))
     leader = slow.boot()
     for _ in range(3):

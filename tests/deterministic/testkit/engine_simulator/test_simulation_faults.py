@@ -20,7 +20,7 @@ from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.node import Node
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND, Schedule
 from quorate.testkit.fault_names import ENGINE_FAULTS
-from tests.contracts.storage import batch, entry, indexes, nobody
+from tests.contracts.storage import batch, entry, ignore_result, indexes
 
 
 def quiet(nodes: int = 3, **more: int) -> Campaign:
@@ -191,7 +191,7 @@ def test_a_torn_tail_is_seen_at_some_crashes_and_never_without_unsynced_batches(
         made = SimulatedDisk(schedule, Random(seed), lambda: MILLISECOND)
         made.crash()
         assert 0 == made.torn
-        made.write(batch(1, entry(1)), nobody)
+        made.write(batch(1, entry(1)), ignore_result)
         made.crash()
         assert made.torn == 0 or [] == indexes(made.load())
         torn += made.torn
@@ -202,11 +202,11 @@ def test_a_torn_tail_is_seen_at_some_crashes_and_never_without_unsynced_batches(
 def test_no_bit_of_the_last_synced_batch_is_flipped() -> None:
     """Such a flip is indistinguishable from a torn tail, so the batch would be truncated."""
     schedule, made = disk()
-    made.write(batch(1, entry(1)), nobody)
+    made.write(batch(1, entry(1)), ignore_result)
     while schedule.step():
         pass
     assert not made.flip_bit()
-    made.write(batch(2, entry(2)), nobody)
+    made.write(batch(2, entry(2)), ignore_result)
     while schedule.step():
         pass
 

@@ -9,7 +9,7 @@ from quorate.testkit.engine_simulator.world.disk import SimulatedDisk
 from quorate.testkit.engine_simulator.world.network import Network
 from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, Schedule
-from tests.contracts.storage import StorageContract, StorageWorld, batch, entry, indexes, nobody
+from tests.contracts.storage import StorageContract, StorageWorld, batch, entry, ignore_result, indexes
 from tests.contracts.transport import TransportContract, TransportWorld
 
 
@@ -86,7 +86,7 @@ def test_a_crash_leaves_a_prefix_of_the_batches_that_were_not_synced() -> None:
         schedule = Schedule(Random(seed))
         disk = SimulatedDisk(schedule, Random(seed), lambda: MILLISECOND)
         for serial in range(1, 4):
-            disk.write(batch(serial, entry(serial)), nobody)
+            disk.write(batch(serial, entry(serial)), ignore_result)
         disk.crash()
         left = indexes(disk.load())
         assert left == [(index, 1) for index in range(1, len(left) + 1)]

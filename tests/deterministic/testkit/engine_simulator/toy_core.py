@@ -1,4 +1,4 @@
-"""A toy engine for testing the simulator itself: node number 1 leads for ever, and followers copy its log.
+"""A toy engine for testing the simulator itself: node number 1 leads forever, and followers copy its log.
 
 It keeps the rules of the one interface with as little as possible: an entry commits when the leader's own disk and a majority
 hold it, so whatever committed is in the log that the leader restarts from. No elections, no membership changes, no snapshots.

@@ -187,7 +187,7 @@ async def test_the_error_of_a_topic_is_classified_and_ends_when_the_topic_is_fix
     assert [b"late"] == stored(kafka)
 
 
-def test_of_all_errors_of_librdkafka_only_those_about_a_record_or_a_missing_topic_blame_the_message() -> None:
+def test_only_librdkafka_errors_about_a_record_or_a_missing_topic_blame_the_message() -> None:
     codes = {code for code in vars(KafkaError).values() if isinstance(code, int) and code != KafkaError.NO_ERROR}
     names: dict[type, set[str]] = defaultdict(set)
     for error in map(KafkaError, codes):

@@ -125,7 +125,7 @@ async def test_a_peer_of_another_version_gets_both_versions_regardless_of_the_re
 
 
 async def test_a_connection_that_sends_nothing_is_closed(nodes: dict[NodeId, Node]) -> None:
-    """Else a few thousand such connections would use up the node's file descriptors."""
+    """Otherwise a few thousand such connections would use up the node's file descriptors."""
     node = nodes["n1"]
     reader, _ = await dialled(node)
     await until(lambda: node.network.inbound)

@@ -157,7 +157,7 @@ async def test_an_invalid_query_gets_an_error_or_no_response(memory: InMemoryBac
         answer = server.answer(question, is_datagram=True)
         assert answer is not None
 
-        assert None is server.answer(answer, is_datagram=True)  # two servers would answer each other for ever
+        assert None is server.answer(answer, is_datagram=True)  # two servers would answer each other forever
         assert None is server.answer(b"short", is_datagram=True)
         broken = server.answer(question[:-5], is_datagram=True)
         assert broken is not None and dns.rcode.FORMERR == dns.message.from_wire(broken).rcode()

@@ -81,7 +81,7 @@ async def test_a_session_cannot_write_through_another_engine(ledger: Ledger, way
 
 
 @on("postgresql:xa", "postgresql:local,action postgresql-psycopg:xa")
-async def test_what_the_engines_begin_listener_sets_holds_for_the_transaction(ledger: Ledger, way: str) -> None:
+async def test_settings_from_the_engines_begin_listener_apply_to_the_transaction(ledger: Ledger, way: str) -> None:
     engine = create_async_engine(ledger.url)
     event.listen(engine.sync_engine, "begin", lambda connection: connection.exec_driver_sql("SELECT set_config('app.tenant', 'a', true)"))
 
