@@ -282,7 +282,9 @@ class Party:
                 unlinked = (await anext(changes)).revision
             # The round may have been removed by now, so its history is read to find out whether the phase was completed or broken. If a
             # client of an older version has removed the round before the links, only a replay of the round's changes shows the outcome.
-            if (before := await self._read(unlinked - 1)).id == self.round:
+            # The same is true of a round that is both complete and broken, because a party may exit as soon as the phase is complete.
+            before = await self._read(unlinked - 1)
+            if before.id == self.round and not (before.is_broken and before.count >= phase * self._barrier.parties):
                 if self._is_complete(before, phase) or self._is_complete(await self._read(unlinked), phase):
                     return
                 revision = unlinked

@@ -156,8 +156,9 @@ async def enter(barrier: Barrier) -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_large_round_that_an_older_client_removes_ends_well_for_every_party() -> None:
-    """A client of the previous release deletes the round's keys and leaves the links of the waiters."""
+@pytest.mark.parametrize("deleted", [b"", b"older"], ids=["the round", "its own key"])
+async def test_a_complete_large_round_succeeds_for_every_party_if_an_older_client_deletes(deleted: bytes) -> None:
+    """That client leaves the links of the waiters. Its own key is deleted when its process exits."""
     here, start = InMemoryBackend(), prefix_of("barrier", "x")
     barrier, key = Barrier("x", parties=20, on=here), start + b"older"
     lease = await here.store.lease(ttl=60)
@@ -171,6 +172,6 @@ async def test_a_large_round_that_an_older_client_removes_ends_well_for_every_pa
         while not any(item.key == start and item.version == count for item in (await here.store.range(prefix=start)).items):  # noqa: ASYNC110
             await asyncio.sleep(0)
         await here.store.transaction([], [commands.put(start, b""), commands.put(key, "older", lease=lease.id)])
-    await here.store.transaction([], [commands.delete_range(prefix=start)])
+    await here.store.transaction([], [commands.delete_range(prefix=start + deleted)])
 
     await parties
