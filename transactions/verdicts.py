@@ -13,6 +13,7 @@ from quorate.transactions.commands import RESOLVED_AS_MIXED, AlreadyDecided, Sho
 from quorate.transactions.errors import Outcome
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode, State
+from quorate.transactions.resources import TOPICS
 
 POLL_BACKOFF_S = Backoff(0.01, 0.25)
 """The backoff between queries for the state of branches that other processes are undoing."""
@@ -32,6 +33,8 @@ def verdict_of(decision: Outcome, branches: Iterable[Branch]) -> Verdict:
     for branch in branches:
         if branch.contradicts(State.COMMITTED if is_commit else State.ROLLED_BACK):
             cause = "it has no cancel handler" if branch.mode == Mode.ACTION else "its database did not follow the decision"
+            if branch.participant_name == TOPICS and branch.state == BranchState.HEURISTIC:
+                cause = "the broker no longer retains the outcome; it has published the messages, unless an operator discarded them"
             differences.append(f"{branch.id}: {branch.note or cause}")
         elif branch.state == BranchState.OPEN and not is_commit and branch.mode != Mode.XA:  # A prepared change is not visible.
             pending.append(f"{branch.id} has not been undone yet" + (f" ({branch.note})" if branch.note else ""))

@@ -30,7 +30,7 @@ from quorate.transactions.client.responses import OpenBlock, PendingResponse, is
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import DuplicateTransaction, InDoubt, Mixed, Outcome, RolledBack, RollingBack
 from quorate.transactions.log import CoordinatorLog, Opening, check_same_service, run_to_completion
-from quorate.transactions.records import Branch, BranchState, Mode
+from quorate.transactions.records import Branch, BranchState, Mode, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, DecidingResource, ResourceManager
 from quorate.transactions.tasks import gather_all, gather_requests, has_loop
 from quorate.transactions.topics.client.branch import MessagesWork, TopicsResource
@@ -47,6 +47,8 @@ CLOCK_RESOLUTION_S = 0.002
 """How much earlier than the transaction's deadline a request can time out, because request deadlines are whole milliseconds."""
 REMOTE_UNDO_WAIT_S = 5.0
 """How long a rollback waits for joined services to undo their changes. After this time, the outcome is reported as `ROLLING_BACK`."""
+SETTLE_AGE_MS_MAX = 30 * 24 * 3_600_000
+"""The age up to which a missing record proves that a local transaction has not committed. It is half of a database's retention time."""
 
 
 class Transaction(TransactionContext):
@@ -441,7 +443,9 @@ class Transaction(TransactionContext):
                 await open_branch.work.commit()
         except Uncertain as error:
             self._become(Status.IN_DOUBT)
-            self.log.remember(self.gid, partial(_settle_in, open_branch.resource, BranchId(self.log.id, self.gid, open_branch.id)))
+            self.log.remember(
+                self.gid, partial(_settle_in, self.log, open_branch.resource, BranchId(self.log.id, self.gid, open_branch.id))
+            )
             raise InDoubt(
                 f"transaction {self.gid} is in doubt because the outcome of its commit is not known yet: {error}", gid=self.gid
             ) from error
@@ -551,7 +555,11 @@ async def _settle_in_log(log: CoordinatorLog, gid: str, opening: Opening | None)
     return Outcome.UNKNOWN
 
 
-async def _settle_in(resource: ResourceManager, branch: BranchId) -> Outcome:
+async def _settle_in(log: CoordinatorLog, resource: ResourceManager, branch: BranchId) -> Outcome:
     """Works like `_settle_in_log` for a transaction that one of its branches decides."""
     assert isinstance(resource, DecidingResource | TopicsResource), resource
-    return {True: Outcome.COMMITTED, False: Outcome.ROLLED_BACK, None: Outcome.UNKNOWN}[await resource.settle(branch)]
+    if isinstance(resource, DecidingResource) and abs(log.now_ms() - began_ms(branch.gid)) > SETTLE_AGE_MS_MAX:
+        has_committed = await resource.recorded_commit(branch)
+    else:
+        has_committed = await resource.settle(branch)
+    return {True: Outcome.COMMITTED, False: Outcome.ROLLED_BACK, None: Outcome.UNKNOWN}[has_committed]

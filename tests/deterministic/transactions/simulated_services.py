@@ -35,7 +35,8 @@ from quorate.transactions.coordinator.outcomes import RETAINED_MAX
 from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.errors import DuplicateTransaction
 from quorate.transactions.records import GROUP
-from quorate.transactions.resources import TOPICS
+from quorate.transactions.resources import TOPICS, BranchId, BranchResult
+from quorate.transactions.topics.client.branch import TopicsResource
 from quorate.transactions.topics.operations import Join
 from tests.deterministic.transactions.simulated_database import DATA, Key, Server, SimulatedDatabase, Write
 
@@ -300,6 +301,8 @@ class World:
         self.report_counts: Counter[Outcome] = Counter()
         self.resolved: dict[str, dict[str, str]] = {}
         """The changes that were visible when an operator resolved a transaction."""
+        self.evicted_early: set[str] = set()
+        """The transactions that may be reported as `mixed`. See `allow_early_evictions`."""
         self._brought_back: set[Key] = set()
         """The rows that a failover has brought back. They may be visible until the run ends."""
         self.operator = Operator(self)
@@ -318,6 +321,18 @@ class World:
     def retain_few_outcomes(self, count: int = RETAINED_COUNT) -> None:
         self.patch.setattr("quorate.transactions.coordinator.outcomes.RETAINED_MAX", count)
 
+    def allow_early_evictions(self) -> None:
+        """Accepts `mixed` for a transaction whose outcome the broker evicts before its caller asks, as docs/start/guarantees.md does."""
+        finish = TopicsResource.finish
+
+        async def observe(resource: TopicsResource, branch: BranchId, **options: Any) -> BranchResult:
+            result = await finish(resource, branch, **options)
+            if result is BranchResult.HEURISTIC and self.effects()[branch.gid].get(MESSAGE):
+                self.evicted_early.add(branch.gid)
+            return result
+
+        self.patch.setattr(TopicsResource, "finish", observe)
+
     def clean_up_early(self, period_s: int = PERIOD_S, retention_s: int = RECORD_RETENTION_S) -> None:
         """Scales the day of the log's clock, and the 60 days for which databases retain their records, down to seconds."""
         for name, value in {
@@ -326,6 +341,7 @@ class World:
             "coordinator.retention.TICK_INTERVAL_MS": 500,
             "client.recovery.CLEANUP_INTERVAL_S": 1.0,
             "sql.tables.RETENTION_MS": retention_s * 1000,
+            "client.transaction.SETTLE_AGE_MS_MAX": retention_s * 500,
         }.items():
             self.patch.setattr(f"quorate.transactions.{name}", value)
 
@@ -456,7 +472,7 @@ class World:
                 Violation.VISIBLE_AFTER_ROLLBACK: Outcome.ROLLED_BACK in order.reports and effect,
                 Violation.MISSING_AFTER_COMMIT: Outcome.COMMITTED in order.reports and effect != order.expected,
                 Violation.NOT_ATOMIC: effect not in ({}, order.expected),
-                Violation.MIXED: Outcome.MIXED in order.reports,
+                Violation.MIXED: Outcome.MIXED in order.reports and gid not in self.evicted_early,
             }
             if gid in self.resolved:
                 checks |= {Violation.OVERRULED: effect != self.resolved[gid], Violation.NOT_ATOMIC: False, Violation.MIXED: False}
@@ -495,6 +511,7 @@ class Campaign:
         world.clean_up_early()
         if self._evicts:
             world.retain_few_outcomes()
+            world.allow_early_evictions()
         for service in SERVICES:
             for release in 1, 2:
                 self._load(world.start(service, release))

@@ -388,6 +388,18 @@ def a_message_is_held_for_longer_than_records_are_retained(world: World) -> None
     world.run_for(CLEANUP_S)
 
 
+def a_local_commit_is_in_doubt_for_longer_than_records_are_retained(world: World) -> None:
+    world.clean_up_early(PERIOD_S, RETENTION_S)
+    caller = world.start()
+
+    async def lose_the_response() -> None:
+        world.cluster.schedule.after(3_000_000, world.servers["orders", "shop"].crash)
+
+    caller.faults["shop commit"] = lose_the_response
+    assert Outcome.UNDECIDED in caller.run(caller.order(LOCAL)).reports
+    world.run_for(CLEANUP_S)
+
+
 # Databases that lose commits
 
 
@@ -612,6 +624,10 @@ def cleanup_regardless_of_what_is_unfinished(patch: Patch) -> None:
     patch.setattr(retention, "began_ms", lambda gid: began_ms(gid) + YEAR_MS)
 
 
+def a_missing_record_counts_at_any_age(patch: Patch) -> None:
+    patch.setattr("quorate.transactions.client.transaction.abs", lambda age_ms: 0, raising=False)
+
+
 def no_recovery_scan(patch: Patch) -> None:
     patch.setattr(Recovery, "_finish_all", nothing)
 
@@ -677,6 +693,7 @@ MATRIX = [
     Row(an_applications_clock_jumps_ahead_before_a_cleanup, cleanup_by_the_applications_clock, VISIBLE),
     Row(a_transaction_waits_for_its_owner_for_longer_than_records_are_retained, cleanup_regardless_of_what_is_unfinished, VISIBLE),
     Row(a_message_is_held_for_longer_than_records_are_retained, cleanup_regardless_of_what_is_unfinished, VISIBLE),
+    Row(a_local_commit_is_in_doubt_for_longer_than_records_are_retained, a_missing_record_counts_at_any_age, VISIBLE),
     Row(a_replica_lacks_the_commit_of_a_prepared_branch, no_recovery_scan, MISSING),
     Row(a_replica_lacks_the_undo_of_an_at_branch, no_recovery_scan, VISIBLE),
     Row(a_replica_lacks_a_commit_while_another_branch_is_unfinished, no_recovery_scan, UNFINISHED),
