@@ -101,7 +101,7 @@ ABLATIONS = {
     "OpaqueWithAnyKey": Ablation([Service], "needs_to_propose", any_key_of_the_group, 2, SERVED + "opaque command"),
     "RenewsAnyLease": Ablation([keyvalue_rpc], "permissions_to_use_lease", lambda *_: (), 4, SERVED + "keep_alive"),
     "TiesToAnyLease": Ablation([permissions], "permissions_to_use_lease", lambda *_: (), 0, SERVED + "tie"),
-    "RevokesAnyLease": Ablation([permissions], "_lease_key_permissions", whatever_its_keys, 14, SERVED + "revoke"),
+    "RevokesAnyLease": Ablation([permissions], "_lease_key_permissions", whatever_its_keys, 1, SERVED + "revoke"),
     "UsesAnySession": Ablation([log_permissions], "_owner_permission", lambda owner: Permission(None), 2, SERVED + "touch"),
     "ConnectionStaysOpen": Ablation([ConnectedCaller], "end", lambda *_: None, 0, SERVED),
     "WatchOutlivesRight": Ablation([Principal], "update", never_a_loss, 0, SERVED + "event"),

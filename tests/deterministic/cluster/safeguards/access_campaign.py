@@ -4,7 +4,6 @@ import asyncio
 from functools import partial
 
 from quorate.cluster.client.connection import NotSent
-from quorate.cluster.kv_api.decoding import decode_lease_revoke
 from quorate.cluster.peers.dialing import say_hello
 from quorate.errors import BadRequest, Forbidden, Unavailable
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
@@ -88,8 +87,6 @@ class RightsCampaign(UsersCampaign):
         self.served[request.kind] += 1
         self._requests.on_served(caller.user, request, reply)
         needs = request.needs.union(*(of_key("read", group.decode(), key) for _, _, group, key in _values_in(reply)))
-        if request.needs_to_delete and decode_lease_revoke(reply[1:]).deleted:
-            needs |= request.needs_to_delete
         if not any(self.verdicts(caller, confirmed, needs)):
             self.violations.append(f"served without permission: {request.kind} by {caller}: {request.call}")
 

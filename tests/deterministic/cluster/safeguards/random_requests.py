@@ -37,8 +37,6 @@ class Request(NamedTuple):
     """Without these it must not be served."""
     may_need: frozenset = NOTHING
     """With these too it must not be refused."""
-    needs_to_delete: frozenset = NOTHING
-    """Of a revocation that finds a key on the lease."""
 
 
 class Lease(NamedTuple):
@@ -124,7 +122,8 @@ class RandomRequests:
         call = self._proposal(user, group, commands.lease_revoke(id))
         if user == owner:
             return Request(kind, call, NOTHING, may_need=having_leases(group))
-        return Request(kind, call, having_leases(group), may_need=of_range("write", group), needs_to_delete=writing)
+        # Another user needs permission on the lease's key, or on all keys while the lease is empty.
+        return Request(kind, call, having_leases(group) | writing, may_need=of_range("write", group))
 
     def _session(self, user, group):
         if (user, group) not in self._sessions:

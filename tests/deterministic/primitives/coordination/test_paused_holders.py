@@ -15,7 +15,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 
 TTL_S = 2
-SEEDS = range(2, 5)
+SEEDS = range(3)
 
 
 class World:
