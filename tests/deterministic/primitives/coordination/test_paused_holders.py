@@ -13,6 +13,7 @@ from quorate.primitives.backends.keys.recipe import KeyHandle
 from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
+from tests.support.seeds import first_in_gate
 
 TTL_S = 2
 SEEDS = range(3)
@@ -97,7 +98,7 @@ def renewal_after_the_end(patch):
     patch.setattr(KeepAlives, "_ttl_ms", lambda *_: TTL_S * 1000)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", first_in_gate(SEEDS))
 def test_late_writes_are_refused_and_writers_are_alone(seed):
     world = run(seed)
 

@@ -16,6 +16,7 @@ from quorate.testkit.engine_simulator.measuring.textbook import TEXTBOOK_RAFT
 from quorate.testkit.engine_simulator.world.network import frame_bytes
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from tests.support.protocols.measured_options import OPTIONS, RAFT, RAFT_OPTIONS
+from tests.support.seeds import first_in_gate
 
 # --- invariants ---
 
@@ -212,12 +213,13 @@ def test_who_leads_under_a_partition(shape: str, leader: str) -> None:
 
 
 @pytest.mark.parametrize("engine", sorted(OPTIONS))
-def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str) -> None:
+@pytest.mark.parametrize("seed", first_in_gate([1, 2]))
+def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str, seed: int) -> None:
     """Whatever its number, and though each of the others would rather lead itself."""
-    found = [measure_partition(load(engine), OPTIONS[engine], frame_bytes, seed, SHAPES[-2]) for seed in (1, 2)]
+    found = measure_partition(load(engine), OPTIONS[engine], frame_bytes, seed, SHAPES[-2])
 
     assert "star, leader at its edge" == SHAPES[-2].name
-    assert [("another", 1)] * 2 == [(each.leader, each.changes) for each in found]
+    assert ("another", 1) == (found.leader, found.changes)
 
 
 def test_a_write_is_acknowledged_when_two_of_three_disks_hold_it_and_by_log_shipping_when_one_does() -> None:

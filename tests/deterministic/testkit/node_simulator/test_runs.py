@@ -39,11 +39,12 @@ from quorate.testkit.node_simulator.cluster import SimulatedCluster
 from quorate.testkit.node_simulator.run import Result, run
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings, swarm
 from quorate.testkit.node_simulator.workload import MODEL, ClientBehavior
+from tests.support.seeds import first_in_gate
 
 SEEDS = 4
 SEEDS_OF_CAMPAIGN = 12
 """With --all: so many reach every fault and every branch of recovery."""
-SEEDS_OF_OTHERS = (0, pytest.param(1, marks=pytest.mark.full), pytest.param(2, marks=pytest.mark.full))
+SEEDS_OF_OTHERS = first_in_gate([2, 0, 1])
 """For each engine but Raft, on which the runtime itself is tested."""
 ABLATED_SEEDS_MAX = 25
 """About one run in four breaks without a safeguard: so many runs miss it once in a thousand times."""

@@ -48,7 +48,7 @@ def told(program: str) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("seed", first_in_gate([0, 4]))
+@pytest.mark.parametrize("seed", first_in_gate([2, 0, 4]))
 def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
     assert 1 == len(told(RUNS.format(seed=seed)))
 
