@@ -1,5 +1,8 @@
 """Runs the differential test of AT mode on a private database server, and exits with 1 if a case fails.
 
+The known differences in docs/internals/test-suite.md occur with seeds 1423 and 1803 on PostgreSQL, 1181 and 1548 on MariaDB, and 1277
+after 1276 on SQLite.
+
 examples, from the root of the repository:
   python -m tests.support.transactions.at.differential postgresql --seeds 0-1999
   python -m tests.support.transactions.at.differential mariadb --seeds 17 --show
