@@ -1,3 +1,3 @@
 """Users, roles and permissions. Permissions are checked when a request arrives, and never while the log is applied. See
-docs/operations/security.md.
+docs/operations/access-control.md.
 """

@@ -59,7 +59,6 @@ TESTED = {
 UNTESTED = {
     ("CONTRIBUTING.md", "text"): "the map, which test_references.py compares with the packages",
     ("docs/guides/locks.md", "sql"): "for a table of the reader's",
-    ("docs/guides/locks.md", "text"): "a deadlock, as an illustration",
     ("docs/operations/logging.md", "text"): "for logrotate and systemd",
     ("docs/reference/metrics.md", "yaml"): "for Prometheus",
     ("docs/start/platforms.md", "powershell"): "for Windows, which is not available",

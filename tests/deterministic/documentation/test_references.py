@@ -58,11 +58,11 @@ def linked_pages(path: Path) -> set[Path]:
     return {(path.parent / target).resolve() for target, _ in LINK.findall(prose(path))}
 
 
-def test_every_page_is_in_the_table_of_the_readme_and_in_the_index() -> None:
+def test_every_page_is_in_the_index_to_which_the_readme_links() -> None:
     readme, index, api_index = ROOT / "README.md", ROOT / "docs/README.md", ROOT / "docs/reference/api/README.md"
     pages = set(PAGES) - linked_pages(api_index).intersection(api_index.parent.iterdir())
 
-    assert set() == pages - linked_pages(readme) - {readme}
+    assert index in linked_pages(readme)
     assert set() == pages - linked_pages(index) - {index}
 
 

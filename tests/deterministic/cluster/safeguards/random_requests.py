@@ -1,4 +1,4 @@
-"""Random requests of users, each with the rights that docs/operations/security.md demands for it."""
+"""Random requests of users, each with the rights that docs/operations/access-control.md demands for it."""
 
 import re
 from random import Random

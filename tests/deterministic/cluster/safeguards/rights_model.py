@@ -1,4 +1,4 @@
-"""Who may do what, by the section "Users" of docs/operations/security.md. It imports nothing of Quorate.
+"""Who may do what, by the section "Users" of docs/operations/access-control.md. It imports nothing of Quorate.
 
 Rights are sets. All keys and bounds of a campaign are among BOUNDS, so a range is the set of the BOUNDS that lie in it: each stands for all
 keys up to the next."""

@@ -1,4 +1,4 @@
-"""What docs/operations/security.md promises of the certificates of the node n1. It shares no code with the product."""
+"""What docs/operations/certificates.md promises of the certificates of the node n1. It shares no code with the product."""
 
 from typing import NamedTuple
 

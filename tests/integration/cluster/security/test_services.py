@@ -1,4 +1,4 @@
-"""Locks, discovery, transactions and topics work with the rights that docs/operations/security.md names, and no further."""
+"""Locks, discovery, transactions and topics work with the rights that docs/operations/access-control.md names, and no further."""
 
 import asyncio
 import json
