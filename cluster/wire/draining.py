@@ -9,6 +9,8 @@ GRACE_S = 0.5
 """How long an idle connection stays open after the node has announced its stop, because a request may already be on its way."""
 HANDSHAKES_S = 1.5
 """How long a stopping node waits for the TLS handshakes that are in progress, which take several round trips."""
+ROUND_TRIP_S = 0.01
+"""How long a stopping node waits for the TCP handshakes that are in progress. It covers a round trip within a region."""
 POLL_S = 0.01
 """The interval at which a stopping node checks for unfinished requests. Polling adds no work to the requests of a running node."""
 

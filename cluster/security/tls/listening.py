@@ -10,6 +10,9 @@ import asyncio
 import select
 import socket
 import ssl
+import struct
+import sys
+from array import array
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import NamedTuple, cast
@@ -36,6 +39,8 @@ that the kernel does not enlarge the receive buffer.
 """
 HANDSHAKE_TIMEOUT_S = 2.0
 """The timeout for receiving the first byte of a connection. The same timeout then applies separately to the handshake."""
+SO_ATTACH_FILTER = 26
+"""This socket option of Linux has no constant in Python."""
 BACKLOG = 1_024
 """The size of the listen backlog. Connections in the backlog use no file descriptors in this process. If the backlog overflows, clients
 retry a second later.
@@ -60,6 +65,21 @@ class Port(NamedTuple):
     alpn: Sequence[str] = ()
     """For the port of a service, the protocols to offer by ALPN."""
     allows_tls_1_2: bool = False
+
+
+def ignore_connection_requests(listening: socket.socket) -> bool:
+    """Makes a listening socket drop SYN packets, and returns False if the system cannot. Their retransmissions will be refused.
+
+    Closing the socket resets each connection whose TCP handshake is under way, although its client may already have sent a request.
+    """
+    if sys.platform == "linux":
+        # This classic BPF program loads the TCP flags, tests SYN, and returns the number of bytes to keep. See socket(7).
+        instructions = (0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFFFFFF)
+        program = array("B", b"".join(struct.pack("HBBI", *each) for each in instructions))
+        with suppress(OSError):
+            listening.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", len(instructions), program.buffer_info()[0]))
+            return True
+    return False
 
 
 def close_after_backlog(sockets: Sequence[socket.socket]) -> list[tuple[socket.socket, str]]:

@@ -16,8 +16,9 @@ from quorate.clock import unix_s, utc_date
 from quorate.cluster.security.tls.connecting import Connector, Untrusted
 from quorate.cluster.security.tls.contexts import AUTHORITY, FileReloader, TlsFiles, handshake_in_memory, reason_of
 from quorate.cluster.security.tls.expiry import chain_expiries
-from quorate.cluster.security.tls.listening import Port, TlsListener, close_after_backlog
+from quorate.cluster.security.tls.listening import Port, TlsListener, close_after_backlog, ignore_connection_requests
 from quorate.cluster.security.tls.names import NODE_URI, Certificate, certificate_of, verified_chain
+from quorate.cluster.wire.draining import ROUND_TRIP_S
 from quorate.cluster.wire.tcp import Address, AnyProtocol
 from quorate.errors import BadRequest
 
@@ -286,6 +287,8 @@ async def listen(port: Port, hosts: Sequence[str], number: int, *, tls: NodeTls 
 
 async def stop_accepting(listener: Listening, make_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
     """Refuses new connections, but serves those that the kernel has already established, whose clients may have sent a request."""
+    if sum(map(ignore_connection_requests, listener.sockets)):
+        await asyncio.sleep(ROUND_TRIP_S)
     if isinstance(listener, TlsListener):
         await listener.stop_accepting()
         return

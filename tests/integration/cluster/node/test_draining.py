@@ -1,7 +1,9 @@
 """The etcd and HTTP ports of a stopping node refuse new connections, and finish the requests that they have accepted."""
 
 import asyncio
+import errno
 import socket
+import sys
 from pathlib import Path
 
 import pytest
@@ -59,6 +61,25 @@ async def test_a_connection_in_the_backlog_of_the_listener_is_served() -> None:
         await server.stop_accepting()
 
         assert b"200 OK" in await asyncio.to_thread(queued.recv, 1_000)
+    await server.drain()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs socket filters")
+async def test_a_connection_that_arrives_after_the_last_accept_is_refused_and_not_reset(monkeypatch: pytest.MonkeyPatch) -> None:
+    server = AdminServer(lambda: (True, ""), lambda: (True, ""), tuple)
+    await server.listen("127.0.0.1:0")
+
+    def connect_and_close(sockets: list[socket.socket]) -> list:
+        late.connect_ex(split_address(server.address))
+        sockets[0].close()
+        return []
+
+    monkeypatch.setattr("quorate.cluster.security.tls.node.close_after_backlog", connect_and_close)
+    with socket.socket() as late:
+        late.setblocking(False)
+        await server.stop_accepting()
+
+        assert errno.ECONNREFUSED == await until(lambda: late.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
     await server.drain()
 
 
