@@ -10,6 +10,7 @@ reported individually.
 
 from collections import deque
 from collections.abc import Callable
+from contextvars import copy_context
 from dataclasses import dataclass, replace
 from queue import SimpleQueue
 from random import Random, SystemRandom
@@ -334,7 +335,8 @@ class Journal:
         self._is_forked_child = True
 
     def _start(self, target: Callable[[], None], name: str) -> None:
-        thread = Thread(target=target, name=name, daemon=True)
+        # The callbacks that the thread posts inherit its context, which names the node in log messages and selects their logger.
+        thread = Thread(target=copy_context().run, args=(target,), name=name, daemon=True)
         thread.start()
         self._threads.append(thread)
 

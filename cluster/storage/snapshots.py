@@ -14,6 +14,7 @@ import os
 import re
 from collections.abc import Callable, Container, Iterator
 from contextlib import closing, suppress
+from contextvars import copy_context
 from dataclasses import replace
 from random import Random, SystemRandom
 from struct import Struct
@@ -48,7 +49,7 @@ SNAPSHOT, PARTIAL, RECEIVING = ".snapshot", ".partial", ".receiving"
 
 def start_thread(work: Callable[[], None]) -> None:
     """Runs slow disk work in a thread, outside the event loop."""
-    Thread(target=work, name="snapshot-sync", daemon=True).start()
+    Thread(target=copy_context().run, args=(work,), name="snapshot-sync", daemon=True).start()
 
 
 class SnapshotStore:

@@ -1,6 +1,7 @@
 """Groups on one log: shared syncs, released segments, failures that stop everything, real threads."""
 
 import asyncio
+from contextvars import ContextVar
 from errno import EIO, ENOSPC
 from functools import partial
 from pathlib import Path
@@ -380,6 +381,16 @@ async def test_with_threads_every_write_is_acknowledged_and_recovered(tmp_path: 
     assert 3 * last == counters.record_count
     assert 0 == counters.background_failed_count
     assert {group: [(399, 1), (400, 1)] for group in groups} == back
+
+
+async def test_with_threads_a_write_is_acknowledged_in_the_context_that_opened_the_log(tmp_path: Path) -> None:
+    node, seen = ContextVar("node", default=""), asyncio.get_running_loop().create_future()
+    node.set("n1")
+    journal = Journal.open(str(tmp_path / "wal"), asyncio.get_running_loop(), fresh=True)
+    journal.group("g").write(batch(1, entry(1, 1, bytes(1 << 20))), lambda _: seen.set_result(node.get()))
+
+    assert "n1" == await seen
+    journal.close()
 
 
 async def test_with_threads_a_failure_is_reported_on_the_event_loop(tmp_path: Path) -> None:
