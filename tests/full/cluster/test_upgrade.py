@@ -191,6 +191,7 @@ async def test_a_cluster_formed_from_both_releases_has_an_unfinished_upgrade(tmp
         cluster.start("n1", environment=older)
         cluster.start("n2")
         await until(lambda: hosts(cluster, *FIRST_OWN_GROUPS), "both serve", patience_s=90, blocking=True)
+        await until(lambda: (status := cluster.statuses()["n2"]) and status.ready, "n2 is ready", blocking=True)
 
         assert ["older release", "may go back"] == states(Terminal(tmp_path))
         assert [DIRECTORY_FORMATS[commit]] * 2 == formats(cluster)

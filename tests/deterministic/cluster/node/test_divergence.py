@@ -204,7 +204,7 @@ def test_checking_an_idle_group_writes_nothing(world: World) -> None:
     ("group", "corrupt"),
     [
         ("default", lambda machine: setattr(next(iter(machine)), "ttl_ms", 77_777)),
-        ("default", lambda machine: machine.inner.store.records.pop(b"key")),
+        ("default", lambda machine: [shard.pop(b"key", None) for shard in machine.inner.store.records.shards]),
         ("_transactions", lambda machine: machine.inner.locks.take("gid", "branch", [b"row"])),
         ("_topics", lambda machine: machine.inner.ids.update({("topic", "id"): 1})),
     ],
