@@ -90,6 +90,7 @@ class Turn:
         state = self.state
         if state.commit > self.settled:
             self.settled = state.commit
+            self.membership.record_commits()
             if self.acceptor.orphans:
                 self.acceptor.settle_orphans()
         effect = self.membership.in_effect

@@ -56,6 +56,8 @@ class PendingChange:
     index: int
     term: int
     token: Token
+    committed_term: int | None = None
+    """The term of the entry that was committed at `index`. A snapshot can replace that entry before the change takes effect."""
 
 
 class Membership(ABC, Generic[Role]):
@@ -171,6 +173,12 @@ class Membership(ABC, Generic[Role]):
                 self._append(me, configuration.with_member(replace(member, voter=True, promote=False)), None)
                 return
 
+    def record_commits(self) -> None:
+        """Records which entries were committed in the places of the pending changes."""
+        for pending in self.pending:
+            if pending.committed_term is None and pending.index <= self.state.commit:
+                pending.committed_term = self.state.log.term_at(pending.index)
+
     def settle(self, committed_from: int) -> None:
         """Reports the outcomes of the changes that were decided after index `committed_from`."""
         state, in_effect = self.state, self.in_effect
@@ -181,11 +189,11 @@ class Membership(ABC, Generic[Role]):
         while len(state.configurations) > 1 and state.configurations[1].index <= in_effect:
             state.configurations.pop(0)
         while self.pending and self.pending[0].index <= in_effect:
+            self.record_commits()
             pending = self.pending.pop(0)
-            term = state.log.term_at(pending.index)
-            if term == pending.term:
+            if pending.committed_term == pending.term:
                 state.out.done.append(pending.token)
-            elif term is not None:
+            elif pending.committed_term is not None:
                 state.refuse(pending.token, Reason.SUPERSEDED, state.leader)
 
 

@@ -16,6 +16,7 @@ from quorate.protocols.core import (
     Member,
     Message,
     Reason,
+    RemoveMember,
     Snapshot,
     Transfer,
     proposed_again,
@@ -358,3 +359,24 @@ def test_a_promise_of_another_engine_is_refused() -> None:
 def test_contradictory_options_are_refused(figures: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=next(iter(figures)).partition("_min")[0]):
         MultiPaxosOptions(**figures)
+
+
+def test_a_change_is_reported_although_its_entry_is_compacted_before_it_takes_effect() -> None:
+    core = leader()
+
+    def commit_all() -> None:
+        turn(core)
+        for peer in "n2", "n3":
+            core.receive(peer, Accepted(N1, core.state.log.last, (), core.state.log.last))
+        turn(core)
+
+    commit_all()
+    core.reconfigure(RemoveMember("n3"), 7)
+    for _ in range(3):
+        commit_all()
+    commit = core.state.commit
+    core.compact(Snapshot("s", commit, N1, core.state.configurations[-1]))
+    assert ([], commit) == (turn(core)[0].done, core.state.log.base)
+    core.receive("n2", HeartbeatReply(N1, 0, commit, commit))
+
+    assert [7] == turn(core)[0].done
