@@ -3,6 +3,7 @@
 "Paxos Made Simple" (2001), 2.2 and 3.
 """
 
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -363,6 +364,7 @@ def test_contradictory_options_are_refused(figures: dict[str, int]) -> None:
 
 def test_a_change_is_reported_although_its_entry_is_compacted_before_it_takes_effect() -> None:
     core = leader()
+    core.state.options = replace(OPTIONS, margin_entries=0)
 
     def commit_all() -> None:
         turn(core)
