@@ -42,7 +42,7 @@ from quorate.testkit.node_simulator.workload import MODEL, ClientBehavior
 from tests.support.seeds import first_in_gate
 
 SEEDS = 4
-SEEDS_OF_CAMPAIGN = 12
+SEEDS_OF_CAMPAIGN = 17
 """With --all, this many seeds reach every fault and every branch of recovery."""
 SEEDS_OF_OTHERS = first_in_gate([2, 0, 1])
 """The seeds for each engine except Raft, on which the runtime itself is tested."""

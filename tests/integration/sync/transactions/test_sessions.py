@@ -256,6 +256,7 @@ def test_an_ended_transaction_is_not_kept_in_memory(coordinator: Coordinator, ba
         return not any(reference() for reference in references)
 
     deposit()  # A pooled connection can keep the context variables with which it was opened.
+    wait_until(lambda: not bank._inner.engine.pool.checkedout(), "the connection is back in the pool")
     references = deposit()
     deposit()
     wait_until(is_collected, "the transaction is collected")
