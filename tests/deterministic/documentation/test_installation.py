@@ -14,7 +14,7 @@ FROM_INDEX = re.compile(rb"""(?:pip[3x]? install|uv tool install|uv add|poetry a
 
 
 def test_nothing_advises_installing_the_unrelated_package_of_the_same_name_on_pypi() -> None:
-    files = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*") if path.suffix != ".pyc" and path.is_file()]
+    files = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*") if "__pycache__" not in path.parts and path.is_file()]
 
     assert [] == [path for path in (*PAGES, *files) if FROM_INDEX.search(path.read_bytes())]
 
