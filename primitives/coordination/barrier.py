@@ -12,6 +12,9 @@ waiters of each phase form a chain. Each waiter writes a link key on its lease a
 watches the round and deletes all links when the phase ends. A crash also deletes a link, so the first surviving waiter always notices the
 crash. The links are stored outside the round's key range, so a round can include clients of the previous Quorate version, which ignore
 links.
+
+The transaction that deletes the links of a completed phase also writes a completion key. Without it, each waiter would have to count the
+round's keys at an earlier revision, which costs the node time in proportion to the number of parties.
 """
 
 import asyncio
@@ -131,6 +134,7 @@ class Party:
         self._id = f"{self._store.rng.getrandbits(64):016x}".encode()
         self._key = barrier.prefix + self._id
         self._links = prefix_of("barrier", f"{barrier.name}\1links")
+        self._completion_key = self._links + b"complete"
         self._is_chained = barrier.parties > SMALL_PARTIES_MAX
         self._read_count = 1 if self._is_chained else 1 + SMALL_PARTIES_MAX
         """The number of keys to read. In a large barrier, a party reads only the counter. In a small barrier, it also reads the other
@@ -155,7 +159,7 @@ class Party:
         self._session.dependents.pop(self, None)
         if must_remove:
             try:
-                await self._store.transaction(*self._removal(self.round), [self._unlinking(END)])
+                await self._remove_completed_round()
             except GeneratorExit:
                 raise  # The event loop has been closed, so no task can be started.
             except BaseException as error:
@@ -168,7 +172,8 @@ class Party:
         if self._session is not None:
             self._session.dependents.pop(self, None)
             # This party's key is deleted first, so that the other parties can report which party gave up.
-            own = [commands.delete(key) for key in (self._key, self._chain(BEGIN) + self._id, self._chain(END) + self._id)]
+            keys = self._key, self._chain(BEGIN) + self._id, self._chain(END) + self._id, self._completion_key
+            own = [commands.delete(key) for key in keys]
             is_there, removal = self._removal(self.round)
             self._session.write_later(is_there, [*own, *removal], own)
 
@@ -199,7 +204,9 @@ class Party:
         self.round = round.id
         number = round.count - 1 if result.succeeded else await self._find_number()
         if await self._wait(result, BEGIN) and self._is_chained:
-            await self._session.write([], [self._unlinking(BEGIN)])
+            is_there, _ = self._removal(self.round)
+            unlinking, completion = self._unlinking(BEGIN), commands.put(self._completion_key, self._completion(BEGIN))
+            await self._session.write(is_there, [unlinking, completion], [unlinking])
         return number
 
     async def _join_next_round(self) -> TxnResult:
@@ -243,6 +250,13 @@ class Party:
             raise self._broken(f"this process was disconnected for {self._barrier.ttl:g} s") from None
         return await self._wait(result, END)
 
+    async def _remove_completed_round(self) -> None:
+        is_there, removal = self._removal(self.round)
+        if self._is_chained:
+            removal.append(commands.put(self._completion_key, self._completion(END)))
+        if (await self._store.transaction(is_there, removal, [self._unlinking(END)])).succeeded and self._is_chained:
+            await self._store.transaction([], [commands.delete(self._completion_key)])  # The waiters read it from the history.
+
     async def _count_in(self, conditions: list[Comparison], phase: int) -> TxnResult:
         """Increments the counter and, in a large barrier, appends this party to the chain of waiters.
 
@@ -280,6 +294,10 @@ class Party:
         with suppress(Compacted):
             async with self._store.watch(start=link, end=link + b"\0", from_revision=revision + 1) as changes:
                 unlinked = (await anext(changes)).revision
+            found = await self._store.range(*single(self._completion_key), revision=unlinked)
+            if found.items and found.items[0].value == self._completion(phase):
+                self._count = phase * self._barrier.parties
+                return
             # The round may have been removed by now, so its history is read to find out whether the phase was completed or broken. If a
             # client of an older version has removed the round before the links, only a replay of the round's changes shows the outcome.
             # The same is true of a round that is both complete and broken, because a party may exit as soon as the phase is complete.
@@ -322,6 +340,9 @@ class Party:
         last waiter.
         """
         return self._links + b"%d/" % phase
+
+    def _completion(self, phase: int) -> bytes:
+        return b"%d/%d" % (self.round, phase)
 
     def _unlinking(self, phase: int) -> Operation:
         return commands.delete_range(prefix=self._chain(phase))
