@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from quorate import Barrier, BarrierBroken, Busy, InMemoryBackend, ManualClock
+from quorate.cluster.kv.views import Past
 from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import prefix_of
 from quorate.primitives.backends.keys.backend import KeyBackend
@@ -175,3 +176,17 @@ async def test_a_complete_large_round_succeeds_for_every_party_if_an_older_clien
     await memory.store.transaction([], [commands.delete_range(prefix=start + deleted)])
 
     await parties
+
+
+async def test_the_waiters_of_a_large_round_do_not_rebuild_it_from_the_history(memory: InMemoryBackend, monkeypatch) -> None:
+    add, undone_counts = Past.add, []
+
+    def counting_add(past, events):
+        undone_counts.append(add(past, events))
+        return undone_counts[-1]
+
+    monkeypatch.setattr(Past, "add", counting_add)
+
+    await asyncio.gather(*(enter(Barrier("epoch", parties=50, on=memory)) for _ in range(50)))
+
+    assert sum(undone_counts) <= 2 * 50
