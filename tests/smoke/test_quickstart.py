@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.local.process import identity_of
 from tests.support.paths import ROOT
@@ -35,6 +37,7 @@ def test_the_demo_kills_the_leader_loses_nothing_and_cleans_up(tmp_path: Path) -
     assert [] == list(tmp_path.iterdir())
 
 
+@pytest.mark.full
 def test_ctrl_c_in_the_middle_leaves_nothing_behind(tmp_path: Path) -> None:
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     show = subprocess.Popen([sys.executable, SCRIPTS / "quickstart.py"], stdout=subprocess.PIPE, text=True, env=environment)

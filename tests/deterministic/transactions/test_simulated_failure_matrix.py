@@ -460,6 +460,7 @@ def test_a_transfer_is_atomic_and_finished_despite_the_fault(row: Row) -> None:
     assert set() == violations_of(row)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("row", MATRIX, ids=lambda row: f"{row.ablation.__name__}-{row.scenario.__name__}")
 def test_the_scenario_shows_its_violation_with_the_ablation(row: Row, monkeypatch: pytest.MonkeyPatch) -> None:
     row.ablation(monkeypatch)

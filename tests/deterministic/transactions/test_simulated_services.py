@@ -736,6 +736,7 @@ def test_every_outcome_is_true_and_everything_finishes_when(row: Row) -> None:
     assert {} == violations_of(row.scenario)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("row", ROWS)
 def test_the_scenario_shows_its_violation_with_the_ablation(row: Row, monkeypatch: Patch) -> None:
     row.ablation(monkeypatch)

@@ -100,6 +100,7 @@ def test_a_second_timeout_fails(run):
     assert summary.endswith("0 passed, 1 failed, 0 skipped\n")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("stage", "error", "option"),
     [("smoke", "AssertionError", "-q"), ("deterministic", "TimeoutError", "-q"), ("smoke", "TimeoutError", "-x")],

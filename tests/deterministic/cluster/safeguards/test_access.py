@@ -24,6 +24,7 @@ KINDS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ABLATIONS)
 def test_a_seed_fails_without_the_rule(name):
     ABLATIONS[name].expect_violation(run)

@@ -18,6 +18,7 @@ SERVED_AND_REFUSED = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # a violation ends the run, also while a node starts
 @pytest.mark.parametrize("name", ROWS)
 def test_a_seed_fails_without_the_rule(name):

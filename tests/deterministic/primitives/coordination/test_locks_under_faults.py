@@ -13,14 +13,14 @@ from tests.deterministic.primitives.coordination.simulated_locks import run_lock
 from tests.support.seeds import campaign_seeds
 
 
-@pytest.mark.parametrize(("seed", "permits"), [(1, 1), (2, 1), (3, 2), (4, 3)])
+@pytest.mark.parametrize(("seed", "permits"), [(1, 1), (3, 2), *(pytest.param(*case, marks=pytest.mark.full) for case in [(2, 1), (4, 3)])])
 def test_holders_never_exceed_the_permits(seed: int, permits: int) -> None:
     world = run_locks(seed, permits, faults=20)
 
     assert world.entered_count > 10
 
 
-@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(3, 10))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 10))])
 def test_holders_never_exceed_the_permits_when_tasks_share_a_client(seed: int) -> None:
     assert run_locks(seed, 1, faults=20, tasks=4).entered_count > 10
 
@@ -66,7 +66,8 @@ def ignoring_the_clock(patch: pytest.MonkeyPatch) -> None:
         patch.setattr(shortcuts, hold.__name__, type(hold.__name__, (NeverExpiring, hold), {}))
 
 
-@pytest.mark.parametrize("ablate", [overtaking, leaving_the_key_behind, pytest.param(ignoring_the_clock, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("ablate", [overtaking, leaving_the_key_behind, ignoring_the_clock])
 def test_removing_any_rule_causes_a_violation(ablate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     ablate(monkeypatch)
     for seed in range(17, 50):  # starts at a seed that finds the rarest violation

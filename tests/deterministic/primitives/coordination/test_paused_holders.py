@@ -106,6 +106,7 @@ def test_late_writes_are_refused_and_writers_are_exclusive(seed):
     assert world.refused_count
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("ablation", "violation"),
     [

@@ -188,6 +188,7 @@ def test_a_truncated_file_is_reported() -> None:
     assert "The file is truncated: line 9" in words(made(History(recorded.operations, {"cut_off": "line 9"}, "f"), verdict))
 
 
+@pytest.mark.full
 def test_a_value_of_any_size_leaves_a_page_that_opens() -> None:
     huge = tuple(range(200_000))
     each = operation(0, "read", None, huge, called=0, returned=1, key="x")

@@ -108,6 +108,7 @@ def test_envelopes_are_described_in_words(data: bytes, said: str) -> None:
     assert said == describe(data)
 
 
+@pytest.mark.full
 def test_the_ordinary_workload_exercises_sessions() -> None:
     """Unless these cases occur, the session checker proves nothing."""
     reached: set[str] = set()

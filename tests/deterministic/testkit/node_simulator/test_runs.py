@@ -41,7 +41,7 @@ from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings, swar
 from quorate.testkit.node_simulator.workload import MODEL, ClientBehavior
 from tests.support.seeds import first_in_gate
 
-SEEDS = 4
+SEEDS = 2
 SEEDS_OF_CAMPAIGN = 17
 """With --all, this many seeds reach every fault and every branch of recovery."""
 SEEDS_OF_OTHERS = first_in_gate([2, 0, 1])
@@ -255,6 +255,7 @@ def test_batched_writes_are_applied_once_although_leaders_are_lost(monkeypatch: 
     assert sizes[2] and sizes[3]
 
 
+@pytest.mark.full
 def test_a_batch_whose_results_are_not_stored_is_found_in_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """A write that is retried after its batch was committed is then applied twice."""
 
@@ -266,6 +267,7 @@ def test_a_batch_whose_results_are_not_stored_is_found_in_the_history(monkeypatc
     assert rejected(lambda seed: run(seed, lost_responses(), check=judged), first=8)
 
 
+@pytest.mark.full
 def test_a_read_without_a_barrier_is_found_in_the_history() -> None:
     assert rejected(lambda seed: run(seed, lost_leaders(), check=judged, behavior=ClientBehavior(consistency=Consistency.LOCAL)))
 

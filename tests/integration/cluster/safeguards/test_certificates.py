@@ -8,6 +8,7 @@ from tests.support.cluster.safeguards.campaign import rows_of, seeds_of
 ROWS = rows_of(ABLATIONS)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ROWS)
 def test_a_seed_fails_without_the_rule(name):
     run, ablation = ROWS[name]

@@ -53,7 +53,8 @@ def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
     assert 1 == len(outputs(RUNS.format(seed=seed)))
 
 
-@pytest.mark.parametrize("leak", [OVER_A_SET, *(pytest.param(leak, marks=pytest.mark.full) for leak in (BY_THE_WALL_CLOCK, BY_ADDRESS))])
+@pytest.mark.full
+@pytest.mark.parametrize("leak", [OVER_A_SET, BY_THE_WALL_CLOCK, BY_ADDRESS])
 def test_the_trace_hash_reveals_nondeterminism(leak: str) -> None:
     """A negative control, in which code iterates over a set, reads the real clock or uses a memory address."""
     assert 1 < len(outputs(LEAKS.format(leak=leak)))
