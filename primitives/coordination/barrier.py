@@ -251,11 +251,13 @@ class Party:
         return await self._wait(result, END)
 
     async def _remove_completed_round(self) -> None:
+        assert self._session is not None, self
         is_there, removal = self._removal(self.round)
+        deletion = commands.delete(self._completion_key)
         if self._is_chained:
-            removal.append(commands.put(self._completion_key, self._completion(END)))
-        if (await self._store.transaction(is_there, removal, [self._unlinking(END)])).succeeded and self._is_chained:
-            await self._store.transaction([], [commands.delete(self._completion_key)])  # The waiters read it from the history.
+            removal.append(commands.put(self._completion_key, self._completion(END), lease=self._session.lease.id))
+        if (await self._store.transaction(is_there, removal, [self._unlinking(END), deletion])).succeeded and self._is_chained:
+            await self._store.transaction([], [deletion])  # The waiters read it from the history.
 
     async def _count_in(self, conditions: list[Comparison], phase: int) -> TxnResult:
         """Increments the counter and, in a large barrier, appends this party to the chain of waiters.

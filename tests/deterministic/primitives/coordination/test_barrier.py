@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorate import Barrier, BarrierBroken, Busy, InMemoryBackend, ManualClock
+from quorate import Barrier, BarrierBroken, Busy, InMemoryBackend, ManualClock, Unavailable
 from quorate.cluster.kv.views import Past
 from quorate.cluster.kv_api import commands
 from quorate.primitives.backends.interface import prefix_of
@@ -176,6 +176,7 @@ async def test_a_complete_large_round_succeeds_for_every_party_if_an_older_clien
     await memory.store.transaction([], [commands.delete_range(prefix=start + deleted)])
 
     await parties
+    assert () == (await memory.store.range(prefix="_quorate/")).items
 
 
 async def test_the_waiters_of_a_large_round_do_not_rebuild_it_from_the_history(memory: InMemoryBackend, monkeypatch) -> None:
@@ -190,3 +191,25 @@ async def test_the_waiters_of_a_large_round_do_not_rebuild_it_from_the_history(m
     await asyncio.gather(*(enter(Barrier("epoch", parties=50, on=memory)) for _ in range(50)))
 
     assert sum(undone_counts) <= 2 * 50
+
+
+async def test_a_party_that_dies_after_removing_a_large_round_leaves_nothing_behind(memory: InMemoryBackend, monkeypatch) -> None:
+    transaction, one_at_a_time = memory.store.transaction, asyncio.Lock()
+    is_removed = False
+
+    async def transaction_unless_removed(*arguments):
+        nonlocal is_removed
+        async with one_at_a_time:
+            if is_removed:
+                raise Unavailable("the process has died")
+            result = await transaction(*arguments)
+            is_removed = not (await memory.store.range(prefix=prefix_of("barrier", "epoch"))).items
+            return result
+
+    monkeypatch.setattr(memory.store, "transaction", transaction_unless_removed)
+    await asyncio.gather(*(enter(Barrier("epoch", parties=20, on=memory)) for _ in range(20)))
+    assert (await memory.store.range(prefix="_quorate/")).items
+    memory.expire_leases()
+    await spin()
+
+    assert () == (await memory.store.range(prefix="_quorate/")).items
