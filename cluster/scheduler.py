@@ -40,6 +40,8 @@ CREDIT_FACTOR, CREDIT_S_MAX = 8, 2.0
 """The credit that a connection earns for each second of light work, and the most that it can have."""
 WAKE_S = 0.00005
 """The least time that is charged for waking a task, whose work happens after the turn and so cannot be measured."""
+CROWD_COUNT = 100
+"""The number of waiting owners that is more than one turn can serve."""
 READS_MAX = 4
 """The number of long reads that run at once. Each holds a frozen view, which slows every write, and its partial result."""
 SHORT_READ_S = 0.001
@@ -102,6 +104,11 @@ class Scheduler:
         self._is_batching = False
         self._readers: set[Hashable] = set()
         self._reads: dict[Hashable, deque[Steps[None]]] = {}
+
+    @property
+    def is_crowded(self) -> bool:
+        """True if so many owners wait for their turn that optional work should be postponed."""
+        return sum([len(each.shares) for each in self._waiting]) >= CROWD_COUNT
 
     def join(self, connection: Hashable) -> Share:
         """Starts to keep track of the time that a connection uses."""
@@ -270,7 +277,9 @@ class Scheduler:
             if chosen.start_s < self._virtual_s:
                 chosen.start_s = self._virtual_s
             self._waiting.append(chosen)
-        heappush(chosen.shares, (chosen.virtual_s + share.lead_s, next(self._numbers), share))
+        # A pause of the process can make any job look long. Among thousands of similar clients, catching up with it would take seconds.
+        lead_s = share.lead_s if share.rank in (CLASS_COUNT - 1, _NODE) else LIGHT_S
+        heappush(chosen.shares, (chosen.virtual_s + lead_s, next(self._numbers), share))
 
     def _schedule(self) -> None:
         self._is_scheduled = True

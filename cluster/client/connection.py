@@ -16,6 +16,7 @@ from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.batches import WRITE_COUNT_MAX, decode_results
 from quorate.cluster.wire.request_limits import UNENCODABLE, too_large, unencodable
 from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX, CLOSING_ID, DRAINED_ID, PEER_FRAME_MAX, REQUEST, RESPONSE, Stream, pack
+from quorate.cluster.wire.stream import BUSY_ID
 from quorate.errors import Overloaded, QuorateError, Unavailable, Uncertain, from_wire
 
 IN_FLIGHT_MAX = 2048
@@ -26,6 +27,8 @@ QUEUE_MAX = 100_000
 """The maximum number of callers that can wait to send a request. Each waiting caller is a coroutine that uses about two kilobytes."""
 SILENCE_MS_MAX = 250
 """How long the client waits for data from a node before it pings the node. This applies only after an unanswered request."""
+BUSY_SILENCE_MS_MAX = 1_500
+"""The same time if the node's last message was that it is busy. Pings from thousands of waiting clients would keep it busy."""
 PING_MS_MAX = 750
 """How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one
 second, which is well within an operation's timeout.
@@ -73,6 +76,7 @@ class Connection(Stream):
         self._last_id = IGNORED_ID
         self._is_write_paused = False
         self._has_received = False
+        self._silence_ms_max = SILENCE_MS_MAX
         self._unanswered_error: type[QuorateError] = ConnectionLost
         self.is_reply_due = False
         """True if the node still has to prove that it is alive. This outlasts a request that times out or is cancelled."""
@@ -183,7 +187,7 @@ class Connection(Stream):
         return future
 
     def data_received(self, data: bytes) -> None:
-        self._has_received = True
+        self._has_received, self._silence_ms_max = True, SILENCE_MS_MAX
         super().data_received(data)
         if self.is_full:
             self._admit_waiters()
@@ -198,6 +202,8 @@ class Connection(Stream):
                 elif request_id == DRAINED_ID:
                     self.closing_error, self._unanswered_error = from_wire(error), NotSent
                     self.abort(self.closing_error.message)
+                elif request_id == BUSY_ID:
+                    self._silence_ms_max = BUSY_SILENCE_MS_MAX
                 elif request_id in self._sent_batches:
                     self._on_batch_response(request_id, error, result)
                 return  # Otherwise this is a ping response, or the caller is no longer waiting.
@@ -258,7 +264,7 @@ class Connection(Stream):
             self._has_received = False
             self._quiet_since_ms, self._pinged_ms = now_ms, 0
         elif not self._pinged_ms:
-            if now_ms - self._quiet_since_ms >= SILENCE_MS_MAX:
+            if now_ms - self._quiet_since_ms >= self._silence_ms_max:
                 self._pinged_ms = now_ms
                 self.notify("ping", ())
         elif now_ms - self._pinged_ms >= PING_MS_MAX and now_ms >= self.keep_open_until_ms:

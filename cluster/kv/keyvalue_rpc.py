@@ -233,7 +233,8 @@ class KeepAlives:
         self._clock = clock
         self._pending: deque[tuple[ServerConnection, int, int]] = deque()
         self._retry_count = 0
-        replica.on_applied.append(self._retry)
+        self._settled_count = 0
+        replica.on_applied.append(self._on_applied)
         # Retry when the replica fails, or pending keep-alives would wait for entries that the replica will never apply.
         replica.on_failed.append(lambda reason: self._retry())
         replica.on_leadership.append(self._retry)
@@ -279,6 +280,13 @@ class KeepAlives:
         if (found := self._machine.leases.get(lease)) is None:
             raise LeaseNotFound(f"lease {lease} has expired, was revoked, or was never granted")
         return found.ttl_ms
+
+    def _on_applied(self) -> None:
+        """Only a checkpoint or the end of a lease lets a request continue. Thousands of them wait after an election."""
+        leases = self._machine.leases
+        if self._settled_count != (count := leases.checkpoint_count + leases.added_count - len(leases)):
+            self._settled_count = count
+            self._retry()
 
     def _retry(self) -> None:
         """Schedules a retry of the waiting requests, because the outcome of the proposal about their lease may be known by now."""

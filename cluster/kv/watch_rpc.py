@@ -130,7 +130,8 @@ class GroupWatches:
         if self._may_roll_back:
             return
         self._tick_count += 1
-        if self._tick_count * PROGRESS_WATCHES_MAX >= len(self.hub) > 0 and self.hub.scanned[0] > self.hub.progress_revision:
+        is_due = self._tick_count * PROGRESS_WATCHES_MAX >= len(self.hub) > 0 and not self._replica.scheduler.is_crowded
+        if is_due and self.hub.scanned[0] > self.hub.progress_revision:
             self._tick_count = 0
             self.hub.report_progress()
         self._report_urgent_progress()

@@ -9,7 +9,7 @@ from operator import itemgetter
 from types import GeneratorType
 from typing import NamedTuple, Protocol
 
-from quorate.cluster.scheduler import Scheduler
+from quorate.cluster.scheduler import TURN_S_MAX, Scheduler
 from quorate.cluster.wire.budgets import SMALL_BYTES
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
@@ -77,6 +77,18 @@ class ReadQueue:
             self.count += len(reads)
         if self.suspension:
             self.fail(self.suspension)
+
+    def confirm(self, renewals: list[Read]) -> Steps[None]:
+        """Answers lease renewals without waiting for the log, or for a second turn of their connections."""
+        work_s = self._scheduler.work_s
+        end_s = work_s() + TURN_S_MAX
+        self.count += len(renewals)
+        for read in renewals:
+            if work_s() >= end_s:
+                yield
+                end_s = work_s() + TURN_S_MAX
+            self.count -= 1
+            self.answer(read)
 
     def serve(self, applied_index: int) -> None:
         ready: list[Read] = []

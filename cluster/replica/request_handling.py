@@ -422,8 +422,8 @@ class RequestHandler:
         for ready in effects.reads:
             reads = self._reading.pop(ready.token)
             self._read_count -= len(reads)
-            if ready.index > self.applier.index and any(map(_LEADER_TERM, reads)) and self.serving:
-                self.applier.reads.add(0, [read for read in reads if read.leader_term == self.applier.term])
+            if any(map(_LEADER_TERM, reads)) and self.serving:
+                self.scheduler.start(self.applier.reads.confirm([read for read in reads if read.leader_term == self.applier.term]))
                 reads = [read for read in reads if read.leader_term != self.applier.term]
             self.applier.reads.add(ready.index, reads)
         for token in effects.done:

@@ -14,7 +14,7 @@ import msgpack
 
 from quorate.cluster.wire.budgets import Account, Budgets
 from quorate.cluster.wire.request_limits import too_large
-from quorate.cluster.wire.stream import DECODER_BYTES, INVALID_DATA, WRITE_HIGH_WATER, Outbox, Stream
+from quorate.cluster.wire.stream import BUSY_ID, DECODER_BYTES, INVALID_DATA, WRITE_HIGH_WATER, Outbox, Stream
 from quorate.errors import Overloaded, QuorateError, TooLarge
 
 T = TypeVar("T")
@@ -39,8 +39,12 @@ WAITING_MAX, WAITING_BYTES = 256, 512
 """The number of postponed responses at which a connection stops decoding requests, and the memory that is charged for each."""
 PARTS_S = 0.002
 """The time for the writes of a split batch in one turn. It is enough for a whole batch of ordinary writes."""
-BUSY_S, BUSY_FRAME = 0.4, msgpack.packb((1, -3, None, None))
-"""The interval of a response to no request, which clients ignore, and that response."""
+BUSY_S, BUSY_FRAME = 0.4, msgpack.packb((1, BUSY_ID, None, None))
+"""The time after which a client whose requests have not been decoded gets a sign of life, and that sign."""
+READ_AHEAD_BYTES = 1 << 10
+"""The amount of waiting requests up to which a connection is still read. Its pings then show when it needs a sign of life. Sending one to
+each of thousands of waiting clients at every interval would leave no time for their requests.
+"""
 LINGER_S = 0.25
 """The delay between refusing a frame and closing its connection."""
 
@@ -233,8 +237,8 @@ class PacedStream(Stream):
                 size_bytes += TLS_READ_AHEAD_BYTES
             waiting_bytes = self._held_bytes + WAITING_BYTES * (len(self._due) + len(self._deferred))
             if self._received.resize(waiting_bytes + (0 if self._upload.used_bytes else size_bytes)):
-                self._set_reading(not (has_requests or is_held_back))
-                if not (self._is_reading or self._is_reassuring):
+                self._set_reading(not (is_held_back or (has_requests and size_bytes > READ_AHEAD_BYTES)))
+                if (has_requests or is_held_back) and not self._is_reassuring:
                     self._is_reassuring = self._is_silent = True
                     asyncio.get_running_loop().call_later(BUSY_S, self._reassure)
             else:
@@ -249,7 +253,7 @@ class PacedStream(Stream):
                 self._unsent.when_room(self._schedule)
 
     def _reassure(self) -> None:
-        """Shows a client that the node is alive while its pings are not being read. It would otherwise reconnect and send all again."""
+        """Shows a client that the node is alive while its pings are not being served. It would otherwise reconnect and send all again."""
         self._is_reassuring = False
         if self._is_silent and self._input and not self._paused:
             self.send(BUSY_FRAME)
@@ -286,13 +290,24 @@ class PacedStream(Stream):
                 self._plan()
         else:
             self._input += data
-            self._is_incomplete = False
+            self._is_incomplete, self._is_silent = False, True
             self._upload.owed_bytes -= size_bytes
             if end_s:
                 self._serve_input(end_s)
             self._plan()
         if end_s:
             self._scheduler.end(self._share)
+
+    def eof_received(self) -> bool:
+        """Keeps the connection until the requests that wait for their turn have been served. TLS has no half-closed connections."""
+        if not (self._input and self._is_scheduled) or self.transport.get_extra_info("sslcontext"):
+            return False
+        self._scheduler.add(self._close_when_served, self)
+        return True
+
+    def _close_when_served(self) -> None:
+        if not self.eof_received():
+            self.close("the client has closed the connection")
 
     def _serve_input(self, end_s: float) -> None:
         while self._input and not self._is_incomplete and self._takes_requests():
@@ -375,8 +390,8 @@ class PacedStream(Stream):
             self._is_silent = False
             if len(self._outbox.streams) < FLUSHES_MAX:
                 self._outbox.add(self, self._loop)
-            else:
-                self._schedule()
+            else:  # The connection's own turn could come after the requests of thousands of others.
+                self._scheduler.add(self.flush, self._outbox)
         self._outgoing.append(frame)
         self._outgoing_size += len(frame)
         if self._outgoing_size > UNCOUNTED_BYTES:

@@ -29,6 +29,8 @@ FEED_BYTES_MAX = 1 << 20
 """The maximum amount of data that is fed to the decoder at once. The decoder's size limit applies to all of its buffered data, so with more
 data it would mistake many small frames for one oversized frame.
 """
+BUSY_ID = -3
+"""The ID of a response to no request, with which a node reports that the client's requests wait for their turn. Older clients ignore it."""
 TLS_RECORD = b"\x16\x03"
 """The first bytes of a TLS handshake (RFC 8446, section 5.1). No valid frame starts with them."""
 UNEXPECTED_TLS = 'the remote end is using TLS, but this node has tls.mode = "off"'
