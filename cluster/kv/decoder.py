@@ -166,10 +166,11 @@ _small_command, _large_command = lru_cache(CACHED_COUNT)(_command), lru_cache(2)
 class _Decoder:
     """Decodes one command."""
 
-    __slots__ = ("_value_bytes_max", "lease_positions")
+    __slots__ = ("_branches", "_value_bytes_max", "lease_positions")
 
     def __init__(self, value_bytes_max: int = limits.VALUE_BYTES_MAX) -> None:
         self._value_bytes_max = value_bytes_max
+        self._branches: list[tuple[list[Step], Any]] = []
         self.lease_positions: list[tuple[Any, int]] = []
 
     def command(self, command: Any, *, is_versioned: bool) -> Request:
@@ -217,19 +218,22 @@ class _Decoder:
                 return HistoryLimits(checked_number(changes_max, "a limit"), checked_number(bytes_max, "a limit"))
         return UNKNOWN_COMMAND
 
-    def transaction(self, array: Any, *, is_extended: bool, is_nested: bool = False) -> Transaction:
+    def transaction(self, array: Any, *, is_extended: bool) -> Transaction:
+        # This does not recurse, because at some stack depths CPython maps and unmaps memory for every call, which is ten times slower.
+        transaction = self._head(array, is_extended)
+        for steps, arrays in self._branches:  # Each nested transaction adds its own.
+            for step in arrays:
+                steps.append(self._step(step, is_extended))
+        return transaction
+
+    def _head(self, array: Any, is_extended: bool) -> Transaction:
         if not _is_transaction(array) or not (is_extended or type(array[1]) is type(array[2]) is type(array[3]) is list):
             raise bad_request(StoredMessage.INVALID_TRANSACTION.format())
-        if not is_nested:
+        if not self._branches:
             _check_size(array, is_extended)
         _, comparisons, then, otherwise = array
-        transaction = Transaction(is_extended, [], [], [])
-        for comparison in comparisons:
-            transaction.conditions.append(_condition(comparison, is_extended))
-        for step in then:
-            transaction.then.append(self._step(step, is_extended))
-        for step in otherwise:
-            transaction.otherwise.append(self._step(step, is_extended))
+        transaction = Transaction(is_extended, list(map(_condition, comparisons, repeat(is_extended))), [], [])
+        self._branches += (transaction.then, then), (transaction.otherwise, otherwise)
         return transaction
 
     def _step(self, array: Any, is_extended: bool) -> Step:
@@ -237,7 +241,7 @@ class _Decoder:
             if is_extended:
                 match array:
                     case [codes.EXTENDED_TXN | codes.TXN, *_]:
-                        return self.transaction(array, is_extended=True, is_nested=True)
+                        return self._head(array, is_extended=True)
                     case [codes.SELECT, *_]:
                         return _selection(codes.SELECT, array[1:])
                     case [codes.GET, key, revision]:

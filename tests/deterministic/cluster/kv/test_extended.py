@@ -1,5 +1,6 @@
 """The limits, the version gate, the quota rules and the permissions of extended transactions and selections."""
 
+import traceback
 from types import SimpleNamespace
 from typing import Any
 
@@ -7,7 +8,7 @@ import pytest
 from msgpack import packb
 
 from quorate import txn
-from quorate.cluster.kv import selection, views
+from quorate.cluster.kv import decoder, selection, views
 from quorate.cluster.kv.costs import is_coordination
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.permissions import required_permissions
@@ -247,3 +248,14 @@ def test_a_malformed_part_needs_rights_on_the_whole_group_and_hides_no_other_per
     assert everything | {written} == permissions(txn.nested(then=[txn.put("w", "v")], otherwise=malformed))
     with pytest.raises(TooLarge):
         permissions(nested(2, *[txn.get("k")] * TXN_OPERATIONS_MAX))
+
+
+def test_nested_transactions_are_decoded_without_a_deeper_stack(monkeypatch):
+    depths = []
+    monkeypatch.setattr(decoder, "checked_key", lambda key: depths.append(len(traceback.extract_stack())) or key)
+    nested = get = (codes.GET, b"k")
+    for _ in range(5):
+        nested = (codes.EXTENDED_TXN, [], [get, nested], [])
+    decoder.decode_read(nested)
+
+    assert [depths[0]] * 6 == depths
