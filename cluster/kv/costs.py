@@ -69,5 +69,5 @@ def _effort_of_range(store: Store, start: bytes, end: bytes, limit: int) -> int:
     if end == start + b"\0":
         return len(store.records.get(start) or b"") // BYTES_PER_EFFORT
     count = min(store.index.count(start, end), limit or EFFORT_MAX)
-    sample = islice(store.index.ascending(start, end), min(count, SAMPLED_KEYS_MAX)) if count else ()
+    sample = islice(store.index.slice(start, end), min(count, SAMPLED_KEYS_MAX)) if count else ()
     return count + sum([len(store.records[key]) for key in sample]) // BYTES_PER_EFFORT

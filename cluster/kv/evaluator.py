@@ -6,6 +6,7 @@ ones. A refused request changes nothing, because the changes are staged in a dra
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import NamedTuple
 
 from quorate.cluster.kv.drafts import Draft
@@ -201,7 +202,7 @@ class Evaluator:
             if self._is_extended:
                 self._reader.count_scan(changed_count)
         if (count := min(count, delete.limit, limits.DELETED_KEYS_MAX) if delete.limit else count) < total:
-            end = keys.key_at(count)
+            end = next(islice(keys, count, None))
             keys = keys.slice(start, end)
         yield from locks.check_writes(keys)
         self._count_deleted(count)

@@ -131,12 +131,6 @@ class History:
             discarded.append(self._drop_oldest())
         self.on_discarded(discarded)
 
-    def since(self, revision: int) -> Iterator[Event]:
-        """Yields the changes after `revision`, in order. The history must not be modified during the iteration."""
-        assert revision >= self.compacted, (revision, self.compacted)
-        for segment in self.segments_after(revision):
-            yield from segment[bisect_right(segment, revision, key=_revision) :]
-
     def segments_after(self, revision: int) -> list[Segment]:
         """Returns the segments that contain changes after `revision`. The first one can also contain earlier changes."""
         segments = self._segments[max(0, bisect_right(self._firsts, revision) - 1) :]
@@ -179,7 +173,3 @@ class History:
         del self._firsts[0]
         self.compacted = max(self.compacted, segment[-1][0])
         return segment
-
-
-def _revision(event: Event) -> int:
-    return event[0]

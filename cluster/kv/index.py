@@ -98,10 +98,6 @@ class KeyIndex:
             self._insert_chunk(len(self._chunks), keys[start : start + CHUNK_KEYS_MAX])
         self._count += len(keys)
 
-    def ascending(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """Yields the keys in a range in ascending order. The index must not be modified during the iteration."""
-        return iter(self.slice(start, end))
-
     def slice(self, start: bytes, end: bytes) -> "KeyIndex":
         """Returns the keys in a range. The slice shares its inner chunks, so this index must be frozen before it changes that range."""
         first, offset, last, stop = self._bounds(start, end)
@@ -124,9 +120,6 @@ class KeyIndex:
         del self._chunks[first : last + 1], self._lasts[first : last + 1], self._shared[first : last + 1]
         for chunk in filter(None, reversed(edges)):
             self._insert_chunk(first, chunk)
-
-    def key_at(self, position: int) -> bytes:
-        return next(islice(self, position, None))
 
     def count(self, start: bytes, end: bytes) -> int:
         """Returns the number of keys in a range without iterating over them."""

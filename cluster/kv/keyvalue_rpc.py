@@ -7,7 +7,7 @@ that proposal has been applied or has failed. If a checkpoint has recorded the e
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any
@@ -94,13 +94,13 @@ class KeyValueService(Service):
             ),
             "lease_remaining": Method(self._lease_remaining, (str, int), self._needs_to_read_lease),
             "watch": Method(
-                self._watch,
+                self._for_watches(GroupWatches.watch),
                 (str, int, bytes),
                 lambda group, _, request: (Permission(Verb.READ, group, *parse_watch_request(request)[:2]),),
             ),
-            "unwatch": Method(self._unwatch, (str, int), ANY_USER),
-            "watch_share": Method(lambda connection, id, group: self._watches(group).share(connection, id), (str,), ANY_USER),
-            "watch_progress": Method(self._watch_progress, (str, int), ANY_USER),
+            "unwatch": Method(self._for_watches(GroupWatches.unwatch), (str, int), ANY_USER),
+            "watch_share": Method(self._for_watches(GroupWatches.share), (str,), ANY_USER),
+            "watch_progress": Method(self._for_watches(GroupWatches.progress), (str, int), ANY_USER),
         }
 
     def needs_to_propose(self, replica: "Replica", command: bytes) -> Iterable[Permission]:
@@ -172,14 +172,8 @@ class KeyValueService(Service):
             self._keep_alives[group] = KeepAlives(self.node.replica(group), self.node.clock)
         return self._keep_alives[group]
 
-    def _watch(self, connection: ServerConnection, id: int, group: str, watch_id: int, request: bytes) -> None:
-        self._watches(group).watch(connection, id, watch_id, request)
-
-    def _unwatch(self, connection: ServerConnection, id: int, group: str, watch_id: int) -> None:
-        self._watches(group).unwatch(connection, id, watch_id)
-
-    def _watch_progress(self, connection: ServerConnection, id: int, group: str, watch_id: int) -> None:
-        self._watches(group).progress(connection, id, watch_id)
+    def _for_watches(self, method: Callable[..., None]) -> Callable[..., None]:
+        return lambda connection, id, group, *params: method(self._watches(group), connection, id, *params)
 
     def _watches(self, group: str) -> GroupWatches:
         watching = self._watching.get(group)
@@ -233,7 +227,7 @@ class KeepAlives:
         self._clock = clock
         self._pending: deque[tuple[ServerConnection, int, int]] = deque()
         self._retry_count = 0
-        self._settled_count = 0
+        self._retried_in: object = None
         replica.on_applied.append(self._on_applied)
         # Retry when the replica fails, or pending keep-alives would wait for entries that the replica will never apply.
         replica.on_failed.append(lambda reason: self._retry())
@@ -282,10 +276,10 @@ class KeepAlives:
         return found.ttl_ms
 
     def _on_applied(self) -> None:
-        """Only a checkpoint or the end of a lease lets a request continue. Thousands of them wait after an election."""
+        """Retries only after a checkpoint, the end of a lease or a leader change, because thousands of requests wait after an election."""
         leases = self._machine.leases
-        if self._settled_count != (count := leases.checkpoint_count + leases.added_count - len(leases)):
-            self._settled_count = count
+        if self._retried_in != (state := (leases.checkpoint_count, leases.added_count - len(leases), self._replica.core.leader)):
+            self._retried_in = state
             self._retry()
 
     def _retry(self) -> None:

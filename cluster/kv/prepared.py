@@ -95,7 +95,7 @@ def _validate(store: Store, branch: Branch) -> Work[None]:
         # If the number of keys is the same and no key has been modified since the read, the range is unchanged.
         if store.index.count(start, end) != count:
             raise _changed(start)
-        for key in store.index.ascending(start, end):
+        for key in store.index.slice(start, end):
             if metadata(store.records[key])[2] > revision:
                 raise _changed(key)
             yield 2

@@ -293,7 +293,7 @@ class TurnTracker:
         """Returns the contenders as a heap, ordered by their create revisions. Those after `_revision` are left to `_catch_up`."""
         found: list[tuple[int, bytes, _Member]] = []
         start, end = commands.prefix(prefix)
-        while keys := list(islice(self._machine.store.index.ascending(start, end), STEP_BYTES // KEY_COST)):
+        while keys := list(islice(self._machine.store.index.slice(start, end), STEP_BYTES // KEY_COST)):
             for key in keys:
                 description, created, _, _, lease = _fields(self._machine.store.records.get(key))
                 if description and lease and created <= self._revision:

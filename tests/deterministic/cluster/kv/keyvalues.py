@@ -29,3 +29,7 @@ def copied(machine: KeyValueMachine) -> KeyValueMachine:
     copy = KeyValueMachine()
     restore(copy, list(machine.freeze()()))
     return copy
+
+
+def changes_since(history, revision: int) -> list:
+    return [event for segment in history.segments_after(revision) for event in segment if event[0] > revision]

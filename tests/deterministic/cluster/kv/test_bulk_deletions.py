@@ -13,7 +13,7 @@ from quorate.cluster.kv_api.limits import BULK_KEYS
 from quorate.errors import Compacted, TooLarge
 from quorate.steps import finished
 from tests.contracts.machine import digest, entry
-from tests.deterministic.cluster.kv.keyvalues import World, copied
+from tests.deterministic.cluster.kv.keyvalues import World, changes_since, copied
 from tests.deterministic.cluster.kv.random_logs import KEYS, Requests, lower_limits
 
 COUNT = 12_000
@@ -29,7 +29,7 @@ def visible(machine, revision):
     """Returns all that a reader can see, including the changes after `revision`."""
     store = machine.store
     leased = {key: lease.id for lease in store.leases for key in store.keys_of(lease)}
-    changes = sorted(store.history.since(max(revision, store.history.compacted)))
+    changes = sorted(changes_since(store.history, max(revision, store.history.compacted)))
     return store.revision, store.byte_count, list(store.index), list(map(store.records.get, KEYS)), leased, changes
 
 
@@ -74,7 +74,9 @@ def test_a_deletion_of_any_size_is_one_revision_and_takes_steps_in_proportion():
     step_count = sum(1 for _ in world.machine.start_command(entry(1, encode(commands.delete_range(prefix="k/")))))
 
     assert step_count >= COUNT // BULK_KEYS
-    assert [(COUNT + 1, b"k/%05d" % number, None) for number in range(COUNT)] == [each[:3] for each in world.machine.history.since(COUNT)]
+    assert [(COUNT + 1, b"k/%05d" % number, None) for number in range(COUNT)] == [
+        each[:3] for each in changes_since(world.machine.history, COUNT)
+    ]
     assert (0, 0) == (len(world.machine.store.records), world.machine.store.byte_count)
 
 

@@ -1,6 +1,5 @@
 """The history returns complete revisions in order, starting from any retained revision."""
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -8,6 +7,7 @@ from quorate.cluster.kv.history import SEGMENT_BYTES, SEGMENT_EVENTS, Event, His
 from quorate.cluster.kv.store import Store
 from quorate.cluster.kv.views import Past, View
 from quorate.cluster.kv_api.limits import HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX
+from tests.deterministic.cluster.kv.keyvalues import changes_since
 
 
 def record(history: History, *events: Event) -> None:
@@ -36,7 +36,7 @@ def test_reading_after_a_revision_returns_exactly_the_later_events(sizes: list[i
     since = max(since, history.compacted)
 
     later = [event for event in events if event[0] > since]
-    assert list(history.since(since)) == later
+    assert changes_since(history, since) == later
     store = Store()
     store.history, store.revision = history, len(sizes)
     view = View(store)
@@ -56,7 +56,7 @@ def test_compaction_drops_old_revisions_and_keeps_the_rest() -> None:
     history.compact(4_000)
 
     assert history.compacted == 4_000
-    assert list(history.since(4_000)) == events[4_000:]
+    assert changes_since(history, 4_000) == events[4_000:]
     assert history.event_count <= 1_000 + SEGMENT_EVENTS
     assert history.byte_count == sum(map(event_size, events[-history.event_count :]))
 
@@ -66,7 +66,7 @@ def test_the_bounds_drop_whole_revisions_from_the_oldest_on() -> None:
 
     assert HISTORY_EVENTS_MAX - 3_000 < history.event_count <= HISTORY_EVENTS_MAX
     assert history.compacted == 80 - history.event_count // 1_500
-    assert list(history.since(history.compacted)) == events[-history.event_count :]
+    assert changes_since(history, history.compacted) == events[-history.event_count :]
 
 
 def test_one_revision_larger_than_the_bound_is_not_kept() -> None:
@@ -79,14 +79,6 @@ def test_one_revision_larger_than_the_bound_is_not_kept() -> None:
     assert history.byte_count == 0
 
 
-def test_reading_a_compacted_revision_is_a_caller_error() -> None:
-    history, _ = filled([1] * 10)
-    history.compact(5)
-
-    with pytest.raises(AssertionError):
-        list(history.since(4))
-
-
 def test_a_frozen_history_does_not_change_and_loads_unchanged() -> None:
     history, events = filled([700] * 10)
     frozen = history.freeze()
@@ -95,7 +87,7 @@ def test_a_frozen_history_does_not_change_and_loads_unchanged() -> None:
     for segment in frozen:
         loaded.load(segment, last=segment is frozen[-1])
 
-    assert list(loaded.since(0)) == events
+    assert changes_since(loaded, 0) == events
     assert (loaded.event_count, loaded.byte_count) == (len(events), sum(map(event_size, events)))
     record(loaded, (11, b"later", None, None))
     assert loaded.freeze() == history.freeze()

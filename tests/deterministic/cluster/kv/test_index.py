@@ -29,7 +29,7 @@ def test_a_range_is_half_open_and_an_empty_end_is_unbounded(keys: list[bytes], s
     index = filled(keys)
     expected = sorted(key for key in keys if start <= key and (not end or key < end))
 
-    assert list(index.ascending(start, end)) == expected
+    assert list(index.slice(start, end)) == expected
     assert list(reversed(index.slice(start, end))) == expected[::-1]
     assert index.count(start, end) == len(expected)
 
@@ -48,15 +48,15 @@ def test_many_keys_in_any_order_stay_a_sorted_set() -> None:
         if step % 3_000 == 0:
             low, high = sorted((b"%d" % rng.randrange(20_000), b"%d" % rng.randrange(20_000)))
             expected = sorted(key for key in model if low <= key < high)
-            assert list(index.ascending(low, high)) == expected
+            assert list(index.slice(low, high)) == expected
             assert list(reversed(index.slice(low, high))) == expected[::-1]
             assert index.count(low, high) == len(expected)
 
-    assert list(index.ascending(b"", b"")) == sorted(model)
+    assert list(index.slice(b"", b"")) == sorted(model)
     assert len(index) == len(model)
     for key in sorted(model):
         index.remove(key)
-    assert list(index.ascending(b"", b"")) == []
+    assert list(index.slice(b"", b"")) == []
     assert index.frozen()._chunks == []
 
 
@@ -83,7 +83,7 @@ def test_a_frozen_index_does_not_change() -> None:
 
     for frozen, expected in views:
         assert flat(frozen) == expected
-    assert list(index.ascending(b"", b"")) == sorted(keys[3_000:])
+    assert list(index.slice(b"", b"")) == sorted(keys[3_000:])
 
 
 def test_sorted_keys_from_a_snapshot_are_appended() -> None:
@@ -94,7 +94,7 @@ def test_sorted_keys_from_a_snapshot_are_appended() -> None:
     index.extend([])
     index.add(b"000000+")
 
-    assert list(index.ascending(b"", b"")) == sorted([*keys, b"000000+"])
+    assert list(index.slice(b"", b"")) == sorted([*keys, b"000000+"])
     assert len(index) == 3_001
 
 

@@ -185,3 +185,28 @@ async def test_only_the_leader_that_renewed_a_lease_confirms_it_without_waiting_
     client.take()
 
     assert ({1: TTL_MS} if still_leads else {}) == client.replies
+
+
+async def test_ordinary_writes_do_not_retry_a_waiting_renewal(served, keep_alives, monkeypatch):
+    retries = []
+    await served.do(commands.put(b"k", b""))
+    served.world.pass_time(TTL_MS)
+    keep_alives.keep_alive(Client().connection, 1, LEASE)
+    monkeypatch.setattr(keep_alives, "keep_alive", lambda *request: retries.append(request))
+    await served.do(commands.put(b"k", b""))
+    await served.world.turn()
+    assert [] == retries
+
+    await expired(served)
+    await served.world.turn()
+    assert 1 == len(retries)
+
+
+async def test_a_confirmation_does_not_wait_for_a_turn_of_its_connection(served, keep_alives, monkeypatch):
+    client = Client()
+    monkeypatch.setattr(client.connection, "in_turn", lambda answer, requests: None)
+    keep_alives.keep_alive(client.connection, 1, LEASE)
+    await served.barrier()
+    client.take()
+
+    assert {1: TTL_MS} == client.replies

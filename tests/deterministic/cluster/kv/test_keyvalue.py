@@ -100,7 +100,7 @@ def test_reported_sizes_match_the_stored_data(run: list[Operation]) -> None:
     store = world.machine.store
 
     assert store.byte_count == sum(len(key) + len(store.records[key]) for key in store.records)
-    assert list(store.index.ascending(b"", b"")) == sorted(store.records)
+    assert list(store.index.slice(b"", b"")) == sorted(store.records)
     assert list(reversed(store.index)) == sorted(store.records, reverse=True)
     attached = {(key, lease.id) for lease in store.leases for key in lease.keys}
     assert attached == {(key, record.lease) for key in store.records if (record := _current(world, key)).lease}

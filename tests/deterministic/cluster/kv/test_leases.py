@@ -11,6 +11,7 @@ from quorate.cluster.kv_api.limits import CHOSEN_LEASE_ID_MIN, LEASE_TTL_MS_MAX
 from quorate.cluster.kv_api.results import LeaseExists, LeaseGranted, LeaseInfo, LeaseRevoked
 from quorate.errors import BadRequest, LeaseNotFound
 from tests.contracts.machine import entry, restore
+from tests.deterministic.cluster.kv.keyvalues import changes_since
 from tests.deterministic.cluster.kv.model import outcome
 from tests.support.cluster.commands import decode
 
@@ -67,8 +68,8 @@ def test_the_keys_of_a_lease_are_deleted_in_one_revision_in_order(world: World) 
     id = world.grant(1_000, *reversed(keys))
     world.do(commands.lease_revoke(id))
 
-    assert [event[1] for event in world.machine.history.since(50)] == sorted(keys)
-    assert {event[0] for event in world.machine.history.since(50)} == {51}
+    assert [event[1] for event in changes_since(world.machine.history, 50)] == sorted(keys)
+    assert {event[0] for event in changes_since(world.machine.history, 50)} == {51}
 
 
 def test_a_ttl_starts_when_the_leader_first_sees_the_lease(world: World) -> None:
@@ -277,7 +278,7 @@ def test_an_empty_revision_is_created_only_when_no_revision_follows_the_compacte
     world.do(commands.put("a", ""))
     world.do(commands.compact(2))
     assert [3, 3] == [revision_after_empty(), revision_after_empty()]
-    assert [] == list(world.machine.history.since(2))
+    assert [] == changes_since(world.machine.history, 2)
 
 
 @pytest.mark.parametrize("event", ["new term", "renewals", "revocations"])

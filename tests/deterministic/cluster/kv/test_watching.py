@@ -11,10 +11,12 @@ from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watch_rpc import GroupWatches
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import FutureRevision
+from quorate.cluster.scheduler import CROWD_COUNT
 from quorate.errors import BadRequest, Compacted, NotLeader
 from quorate.protocols.core import Entry, Kind
 from tests.deterministic.cluster.kv.serving import Client, Served
 from tests.support.cluster.node.world import MEMBERS
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -308,3 +310,17 @@ async def test_only_small_events_are_sent_while_the_node_has_no_memory(served: S
         await served.do(commands.put("a", bytes(size)))
 
     assert [1, 1, 1] == client.revisions
+
+
+async def test_periodic_progress_is_postponed_while_a_crowd_waits(served: Served, watching: GroupWatches) -> None:
+    scheduler = served.world.replica.scheduler
+    watching.watch(Client().connection, 1, 7, every(1))
+    await served.do(*puts(2))
+    for owner in range(CROWD_COUNT):
+        scheduler.add(bool, owner)
+    watching.tick()
+    assert 0 == watching.hub.progress_revision
+
+    await until(lambda: not scheduler.is_crowded)
+    watching.tick()
+    assert 2 == watching.hub.progress_revision

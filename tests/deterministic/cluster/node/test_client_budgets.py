@@ -12,11 +12,12 @@ from quorate.cluster.replica.applying import Applier
 from quorate.cluster.replica.reading import Read
 from quorate.cluster.scheduler import READS_MAX, Scheduler
 from quorate.cluster.wire.budgets import MIB, PROGRESS_S, Budgets
-from quorate.cluster.wire.paced import CHUNK_BYTES, FLUSHES_MAX
+from quorate.cluster.wire.paced import CHUNK_BYTES, FLUSHES_MAX, READ_AHEAD_BYTES
 from quorate.cluster.wire.rpc import Method, Outbox, ServerConnection, pack
 from quorate.protocols.core import Configuration
 from quorate.protocols.shared.sessions import Sessions
 from tests.deterministic.cluster.kv.serving import Wire
+from tests.support.clocks import spin
 from tests.support.waiting import until
 
 LARGE = 300_000
@@ -236,9 +237,52 @@ async def test_a_client_whose_pings_wait_behind_a_large_request_keeps_hearing_fr
     monkeypatch.setattr("quorate.cluster.wire.paced.BUSY_S", 0)
     node = Node()
     node.methods["slow"] = Method(lambda connection, id, size: connection.hold(id, size), (int,))
-    client = Client(node).ask("slow", 2 * MIB).ask("put", b"ping")
+    client = Client(node).ask("slow", 2 * MIB).ask("put", bytes(READ_AHEAD_BYTES))
 
     await until(lambda: len(client.frames) > 1)
 
     client.close()
     assert {(1, -3, None, None)} == set(map(tuple, client.frames))
+
+
+async def test_a_waiting_client_that_is_still_read_gets_one_sign_of_life_for_each_ping(monkeypatch):
+    monkeypatch.setattr("quorate.cluster.wire.paced.BUSY_S", 0)
+    node = Node()
+    node.methods["slow"] = Method(lambda connection, id, size: connection.hold(id, size), (int,))
+    client = Client(node).ask("slow", 2 * MIB)
+    await spin()
+    for count in (1, 2, 3):
+        client.ask("put", b"ping")
+        await spin()
+
+        assert client.is_read and [[1, -3, None, None]] * count == client.frames
+
+
+async def test_a_request_that_waits_for_its_turn_is_served_although_its_client_has_stopped_sending():
+    node = Node()
+    client = [Client(node).ask("read", 1, 50) for _ in range(10)][-1]
+
+    assert client.connection.eof_received()
+    await until(lambda: client.closed)
+    assert list(range(50)) == [frame[1] for frame in client.frames[:50]]
+    assert not Client(node).connection.eof_received()
+
+
+async def test_a_response_does_not_wait_for_the_requests_of_a_crowd():
+    node = Node()
+    crowd = [Client(node).ask("read", 1) for _ in range(3 * FLUSHES_MAX)]
+    answered = [Client(node) for _ in range(FLUSHES_MAX + 1)]
+    for client in answered:
+        client.connection.notify("news", [])
+    await node.most_work_until(lambda: answered[-1].frames)
+
+    assert not crowd[FLUSHES_MAX].frames
+
+
+async def test_many_renewals_are_confirmed_over_many_iterations():
+    node = Node()
+    client = Client(node)
+    node.budgets.scheduler.start(node.applier.reads.confirm([Read(client.connection, id, b"1") for id in range(1_000)]))
+
+    assert await node.most_work_until(lambda: len(client.frames) == 1_000) <= 130
+    assert 0 == node.applier.reads.count

@@ -162,3 +162,17 @@ async def test_jobs_get_more_time_when_other_work_makes_the_iterations_long() ->
     await machine.iterate(1)
 
     assert 20 == len(machine.ran)
+
+
+async def test_a_job_that_a_pause_prolonged_does_not_put_its_connection_behind_later_ones() -> None:
+    machine = Machine()
+    for number in range(20):
+        machine.scheduler.join(number)
+    machine.add(0, 0.05)
+    await machine.iterate(1)
+    machine.ran.clear()
+    for number in range(20):
+        machine.add(number, 0.0001)
+    await machine.iterate(20)
+
+    assert list(range(20)) == machine.ran

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 import pytest
 
 from quorate.cluster.kv_api import commands
+from quorate.cluster.wire.paced import BUSY_FRAME
 from quorate.cluster.wire.rpc import ServerConnection
 from quorate.cluster.wire.tcp import Address, NotResolved, resolve
 from quorate.errors import Unavailable
@@ -202,3 +203,32 @@ async def test_a_silent_leader_is_abandoned_after_one_request_that_gave_up_early
     await cluster.timing.run_ms(1_500)
 
     assert b"0" == (await cluster.finish(client.get("x", timeout=0.1))).value
+
+
+async def test_a_busy_leader_is_pinged_later_and_is_not_asked_for_its_status(cluster: FakeCluster) -> None:
+    client, n1 = await cluster.connected(), cluster["n1"]
+    await client.put("x", "0")
+    status_count = len(n1.asked("status_of"))
+    n1.holds |= {"propose", "ping"}
+    put = start(client.put("x", "1"))
+    [connection] = n1.connections
+    connection.send(BUSY_FRAME)
+    await cluster.timing.run_ms(1_400)
+    assert not n1.asked("ping")
+
+    await cluster.timing.run_ms(500)
+    assert (1, status_count) == (len(n1.asked("ping")), len(n1.asked("status_of")))
+    n1.release()
+    await put
+
+
+async def test_a_client_that_finds_the_new_leader_at_once_does_not_connect_to_the_old_one(cluster: FakeCluster) -> None:
+    client = await cluster.connected()
+    await client.put("x", "0")
+    await until(lambda: all(each.is_responsive for each in client._network.endpoints))
+    cluster.lead("n2")
+    [connection] = cluster["n1"].connections
+    connection.abort("the node has failed")
+    await client.put("x", "1")
+
+    assert not cluster["n1"].connections
