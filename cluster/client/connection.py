@@ -27,8 +27,10 @@ QUEUE_MAX = 100_000
 """The maximum number of callers that can wait to send a request. Each waiting caller is a coroutine that uses about two kilobytes."""
 SILENCE_MS_MAX = 250
 """How long the client waits for data from a node before it pings the node. This applies only after an unanswered request."""
-BUSY_SILENCE_MS_MAX = 1_500
-"""The same time if the node's last message was that it is busy. Pings from thousands of waiting clients would keep it busy."""
+BUSY_SILENCE_MS_MAX = 1_000
+"""The same time if the node's last message was that it is busy, because pings from thousands of waiting clients would keep it busy. It
+equals the default election timeout, so it does not delay a failover.
+"""
 PING_MS_MAX = 750
 """How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one
 second, which is well within an operation's timeout.
@@ -187,12 +189,13 @@ class Connection(Stream):
         return future
 
     def data_received(self, data: bytes) -> None:
-        self._has_received, self._silence_ms_max = True, SILENCE_MS_MAX
+        self._has_received = True
         super().data_received(data)
         if self.is_full:
             self._admit_waiters()
 
     def _on_frame(self, frame: object) -> None:
+        self._silence_ms_max = SILENCE_MS_MAX
         if type(frame) is list and len(frame) == 4 and frame[0] == RESPONSE and type(frame[1]) is int:
             _, request_id, error, result = frame
             entry = self._pending.pop(request_id, None)

@@ -63,6 +63,7 @@ class PacedStream(Stream):
         "_held",
         "_held_bytes",
         "_input",
+        "_is_half_closed",
         "_is_incomplete",
         "_is_reading",
         "_is_reassuring",
@@ -103,7 +104,7 @@ class PacedStream(Stream):
         self._held_bytes = 0
         self._is_scheduled = False
         self._is_reading = True
-        self._is_reassuring = self._is_silent = False
+        self._is_reassuring = self._is_silent = self._is_half_closed = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -230,6 +231,9 @@ class PacedStream(Stream):
         if not self.is_open:
             return
         has_requests = bool(self._input) and not self._is_incomplete
+        if self._is_half_closed and not (has_requests or self._parts):
+            self.close("the client has closed the connection")
+            return
         if not self._refusal:
             size_bytes = len(self._input) + self._scanned_bytes
             is_held_back = self._scanner is not None and self._is_incomplete and not self._may_upload()
@@ -300,14 +304,8 @@ class PacedStream(Stream):
 
     def eof_received(self) -> bool:
         """Keeps the connection until the requests that wait for their turn have been served. TLS has no half-closed connections."""
-        if not (self._input and self._is_scheduled) or self.transport.get_extra_info("sslcontext"):
-            return False
-        self._scheduler.add(self._close_when_served, self)
-        return True
-
-    def _close_when_served(self) -> None:
-        if not self.eof_received():
-            self.close("the client has closed the connection")
+        self._is_half_closed = bool(self._input) and not self._is_incomplete and not self.transport.get_extra_info("sslcontext")
+        return self._is_half_closed
 
     def _serve_input(self, end_s: float) -> None:
         while self._input and not self._is_incomplete and self._takes_requests():

@@ -286,3 +286,13 @@ async def test_many_renewals_are_confirmed_over_many_iterations():
 
     assert await node.most_work_until(lambda: len(client.frames) == 1_000) <= 130
     assert 0 == node.applier.reads.count
+
+
+async def test_a_request_behind_unread_responses_is_served_although_its_client_has_stopped_sending():
+    client = Client(Node(), window_bytes=0).ask("write", 2 * MIB).ask("put", b"last")
+    await spin()
+
+    assert client.connection.eof_received()
+    client.read()
+    await until(lambda: client.closed)
+    assert [1, 0, None, 4] == client.frames[1]

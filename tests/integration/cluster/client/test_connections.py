@@ -213,7 +213,7 @@ async def test_a_busy_leader_is_pinged_later_and_is_not_asked_for_its_status(clu
     put = start(client.put("x", "1"))
     [connection] = n1.connections
     connection.send(BUSY_FRAME)
-    await cluster.timing.run_ms(1_400)
+    await cluster.timing.run_ms(900)
     assert not n1.asked("ping")
 
     await cluster.timing.run_ms(500)
@@ -232,3 +232,18 @@ async def test_a_client_that_finds_the_new_leader_at_once_does_not_connect_to_th
     await client.put("x", "1")
 
     assert not cluster["n1"].connections
+
+
+async def test_a_message_that_arrives_with_a_busy_signal_restores_the_usual_ping(cluster: FakeCluster) -> None:
+    client, n1 = await cluster.connected(), cluster["n1"]
+    await client.put("x", "0")
+    n1.holds.add("propose")
+    put = start(client.put("x", "1"))
+    [connection] = n1.connections
+    connection.send(BUSY_FRAME)
+    connection.notify("news", [])
+    await cluster.timing.run_ms(500)
+
+    assert n1.asked("ping")
+    n1.release()
+    await put
