@@ -289,7 +289,9 @@ async def test_many_renewals_are_confirmed_over_many_iterations():
 
 
 async def test_a_request_behind_unread_responses_is_served_although_its_client_has_stopped_sending():
-    client = Client(Node(), window_bytes=0).ask("write", 2 * MIB).ask("put", b"last")
+    client = Client(Node(), window_bytes=0).ask("write", 2 * MIB)
+    await spin()
+    client.ask("put", b"last")
     await spin()
 
     assert client.connection.eof_received()
