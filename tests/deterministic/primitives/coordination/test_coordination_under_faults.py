@@ -29,7 +29,7 @@ RUNS: dict[str, Callable[[int, int], World]] = {
 RULES: dict[str, tuple[Callable[[int, int, Holds], World], Holds, int]] = {
     "a job is one worker's at a time": (run_queue, lambda comparison: not is_absence_of_claim(comparison), 0),
     "a worker ends its own jobs only": (run_queue, lambda comparison: comparison[0] != Target.VALUE, 0),
-    "the log counts who puts a job": (run_queue, lambda comparison: comparison[2] != Relation.LESS, 4),
+    "the log counts who puts a job": (run_queue, lambda comparison: comparison[2] != Relation.LESS, 0),
     "one worker takes a job that is due": (run_retries, lambda comparison: b"\0future/" not in comparison[1], 0),
     "a dead letter is revived once": (run_retries, lambda comparison: b"\0letter/" not in comparison[1], 0),
     "so many come into a round and no more": (run_barrier, lambda comparison: comparison[2] != Relation.LESS, 4),
