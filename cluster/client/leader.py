@@ -24,7 +24,7 @@ each other forever.
 """
 CONNECT_AFTER_ROUNDS = 3
 """For how many rounds, about 50 ms, a search connects only to the leader that a connected node names. Trying to reach the failed leader
-would be a third of the CPU time that a failover costs the client.
+would only cost CPU time while renewals are urgent.
 """
 FORBIDDEN_AFTER_ROUNDS = 5
 """How many times a leader search polls the nodes before it reports Forbidden. A single Forbidden error is not conclusive. It might be left
