@@ -62,6 +62,8 @@ class Connection(Stream):
     when the connection closes.
     """
 
+    __slots__ = ("_pinged_ms", "_quiet_since_ms", "_silence_ms_max")  # Python accesses attributes more slowly if a dictionary holds 30.
+
     def __init__(
         self, *, on_notification: Callable[["Connection", str, list[object]], None], on_closed: Callable[["Connection", str], None]
     ) -> None:
