@@ -24,6 +24,7 @@ from typing import Any, Generic, TypeVar
 from quorate.backoff import Backoff
 from quorate.clock import Timing, to_ms
 from quorate.errors import BadRequest
+from quorate.loops import running_loop
 
 T = TypeVar("T")
 
@@ -116,7 +117,7 @@ def is_entered_by_generator() -> bool:
 
 
 def _task_or_thread() -> object:
-    loop = asyncio._get_running_loop()
+    loop = running_loop()
     return get_ident() if loop is None else asyncio.current_task(loop)
 
 

@@ -5,7 +5,6 @@ iteration. For a context manager, the work is the `with` block. The wrapper has 
 signature as the original function, because frameworks such as FastAPI and pytest inspect both.
 """
 
-import asyncio
 import inspect
 import sys
 from abc import ABC, abstractmethod
@@ -17,6 +16,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackTyp
 from typing import Any, Generic, ParamSpec, TypeVar, cast
 
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
+from quorate.loops import running_loop
 from quorate.primitives.blocks import Blocks, resumed
 
 P = ParamSpec("P")
@@ -337,7 +337,7 @@ def _protect_plain(layers: Sequence[Policy], function: Function) -> Function:
         nonlocal confirmed
         # A synchronous policy rejects a call that its asynchronous variant would queue. The synchronous policies are therefore skipped once
         # a result has shown that the function is asynchronous.
-        if confirmed is not None and asyncio._get_running_loop() is not None:
+        if confirmed is not None and running_loop() is not None:
             return confirmed(*args, **kwargs)
         try:
             return protected(*args, **kwargs)

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Generic, TypeVar
 
 from quorate.errors import Overloaded
+from quorate.loops import running_loop
 
 UNREAD_MAX = 1_000
 """The maximum number of unread events per reader. A reader that falls further behind gets Overloaded, which bounds memory use."""
@@ -75,4 +76,4 @@ def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]
 
 def is_running_here(loop: asyncio.AbstractEventLoop) -> bool:
     """Returns True if `loop` is the event loop that is running in the current thread."""
-    return asyncio._get_running_loop() is loop
+    return running_loop() is loop

@@ -17,7 +17,6 @@ The transaction that deletes the links of a completed phase also writes a comple
 round's keys at an earlier revision, which costs the node time in proportion to the number of parties.
 """
 
-import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
 from types import TracebackType
@@ -31,6 +30,7 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.commands import Comparison, Operation, absent, prefix, single
 from quorate.cluster.kv_api.results import GetResult, PutResult, RangeResult, TxnResult, WatchEvent
 from quorate.errors import NEEDS_ASYNC_WITH, Compacted, LeaseNotFound, QuorateError, SessionExpired, Uncertain
+from quorate.loops import running_loop
 from quorate.primitives.backends.interface import TTL_S_MAX, Backend, checked_count, prefix_of
 from quorate.primitives.backends.keys.backend import key_backend
 from quorate.primitives.backends.keys.sessions import LeaseSession
@@ -105,7 +105,7 @@ class Barrier(RenamedMembers):
         party = self._blocks.end()
         if error is None:
             await party.end()
-        elif asyncio._get_running_loop() is not None:  # After GeneratorExit, the event loop may have been closed.
+        elif running_loop() is not None:  # After GeneratorExit, the event loop may have been closed.
             party.give_up()
 
 

@@ -18,6 +18,7 @@ from quorate import tracing
 from quorate.cluster.client import Client
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
 from quorate.logs import warn_once
+from quorate.loops import running_loop
 from quorate.primitives.backends.interface import Backend, LockHandle, LockRequest, checked_count
 from quorate.primitives.backends.keys.backend import backend_of
 from quorate.primitives.blocks import BlockCancellation, Blocks
@@ -208,7 +209,7 @@ class BaseLock(BlockPolicy, AsyncContextDecorator):  # type: ignore[misc]  # The
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         grant, block = self._blocks.end()
         was_cancelled = block is not None and block.end(error)
-        if isinstance(error, GeneratorExit) and asyncio._get_running_loop() is None:
+        if isinstance(error, GeneratorExit) and running_loop() is None:
             return  # The event loop was closed without finishing this task, so nothing can be awaited.
         if self._owner is None:
             grant._span.deactivate()

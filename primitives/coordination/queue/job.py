@@ -13,6 +13,7 @@ from quorate.backoff import Backoff
 from quorate.cluster.kv_api.results import KeyValue
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
+from quorate.loops import running_loop
 from quorate.primitives.backends.keys.store import KeyStore
 from quorate.primitives.blocks import BlockCancellation, time_limit
 from quorate.primitives.coordination.queue.claim import Claim
@@ -109,7 +110,7 @@ class Job(RenamedMembers):
             return
         self._is_requeued = True  # A retry loop around the block must not run the job without a claim.
         if isinstance(error, GeneratorExit):  # A generator or the event loop was closed, so nothing may be awaited.
-            if asyncio._get_running_loop() is not None:
+            if running_loop() is not None:
                 self.requeue()
         elif isinstance(error, Exception):
             await self._wait_briefly(self._store.background.start(self._fail(error)))

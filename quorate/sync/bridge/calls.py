@@ -25,6 +25,7 @@ from typing import Any, Generic, TypeVar
 from quorate import tracing
 from quorate.errors import QuorateError, Unavailable
 from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_interruptions
+from quorate.loops import running_loop
 from quorate.sync.bridge.runtime import Runtime, current_runtime
 from quorate.sync.bridge.uwsgi import PausingLoop
 
@@ -228,7 +229,7 @@ def clean_up(runtime: Runtime, work: Work[object], channel: "Channel | None" = N
         return
     call = Call(runtime, work)
     runtime.loop.call_soon_threadsafe(Call.start_task if channel is None else channel.receive, call, "cleanup")
-    if asyncio._get_running_loop() is None:
+    if running_loop() is None:
         call.wait_briefly()
         tracing.restore()  # Cleanup does not pass its context variables back to the thread.
 

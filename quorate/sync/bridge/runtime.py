@@ -21,6 +21,7 @@ from typing import ParamSpec, TypeVar
 from quorate.clock import adopt
 from quorate.errors import BadRequest, Unavailable
 from quorate.forks import after_fork, detect_fork, register_at_fork
+from quorate.loops import running_loop
 from quorate.sync.bridge.threads import SystemThreads, threads_in_use
 
 P = ParamSpec("P")
@@ -59,7 +60,7 @@ class Runtime:
 
     def prepare_call(self) -> None:
         """Starts the loop if necessary. Raises an error if the calling thread cannot wait for the loop."""
-        if asyncio._get_running_loop() is not None:
+        if running_loop() is not None:
             raise BadRequest(
                 "quorate.sync would block the event loop that is running in this thread; use the asyncio API instead "
                 "(`from quorate import connect, Lock`), or make this call in another thread with `asyncio.to_thread`"
