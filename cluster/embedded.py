@@ -18,7 +18,6 @@ from quorate import isolation, logs
 from quorate.clock import unfrozen
 from quorate.cluster.client.client import TIMEOUT_S, Client
 from quorate.cluster.client.connection import Connection
-from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.config.data_location import DataLocation, data_path, has_data, location_warning
 from quorate.cluster.config.setting_values import load_values
 from quorate.cluster.config.settings import (
@@ -42,6 +41,7 @@ from quorate.errors import BadRequest
 from quorate.platforms import require_node_support
 from quorate.protocols.core import Configuration, Core, Idling, Recovered
 from quorate.protocols.raft import RaftOptions, raft
+from quorate.tasks import wait_until_done
 
 NAME = "embedded"
 """The name of the cluster and of its node. It is stored in data directories and must never change."""

@@ -11,9 +11,9 @@ from typing import Any
 from msgpack import Packer
 
 from quorate.errors import BadRequest, QuorateError
+from quorate.tasks import BackgroundTasks
 from quorate.transactions.commands import BATCH_COUNT_MAX, BATCH_PREFIX
 from quorate.transactions.encoding import ResultTag
-from quorate.transactions.tasks import TaskOwner
 
 COMMAND_BYTES_MAX = 4_096
 """The maximum size of a command in a batch. The cost of a larger command depends mostly on its size, so batching would not reduce it."""
@@ -38,7 +38,7 @@ class Batches:
     `send(command, timeout)` replicates an encoded command and returns its decoded result. `owner` owns the tasks that send the batches.
     """
 
-    def __init__(self, send: Callable[[bytes, float], Awaitable[list[Any]]], owner: TaskOwner) -> None:
+    def __init__(self, send: Callable[[bytes, float], Awaitable[list[Any]]], owner: BackgroundTasks) -> None:
         self._send = send
         self._owner = owner
         self._commands: list[bytes] = []

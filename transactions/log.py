@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from operator import itemgetter
 from secrets import token_hex
@@ -12,11 +12,11 @@ from msgpack import packb, unpackb
 
 from quorate.clock import TIMEOUT_S_MAX
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.client.subscription import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.isolation import track
 from quorate.protocols.shared.sessions import Status
+from quorate.tasks import BackgroundTasks
 from quorate.transactions.batches import Batches
 from quorate.transactions.commands import (
     AlreadyDecided,
@@ -59,7 +59,6 @@ from quorate.transactions.records import (
     registration,
     unscoped,
 )
-from quorate.transactions.tasks import TaskOwner
 from quorate.units import INTEGER_MAX
 
 REPORT_DELAY_S = 0.1
@@ -141,11 +140,12 @@ class GroupCommit:
             self.end()
 
 
-class CoordinatorLog(TaskOwner):
+class CoordinatorLog:
     """The client through which one participating process accesses the coordinator's log. `worker` is the id of that process."""
 
     def __init__(self, client: Client, make_id: Callable[[int], str] = token_hex) -> None:
-        super().__init__()
+        self._tasks = BackgroundTasks()
+        self.spawn = self._tasks.spawn
         self._client = client.group(GROUP)
         self._make_id = make_id
         self.worker = make_id(8)
@@ -154,7 +154,7 @@ class CoordinatorLog(TaskOwner):
         self.loop: asyncio.AbstractEventLoop
         """The event loop on which this log and its transactions run, which is set by `open`."""
         self.group_commit = GroupCommit()
-        self._batches = Batches(self._send, self)
+        self._batches = Batches(self._send, self._tasks)
         self._ahead_ms = 0
         """The offset of the coordinator's clock from the clock of this process's event loop."""
         self._recorded_count: int | None = None
@@ -324,7 +324,7 @@ class CoordinatorLog(TaskOwner):
 
     async def close(self) -> None:
         """Waits until all background work has ended and all queued reports have been sent."""
-        await self._wait_for_spawned()
+        await self._tasks.wait()
         if self._reporting is not None:
             await self._reporting
 
@@ -450,19 +450,3 @@ def _duration_ms(seconds: float) -> int:
     Infinity becomes the largest integer, so that the coordinator rejects the value with an error that states the maximum timeout.
     """
     return max(1, int(min(seconds * 1000, INTEGER_MAX)))
-
-
-async def run_to_completion(work: Coroutine[object, object, None]) -> None:
-    """Runs the awaitable (`work`) to completion even if the caller is cancelled, and then propagates the cancellation.
-
-    If the awaitable also fails, the cancellation takes precedence over its error. Otherwise a caller that catches the error and retries
-    would never stop.
-    """
-    task = asyncio.create_task(work)
-    try:
-        await wait_until_done(task)
-    except asyncio.CancelledError as cancellation:
-        if not task.cancelled():
-            raise cancellation from task.exception()
-        raise
-    await task

@@ -121,11 +121,6 @@ class ResourceManager(ABC):
 
     Such a transaction can contain no other participant except messages.
     """
-    only_sends_requests = False
-    """True if `prepare` and `finish` only send requests that enforce their own timeouts, and so need neither a task nor a timer.
-
-    See `tasks.gather_requests` for the conditions.
-    """
     has_details = False
     """True if the resource's branches have `details`, which are known only after a branch has begun."""
 

@@ -20,7 +20,6 @@ from quorate.cluster.client.leader import Leader
 from quorate.cluster.client.lease import Lease, LeaseRequest, renew
 from quorate.cluster.client.network import Network, parse
 from quorate.cluster.client.requests import Requests
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.client.sessions import SessionKeeper, nonce
 from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
 from quorate.cluster.client.subscription import Subscription
@@ -55,6 +54,7 @@ from quorate.forks import call_in_forked_child, detect_fork
 from quorate.inputs.flags import flag
 from quorate.isolation import track
 from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
+from quorate.tasks import BackgroundTasks
 
 TIMEOUT_S = 5.0
 """The default timeout of an operation. A healthy cluster responds in milliseconds and fails over in well under a second. Five seconds is

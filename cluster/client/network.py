@@ -12,13 +12,14 @@ from random import Random
 from quorate import isolation
 from quorate.clock import Cancellable, Timing
 from quorate.cluster.client.connection import Connection, ConnectionLost
-from quorate.cluster.client.scheduling import BackgroundTasks, backoff_ms
+from quorate.cluster.client.scheduling import backoff_ms
 from quorate.cluster.security.tls.connecting import CLOSED_AFTER_HANDSHAKE
 from quorate.cluster.security.tls.credentials import Credentials, connector_to
 from quorate.cluster.security.tls.names import is_encrypted
 from quorate.cluster.wire.tcp import NEXT_ADDRESS_S, Address, Connect, NotResolved, Resolve, connect, join_address, resolve
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError
 from quorate.inputs.addresses import endpoints as read_endpoints
+from quorate.tasks import BackgroundTasks
 
 ENDPOINTS_MAX = 64
 """The maximum number of endpoints. It far exceeds any reasonable cluster size, so a longer list is a mistake."""

@@ -1,12 +1,11 @@
-"""The client's backoff, background tasks and lists of waiters.
+"""The client's backoff and lists of waiters.
 
 The client reads the time and schedules delays only through a `Timing` object, so that tests can control the clock and the timers.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine
-from functools import partial
+from collections.abc import Callable
 from random import Random
 from typing import Generic, TypeVar
 from weakref import WeakValueDictionary
@@ -57,7 +56,8 @@ def wake(waiters: "list[asyncio.Future[None]]") -> None:
     iteration of the loop, together with those of the loop's other clients.
     """
     if len(waiters) == 1:
-        _resolve(waiters[0], None)
+        if not waiters[0].done():
+            waiters[0].set_result(None)
         return
     loop = waiters[0].get_loop()
     queue = _wake_ups.get(loop)
@@ -73,34 +73,6 @@ def _wake_some(queue: "deque[asyncio.Future[None]]", loop: asyncio.AbstractEvent
             waiter.set_result(None)
     if queue:
         loop.call_soon(_wake_some, queue, loop)
-
-
-class BackgroundTasks:
-    """The long-lived tasks of a client. They are cancelled when the client closes. Failures are reported to the event loop's exception
-    handler.
-    """
-
-    def __init__(self) -> None:
-        self._tasks: dict[asyncio.Task[None], None] = {}
-
-    def start(self, work: Coroutine[object, object, None]) -> "asyncio.Task[None]":
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks[task] = None
-        task.add_done_callback(self._on_done)
-        return task
-
-    def _on_done(self, task: "asyncio.Task[None]") -> None:
-        self._tasks.pop(task, None)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            context = {"message": f"a background task of the Quorate client failed: {error!r}", "exception": error, "task": task}
-            task.get_loop().call_exception_handler(context)
-
-    async def close(self) -> None:
-        here = asyncio.get_running_loop()  # A forked child may close its copy of the client in a different loop.
-        tasks = [task for task in self._tasks if task is not asyncio.current_task() and task.get_loop() is here]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Waiters(Generic[T]):
@@ -145,23 +117,3 @@ class Waiters(Generic[T]):
             for future in overdue:
                 future.set_exception(make_error())
         return bool(keep)
-
-
-async def wait_until_done(task: "asyncio.Task[T]") -> None:
-    """Waits for a task to finish even if the caller is cancelled. The cancellation is raised afterwards."""
-    cancelled: asyncio.CancelledError | None = None
-    while not task.done():
-        # A plain future is cheaper than asyncio.wait, which matters because every transaction calls this function.
-        ended = task.get_loop().create_future()
-        task.add_done_callback(partial(_resolve, ended))
-        try:
-            await ended
-        except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        raise cancelled
-
-
-def _resolve(future: "asyncio.Future[None]", _: object) -> None:
-    if not future.done():
-        future.set_result(None)

@@ -19,7 +19,7 @@ from quorate.cluster.etcd.messages import HEALTH_METHODS, METHODS, USER_METHODS,
 from quorate.cluster.etcd.metrics import call_samples, node_samples
 from quorate.cluster.etcd.probes import Probes
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.etcd.tasks import Tasks, Work, abort, fail
+from quorate.cluster.etcd.tasks import Work, abort, ending, fail
 from quorate.cluster.etcd.transport.port import STOPPING, EtcdPort
 from quorate.cluster.etcd.users import Users, refuse_without_access_control
 from quorate.cluster.etcd.watches import Watches
@@ -34,6 +34,7 @@ from quorate.cluster.wire.draining import wait_while
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import QuorateError, Unavailable
 from quorate.logs import logger
+from quorate.tasks import BackgroundTasks
 
 Handler = Callable[[Call, Message], Work | None]
 """A function that serves a call. It ends the call, raises an exception, or returns a coroutine that does one of the two."""
@@ -81,7 +82,7 @@ class EtcdApi:
         self._uses_leader_lease = uses_leader_lease
         guard = self._guard = Guard(node, lambda: self._usable_group().client, uses_common_names) if node.access is not None else None
         self._requires_users = node.access is not None and node.access.is_required
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         self._probes = Probes(node, self._tasks, self._problem)
         self._port = EtcdPort(self, node.budgets, is_known_host=self._is_known_host, observer=guard)
         self._group: Group | None = None
@@ -116,7 +117,9 @@ class EtcdApi:
 
     async def _close(self) -> None:
         await self._port.close()
-        await self._tasks.close()
+        await asyncio.sleep(0)  # A task that is cancelled before its first step would leave its work unawaited.
+        while self._tasks.running:  # A cancelled call can start a task that cleans up after it.
+            await self._tasks.close()
         if self._group is not None:
             await self._group.close()
 
@@ -157,7 +160,7 @@ class EtcdApi:
             self._probes.serve(call, request)
             return
         if self._node.is_restarting:
-            self._tasks.serve(call, self._serve_after_restart(call, request))
+            self._tasks.start(ending(call, self._serve_after_restart(call, request)))
             return
         self._call_counts[name] += 1
         try:
@@ -173,9 +176,9 @@ class EtcdApi:
                 self._has_streams.set()
             store = group.machine.store
             if store.revision == store.history.compacted and name not in _WITHOUT_REVISION:
-                self._tasks.serve(call, self._serve_after_first_revision(group, call, request))
+                self._tasks.start(ending(call, self._serve_after_first_revision(group, call, request)))
             elif (work := self._handlers[name](call, request)) is not None:
-                self._tasks.serve(call, work)
+                self._tasks.start(ending(call, work))
         except Exception as error:
             # A method without a user fails here only if the group cannot be served, and the reason can name groups and files.
             is_private = self._requires_users and name in _WITHOUT_USER and str(error) != status.NO_LEADER[1]

@@ -27,7 +27,7 @@ from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.named_leases import leases_in, random_lease_id
 from quorate.cluster.etcd.responses import respond_later
 from quorate.cluster.etcd.status import RpcError
-from quorate.cluster.etcd.tasks import Tasks, Work, fail
+from quorate.cluster.etcd.tasks import Work, ending, fail
 from quorate.cluster.etcd.transport.resources import response_dropped
 from quorate.cluster.kv.decoder import with_leases
 from quorate.cluster.kv.permissions import redacted, required_permissions
@@ -48,6 +48,7 @@ from quorate.logs import logger
 from quorate.protocols.core import HearsPrimary
 from quorate.protocols.shared.sessions import plain
 from quorate.steps import Steps, run_at_once
+from quorate.tasks import BackgroundTasks
 
 REQUEST_S = 7.0
 """How long a request waits for a leader and for its result. etcd has the same limit by default."""
@@ -85,7 +86,9 @@ def require(call: Call, needs: Iterable[Permission]) -> None:
 class Group:
     """The key-value group that the etcd port serves."""
 
-    def __init__(self, node: HostingNode, replica: Replica, tasks: Tasks, routes: Mapping[str, str], *, uses_leader_lease: bool) -> None:
+    def __init__(
+        self, node: HostingNode, replica: Replica, tasks: BackgroundTasks, routes: Mapping[str, str], *, uses_leader_lease: bool
+    ) -> None:
         self.node = node
         self.replica = replica
         self.machine = machine_of(replica)
@@ -244,7 +247,7 @@ class Group:
             raise RpcError(*status.REQUEST_TOO_LARGE)
         if call.caller is not None:
             if (leases := leases_in(command)) and not self._is_current_on(leases):
-                self.tasks.serve(call, self._write_later(call, request, operation, respond))
+                self.tasks.start(ending(call, self._write_later(call, request, operation, respond)))
                 return
             require(call, required_permissions(self.replica, command))
         _Write(self, call, request, command, respond, on_too_large).pace()
@@ -346,7 +349,7 @@ class _Read:
 
     def fail(self, request_id: int, error: QuorateError) -> None:
         if isinstance(error, NotLeader):
-            self._group.tasks.serve(self._call, self._retry())
+            self._group.tasks.start(ending(self._call, self._retry()))
         else:
             fail(self._call, error)
 
@@ -397,7 +400,7 @@ class _Write:
 
     def forward(self) -> None:
         effort = self._group.replica.pacer.begin_forwarding(self._call.peer, self._command)
-        self._group.tasks.serve(self._call, self.forwarded(effort))
+        self._group.tasks.start(ending(self._call, self.forwarded(effort)))
 
     async def forwarded(self, effort: int) -> None:
         replica = self._group.replica
@@ -413,7 +416,7 @@ class _Write:
 
     def _finish(self, encoded: bytes) -> None:
         if encoded[1] == TOO_LARGE and self._on_too_large is not None:
-            self._group.tasks.serve(self._call, self._on_too_large(self._call, self._request))
+            self._group.tasks.start(ending(self._call, self._on_too_large(self._call, self._request)))
         elif len(encoded) > SMALL_RESULT_BYTES:
             respond_later(self._group.replica.scheduler, self._call, RESULT_COPIES * len(encoded), self._finish_in_steps(encoded))
         else:

@@ -9,10 +9,10 @@ from http import HTTPStatus
 from quorate.cluster.etcd.calls import TEXT, Call, Page
 from quorate.cluster.etcd.messages import Message, pb
 from quorate.cluster.etcd.status import Code, RpcError
-from quorate.cluster.etcd.tasks import Tasks
 from quorate.cluster.etcd.transport.port import STOPPING
 from quorate.cluster.node.services import HostingNode
 from quorate.steps import Steps
+from quorate.tasks import BackgroundTasks
 
 WATCH_S = 0.25
 """The interval at which the readiness is checked while a client watches it."""
@@ -22,7 +22,7 @@ SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
 class Probes:
     """Answers the probes. `problem` returns why the port cannot serve its group. It and each check return an empty string on success."""
 
-    def __init__(self, node: HostingNode, tasks: Tasks, problem: Callable[[], str]) -> None:
+    def __init__(self, node: HostingNode, tasks: BackgroundTasks, problem: Callable[[], str]) -> None:
         self._node = node
         self._tasks = tasks
         self._problem = problem

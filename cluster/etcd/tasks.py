@@ -51,31 +51,8 @@ async def room(call: Call) -> None:
         await has_room.wait()
 
 
-class Tasks:
-    """Owns the tasks of the etcd port."""
-
-    def __init__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def start(self, work: Work) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    def serve(self, call: Call, work: Work) -> None:
-        """Runs work that ends a call. If the work raises an exception or is cancelled, the call fails."""
-        self.start(_ending(call, work))
-
-    async def close(self) -> None:
-        await asyncio.sleep(0)  # A task that is cancelled before its first step would leave its work unawaited.
-        while self._tasks:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.wait(self._tasks)
-
-
-async def _ending(call: Call, work: Work) -> None:
+async def ending(call: Call, work: Work) -> None:
+    """Runs work that ends a call. If the work raises an exception or is cancelled, the call fails."""
     try:
         await work
     except Exception as error:

@@ -14,7 +14,6 @@ from typing import Generic, Self, TypeVar
 from quorate._renamed import RenamedMembers
 from quorate.clock import LoopTiming, Timing
 from quorate.cluster.client.lease import KEEP_ALIVES_PER_TTL
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.kv.keyvalue import KeyValueMachine
 from quorate.cluster.kv.watches import Batch, Sink, Watcher, WatchHub
 from quorate.cluster.kv_api import commands, decoding
@@ -27,6 +26,7 @@ from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.backends.keys.handover.leader import TurnTracker
 from quorate.protocols.core import Entry, Kind
 from quorate.steps import run_at_once
+from quorate.tasks import BackgroundTasks
 
 T = TypeVar("T")
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar
 
 from quorate.clock import Timing, sleep
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import QuorateError, Unavailable
 from quorate.primitives.backends.per_loop import is_running
+from quorate.tasks import BackgroundTasks
 
 EXACT_COUNT_MAX = 8
 """The number of sessions that get exactly the requested TTL before rounding begins. Programs with constant TTLs rarely need more."""

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from types import TracebackType
 
 from quorate.cluster.client import Client
-from quorate.cluster.client.scheduling import wait_until_done
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest, Forbidden, QuorateError
 from quorate.logs import application_logger
 from quorate.primitives.backends.interface import Backend, Contender, LockRequest
@@ -19,6 +18,7 @@ from quorate.primitives.blocks import BlockCancellation
 from quorate.primitives.coordination.locks import TTL_S, Grant, GrantBlock
 from quorate.primitives.errors import LeadershipLost, LockLost
 from quorate.primitives.events import Events
+from quorate.tasks import wait_until_done
 
 BACKOFF_S = 0.5
 """The backoff after a backend error. It is short because the backend's client has already waited for a response."""

@@ -12,6 +12,7 @@ from typing import Protocol, cast
 
 from quorate.cluster.wire.tcp import connect, join_address, resolve, split_address
 from quorate.platforms import ignore_undeliverable_datagrams
+from quorate.tasks import BackgroundTasks
 
 FRAME_BYTES_MAX = 16 << 20
 """The maximum size of a frame. Even a full member list or a `Delta` message with shared data is far smaller."""
@@ -59,7 +60,7 @@ class Sockets:
         """The open connections, by the peer's address."""
         self._waiting: dict[str, list[bytes]] = {}
         """The frames that are queued for peers whose connections are being established."""
-        self._dialling: set[asyncio.Task[None]] = set()
+        self._dialling = BackgroundTasks()
 
     async def open(self, address: str, receive: Receive) -> str:
         self._receive = receive
@@ -93,19 +94,14 @@ class Sockets:
                 self._waiting[to].append(data)
         else:
             self._waiting[to] = [data]
-            task = asyncio.get_running_loop().create_task(self._dial(to))
-            self._dialling.add(task)
-            task.add_done_callback(self._dialling.discard)
+            self._dialling.start(self._dial(to))
 
     async def close(self) -> None:
         if self._server is not None:
             self._server.close()
         if self._datagrams is not None:
             self._datagrams.close()
-        dialling = list(self._dialling)
-        for task in dialling:
-            task.cancel()
-        await asyncio.gather(*dialling, return_exceptions=True)
+        await self._dialling.close()
         streams = list(self._streams.values())
         for stream in streams:
             stream.finish()

@@ -17,12 +17,12 @@ from quorate.errors import QuorateError
 from quorate.primitives.decorators import ASYNC_KINDS, kind_of
 from quorate.sync.bridge.calls import Block
 from quorate.sync.transactions.outbox import for_relay
+from quorate.tasks import cancel_all
 from quorate.transactions.client.recovery import CLEANUP_INTERVAL_S
 from quorate.transactions.outbox.inbox import REMOVED_MAX, remove_old_deliveries
 from quorate.transactions.outbox.outbox import Outbox
 from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.sql.connections import Connections
-from quorate.transactions.tasks import cancel_all
 
 
 @contextmanager

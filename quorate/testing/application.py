@@ -135,7 +135,7 @@ def disconnect(client: Client) -> None:
                 for dependent in list(session.dependents):
                     dependent.on_session_lost()
     client.abort()
-    for task in list(client._network.tasks._tasks):
+    for task in list(client._network.tasks.running):
         with suppress(RuntimeError):
             task.cancel()
     client._reopen_if_closed()

@@ -17,6 +17,7 @@ from enum import IntEnum, auto
 from quorate import isolation, tracing
 from quorate._renamed import RenamedMembers
 from quorate.errors import BadRequest, Refused
+from quorate.tasks import cancel_all, gather_all
 from quorate.transactions.client.participants import BranchFinisher, Participants
 from quorate.transactions.client.responses import PendingResponse
 from quorate.transactions.commands import LockConflict
@@ -25,7 +26,6 @@ from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.owners import qualified
 from quorate.transactions.records import Branch, Mode, State, describe_row, pack
 from quorate.transactions.resources import TOPICS, BranchId, ResourceManager, Work
-from quorate.transactions.tasks import cancel_all, gather_all, gather_requests
 from quorate.transactions.topics.client.branch import MessagesWork
 
 
@@ -247,13 +247,6 @@ class TransactionContext(RenamedMembers, ABC):
     def left(self) -> float:
         """The number of seconds until the deadline."""
         return max(0.001, self.until - asyncio.get_running_loop().time())
-
-    @property
-    def _only_sends_requests(self) -> bool:
-        """True if the transaction has no actions or AT branches, and all of its resources have `ResourceManager.only_sends_requests`."""
-        if self._counts or self._deferred or self._interruptible:
-            return False
-        return False not in [resource.only_sends_requests for resource in self._requested.values()]
 
     def inner_response(self) -> PendingResponse | None:
         """Returns the `PendingResponse` with which the calling task must register its sessions, so that they end together with this
@@ -543,8 +536,7 @@ class TransactionContext(RenamedMembers, ABC):
                 self._branch_in(open_branch.resource) for open_branch in self.open_branches.values() if open_branch.id not in self.branches
             ]:
                 await self._register(missing)
-            gather = gather_requests if self._only_sends_requests else gather_all
-            await gather([open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()])
+            await gather_all([open_branch.prepare(self.ended_by) for open_branch in self.open_branches.values()])
 
     def leftovers(self) -> list[str]:
         """Returns one line of text for each local branch whose changes were not completely undone by the rollback."""

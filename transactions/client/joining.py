@@ -11,14 +11,15 @@ from types import TracebackType
 from quorate import tracing
 from quorate.errors import BadRequest, Unavailable
 from quorate.logs import application_logger
+from quorate.loops import running_loop
+from quorate.tasks import run_to_completion
 from quorate.transactions.client.context import Status, TransactionContext, current, error_text
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import NotJoined, RolledBack
 from quorate.transactions.header import TransactionHeader, no_vote, parse_header, voted_branches
-from quorate.transactions.log import CoordinatorLog, run_to_completion
+from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch
-from quorate.transactions.tasks import has_loop
 
 LOOP_PATIENCE_S = 5.0
 """How long after a transaction's deadline a thread still waits for the transaction's event loop, which may have stopped."""
@@ -67,7 +68,7 @@ class JoinedTransaction(TransactionContext):
         self._span.end(self.failure)
         if kind is not GeneratorExit:
             await run_to_completion(self.abandon())
-        elif has_loop():  # Without an event loop, no cleanup is possible.
+        elif running_loop() is not None:  # Without an event loop, no cleanup is possible.
             self.log.spawn(self.abandon())
 
     async def write_branches(self, branches: list[Branch]) -> None:
@@ -148,7 +149,7 @@ async def invite(transaction: TransactionContext) -> str:
 def invite_from_thread(transaction: TransactionContext) -> str:
     """Works like `invite`, in a thread that has inherited the transaction from a task, for example through `asyncio.to_thread`."""
     transaction.check_open()
-    if has_loop():
+    if running_loop() is not None:
         raise BadRequest(
             f"a synchronous HTTP client would block the event loop inside transaction {transaction.gid}; use httpx.AsyncClient, or make "
             "this call in another thread with `asyncio.to_thread`"

@@ -48,7 +48,6 @@ class GroupKeys(ResourceManager):
     """The resource manager for one key-value group of the cluster."""
 
     asks_for_decisions = True  # See coordinator/groups.py.
-    only_sends_requests = True
     has_details = True
 
     def __init__(self, group: str, client: Callable[[], Client]) -> None:

@@ -12,12 +12,12 @@ from contextlib import suppress
 
 from quorate.errors import QuorateError, Unavailable
 from quorate.logs import application_logger
+from quorate.tasks import cancel_all, wait_until_set
 from quorate.transactions.client.participants import BackgroundService, Participants
 from quorate.transactions.commands import RESOLVED, AlreadyDecided, ShowResult
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import AS_DECIDED, COMMITTED, Mode, State
 from quorate.transactions.resources import BranchId, DatabaseResource
-from quorate.transactions.tasks import cancel_all, wait_until_set
 
 SCAN_INTERVAL_S = 2.0
 """The interval at which a database's unfinished branches are listed, and at which an unreachable database is opened again."""

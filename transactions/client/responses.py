@@ -23,8 +23,8 @@ from types import FrameType
 from typing import NamedTuple
 
 from quorate.logs import application_logger
+from quorate.tasks import run_to_completion
 from quorate.transactions.errors import RolledBack
-from quorate.transactions.log import run_to_completion
 
 End = Callable[[BaseException | None], Awaitable[None]]
 """A function that ends the `async with` block of a transaction or session as if the block had raised the given exception. If the argument

@@ -10,9 +10,9 @@ from contextlib import suppress
 from quorate.cluster.client import Subscription
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
+from quorate.tasks import cancel_all
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.resources import BranchId, DecidingResource
-from quorate.transactions.tasks import cancel_all
 from quorate.transactions.topics.client.topics import HEARTBEAT_INTERVAL_S, RETRY_DELAY_S, Topics
 from quorate.transactions.topics.operations import Decide
 from quorate.transactions.topics.records import gid_of

@@ -16,6 +16,8 @@ from quorate import tracing
 from quorate.errors import BadRequest, QuorateError, Uncertain
 from quorate.interruptions import is_interruption
 from quorate.logs import application_logger
+from quorate.loops import running_loop
+from quorate.tasks import gather_all, run_to_completion
 from quorate.transactions.client.context import (
     OpenBranch,
     OpenBranchStatus,
@@ -29,10 +31,9 @@ from quorate.transactions.client.participants import Participants
 from quorate.transactions.client.responses import OpenBlock, PendingResponse, is_ending, warn_if_response_was_sent
 from quorate.transactions.commands import LockConflict
 from quorate.transactions.errors import DuplicateTransaction, InDoubt, Mixed, Outcome, RolledBack, RollingBack
-from quorate.transactions.log import CoordinatorLog, Opening, check_same_service, run_to_completion
+from quorate.transactions.log import CoordinatorLog, Opening, check_same_service
 from quorate.transactions.records import Branch, BranchState, Mode, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, DecidingResource, ResourceManager
-from quorate.transactions.tasks import gather_all, gather_requests, has_loop
 from quorate.transactions.topics.client.branch import MessagesWork, TopicsResource
 from quorate.transactions.verdicts import POLL_BACKOFF_S, Verdict, verdict_of, wait_for_verdict
 
@@ -169,7 +170,7 @@ class Transaction(TransactionContext):
         return self._opening_data
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if kind is GeneratorExit and not has_loop():
+        if kind is GeneratorExit and running_loop() is None:
             return  # The event loop was closed without cancelling this task, so nothing can be awaited.
         try:
             if self._block.take() is None:  # The block was already ended when the response started.
@@ -385,20 +386,14 @@ class Transaction(TransactionContext):
             await self._roll_back(f"{type(self.failure).__name__}: {self.failure}")
             raise self._rolled_back(f"one of its operations failed: {error_text(self.failure)}") from self.failure
         deciding = self._deciding_branch()
-        needs_timer = not self._only_sends_requests
         try:
-            if needs_timer:
-                async with asyncio.timeout(self.left):
-                    await self.prepare()
-            else:
+            async with asyncio.timeout(self.left):
                 await self.prepare()
             if self.failure is not None:  # The thread that holds the block was interrupted in the meantime.
                 raise RolledBack(f"it was interrupted: {error_text(self.failure)}")
         except Exception as error:
             self._keep_if_interruption(error)
-            is_late = isinstance(error, TimeoutError) or (
-                not needs_timer and self.until - asyncio.get_running_loop().time() < CLOCK_RESOLUTION_S
-            )
+            is_late = isinstance(error, TimeoutError) or self.left < CLOCK_RESOLUTION_S
             reason = "timed out while preparing" if is_late else error_text(error)
             await self._roll_back(reason)
             raise self._rolled_back(reason) from error
@@ -486,8 +481,7 @@ class Transaction(TransactionContext):
                 others.append(self._finish_branch(branch, commit=commit))
             else:
                 ordered.setdefault(branch.undo_group, []).append(branch)
-        gather = gather_requests if self._only_sends_requests else gather_all
-        await gather([*others, *map(self._compensate, ordered.values())])
+        await gather_all([*others, *map(self._compensate, ordered.values())])
         leftovers = self.leftovers()
         # The branches' tasks refer to this transaction, so the sessions would otherwise be kept alive by a reference cycle.
         self.open_branches.clear()

@@ -12,11 +12,11 @@ from quorate import tracing
 from quorate.cluster.client import Subscription
 from quorate.errors import BadRequest, QuorateError
 from quorate.logs import application_logger
+from quorate.tasks import cancel_all, wait_until_set
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import Branch, BranchState, Mode, capability
 from quorate.transactions.resources import BranchId
-from quorate.transactions.tasks import cancel_all, wait_until_set
 
 HEARTBEAT_INTERVAL_S = 1.0
 """The interval between heartbeats. It is a small fraction of the leader's timeout, `driver.HEARTBEAT_TIMEOUT_MS`."""

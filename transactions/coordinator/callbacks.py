@@ -25,11 +25,11 @@ from quorate.cluster.node.services import HostingNode
 from quorate.cluster.security.tls.contexts import FileReloader, TlsFiles
 from quorate.cluster.security.tls.credentials import files_of
 from quorate.errors import QuorateError, Unavailable
+from quorate.tasks import cancel_all
 from quorate.transactions.administration import Administration
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.header import HEADER, votes_of
 from quorate.transactions.records import AS_DECIDED, GROUP, Branch, Mode, TransactionRecord
-from quorate.transactions.tasks import cancel_all
 
 BRANCH_HEADER = "Quorate-Branch"
 ACTION = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")

@@ -19,13 +19,13 @@ from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.results import BranchOutcome
 from quorate.cluster.node.services import HostingNode
 from quorate.errors import QuorateError
+from quorate.tasks import gather_all
 from quorate.transactions.commands import Decision, Expire, Expiry, Finish, Report
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.machine import CoordinatorMachine
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import ACTIVE, AS_DECIDED, COMMITTED, BranchState, began_ms
 from quorate.transactions.resources import TOPICS, BranchId, name_of_group
-from quorate.transactions.tasks import gather_all
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.records import gid_of
 

@@ -22,6 +22,7 @@ from quorate.cluster.wire.permissions import OPERATOR, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, Overloaded, Unavailable
 from quorate.protocols.shared import sessions
+from quorate.tasks import wait_until_set
 from quorate.transactions.coordinator.claims import ClaimTable
 from quorate.transactions.coordinator.driver import BranchOrder, ConnectedWorker, Driver
 from quorate.transactions.coordinator.groups import GroupWorker, expire, finish_prepared, roll_back_unknown
@@ -31,7 +32,6 @@ from quorate.transactions.coordinator.settings import TransactionsSettings
 from quorate.transactions.coordinator.unfinished import build_report, local_machine, samples, status_line
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP, State
-from quorate.transactions.tasks import wait_until_set
 
 if TYPE_CHECKING:
     from aiohttp.web import RouteDef

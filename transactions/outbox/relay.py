@@ -18,10 +18,10 @@ from random import Random
 from quorate.backoff import Backoff
 from quorate.errors import QuorateError
 from quorate.logs import application_logger
+from quorate.tasks import wait_until_set
 from quorate.transactions.outbox.evidence import Batch, Cause, FailureClassifier, is_network_error
 from quorate.transactions.outbox.publisher import Destination, is_outage
 from quorate.transactions.outbox.store import ClaimedMessage, ClaimOrder, OutboxStore, ReturnedMessage
-from quorate.transactions.tasks import wait_until_set
 
 IN_FLIGHT_MAX = 512
 """The maximum number of claimed messages in memory. At this limit, the messages take 512 MiB if each has the largest possible body."""

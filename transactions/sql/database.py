@@ -15,6 +15,7 @@ from sqlalchemy.engine import URL, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
 from quorate.errors import BadRequest, Refused, Unavailable, Uncertain
+from quorate.tasks import BackgroundTasks
 from quorate.transactions import records
 from quorate.transactions.resources import BranchId, BranchResult, DecidingResource, LocalResource, Operation, Work
 from quorate.transactions.sql.branch import LocalWork, SqlWork
@@ -22,7 +23,6 @@ from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import Failure
 from quorate.transactions.sql.open_transaction import OpenTransaction, Stage
 from quorate.transactions.sql.tables import REMOVED_MAX, Mark, Row, Tables, check_branch, row
-from quorate.transactions.tasks import TaskOwner
 
 Mode = Literal["xa", "local", "at"]
 T = TypeVar("T")
@@ -47,11 +47,12 @@ IDENTITY_KEY = "quorate_identity"
 """The key under which a connection's `info` stores the identity of the database that the connection leads to."""
 
 
-class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
+class SqlDatabase(DecidingResource, LocalResource):
     """The resource manager for a database, given as a URL or an AsyncEngine. An engine that the caller passes in is never closed."""
 
     def __init__(self, name: str, database: str | URL | AsyncEngine, *, mode: Mode = "xa") -> None:
-        super().__init__()
+        self._tasks = BackgroundTasks()
+        self.spawn = self._tasks.spawn
         self.connections = Connections(name, database)
         if mode not in get_args(Mode):
             raise self.connections.bad(f'mode must be "xa", "at" or "local", got {mode!r}. TCC actions use mode="local"')
@@ -143,7 +144,7 @@ class SqlDatabase(DecidingResource, LocalResource, TaskOwner):
 
     async def close(self) -> None:
         await asyncio.gather(*(work.leave() for work in list(self.works.values())))
-        await self._wait_for_spawned()
+        await self._tasks.wait()
         self.connections.check_each = None
         await self.connections.close()
 

@@ -13,13 +13,14 @@ import ssl
 import struct
 import sys
 from array import array
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, cast
 
 from quorate.cluster.security.tls.connecting import VerifyingProtocol
 from quorate.cluster.security.tls.contexts import reason_of
 from quorate.cluster.wire.rpc import TLS_RECORD
+from quorate.tasks import BackgroundTasks
 
 HANDSHAKES_MAX = 4
 """The maximum number of concurrent handshakes per port. Handshakes with slow clients stop counting towards this limit. The same number also
@@ -118,17 +119,17 @@ class TlsListener:
         self._loop = asyncio.get_running_loop()
         self._slots = asyncio.Semaphore(HANDSHAKES_MAX)
         self._turns = asyncio.Semaphore(HANDSHAKES_MAX)
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self.sockets = sockets
         for listening in self.sockets:
             listening.setblocking(False)
             listening.listen(BACKLOG)
-        self._accepting = [self._start(self._accept(listening)) for listening in self.sockets]
+        self._accepting = [self._tasks.start(self._accept(listening)) for listening in self.sockets]
 
     @property
     def pending_count(self) -> int:
         """The number of connections that have been accepted but are not being served yet."""
-        return len(self._tasks) - len(self._tasks.intersection(self._accepting))
+        return len(self._tasks.running) - sum(task in self._tasks.running for task in self._accepting)
 
     async def stop_accepting(self) -> None:
         """Stops listening, but completes the handshakes of the connections that are already established."""
@@ -137,18 +138,12 @@ class TlsListener:
             task.cancel()
         await asyncio.wait(self._accepting)
         for accepted, host in close_after_backlog(copies):
-            self._start(self._serve(accepted, host))
+            self._tasks.start(self._serve(accepted, host))
 
     def close(self) -> None:
         """Stops listening. Established connections stay open."""
-        for task in self._tasks:
+        for task in self._tasks.running:
             task.cancel()
-
-    def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     async def _accept(self, listening: socket.socket) -> None:
         with listening:
@@ -165,7 +160,7 @@ class TlsListener:
                 if self._port.refusal(accepted.fileno()):
                     accepted.close()
                 else:
-                    self._start(self._serve(accepted, address[0]))
+                    self._tasks.start(self._serve(accepted, address[0]))
 
     async def _serve(self, accepted: socket.socket, host: str) -> None:
         with accepted:  # Any code that takes over the socket detaches it first.

@@ -10,11 +10,11 @@ from typing import Protocol
 
 from quorate.clock import Timing
 from quorate.cluster.client.client import Client, internals_of
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import Consistency
 from quorate.errors import Compacted
+from quorate.tasks import BackgroundTasks
 
 Changes = AbstractAsyncContextManager[AsyncIterator[WatchEvent]]
 """A watch, which starts when its `async with` block is entered."""

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 from weakref import WeakSet
 
 from quorate.clock import Cancellable, LoopTiming, sleep, to_ms, unix_ms
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable
 from quorate.logs import application_logger
 from quorate.primitives.backends.inactivity import INACTIVITY_S, inactivity_timeout
@@ -26,6 +25,7 @@ from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Reque
 from quorate.primitives.backends.redis.scripts import CONTENDERS_MAX, FIRST, JOIN_OR_RENEW, LEAVE, LIST, PREFIX, keys_of
 from quorate.primitives.backends.waiter import Waiter, contender_of, reject_cluster_only_features
 from quorate.primitives.errors import LockLost
+from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis, RedisCluster

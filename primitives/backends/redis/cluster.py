@@ -11,8 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.clock import Timing, sleep
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.primitives.backends.redis.pipeline import Pipeline, Priority, Request, text
+from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from redis.asyncio import RedisCluster

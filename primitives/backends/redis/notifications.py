@@ -12,10 +12,10 @@ from random import SystemRandom
 from typing import TYPE_CHECKING
 
 from quorate.clock import Cancellable, Timing, sleep
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.primitives.backends.interface import LockRequest
 from quorate.primitives.backends.redis.pipeline import is_cancelled, prepare_connection, read_reply, text
 from quorate.primitives.backends.redis.scripts import PREFIX
+from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from redis.asyncio.connection import AbstractConnection

@@ -15,8 +15,8 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from quorate.clock import Cancellable, Timing
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import Forbidden, QuorateError, Refused, Unavailable
+from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from redis.asyncio.connection import AbstractConnection

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import uuid4
 
 from quorate.clock import Cancellable, Timing, sleep, to_ms
-from quorate.cluster.client.scheduling import BackgroundTasks
 from quorate.errors import Unavailable
 from quorate.primitives.backends.session_pool import Dependent, SessionPool
 from quorate.primitives.backends.zookeeper.client import CLOSE_S_MAX, CONNECT_S_MAX, Operation, ThreadedClient
+from quorate.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from kazoo.protocol.states import ZnodeStat

@@ -10,7 +10,7 @@ import asyncio
 import atexit
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import Context
@@ -23,6 +23,7 @@ from quorate.errors import BadRequest, Unavailable
 from quorate.forks import after_fork, detect_fork, register_at_fork
 from quorate.loops import running_loop
 from quorate.sync.bridge.threads import SystemThreads, threads_in_use
+from quorate.tasks import BackgroundTasks
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -50,7 +51,9 @@ class Runtime:
         self.loop: asyncio.AbstractEventLoop
         self.threads: SystemThreads
         self._started_with: type[SystemThreads] | None = None
-        self._tasks: set[asyncio.Task[object]] = set()
+        self._tasks = BackgroundTasks()
+        self.spawn = self._tasks.spawn
+        """Starts a task that is cancelled at interpreter exit. This function must be called on the loop."""
         self._closers: dict[ExitStage, dict[object, Callable[[], Awaitable[object]]]] = {stage: {} for stage in ExitStage}
 
     @property
@@ -95,14 +98,9 @@ class Runtime:
 
     def _is_idle(self) -> bool:
         """Returns True if the application neither waits for the loop nor holds anything that the loop must keep alive."""
-        return not (self._tasks or self.has_leases or self.is_exiting or self._closers[ExitStage.WORK] or self._closers[ExitStage.SERVICES])
-
-    def spawn(self, work: Coroutine[object, object, T], name: str | None = None) -> asyncio.Task[T]:
-        """Starts a task that is cancelled at interpreter exit. This method must be called on the loop."""
-        task = self.loop.create_task(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return not (
+            self._tasks.running or self.has_leases or self.is_exiting or self._closers[ExitStage.WORK] or self._closers[ExitStage.SERVICES]
+        )
 
     def close_at_exit(self, stage: ExitStage, key: object, close: Callable[[], Awaitable[object]]) -> None:
         """Registers a coroutine function that runs at interpreter exit, unless `forget` is called with the same key."""
@@ -133,7 +131,7 @@ class Runtime:
             finished.get(timeout=EXIT_STAGE_S * (len(ExitStage) + 1))
 
     async def _close_all(self) -> None:
-        unwinding = set(self._tasks)
+        unwinding = set(self._tasks.running)
         for task in unwinding:
             task.cancel()
         for stage in ExitStage:
@@ -149,7 +147,7 @@ class Runtime:
         refers to this object.
         """
         if self._started_with is not None:
-            self._tasks |= asyncio.all_tasks(self.loop)
+            self._inherited_tasks = asyncio.all_tasks(self.loop)
 
 
 async def _close_quietly(close: Callable[[], Awaitable[object]]) -> None:

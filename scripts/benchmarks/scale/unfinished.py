@@ -31,6 +31,7 @@ from quorate import Client, QuorateError, connect
 from quorate.cluster.kv_api import commands, decoding
 from quorate.cluster.local import LocalCluster
 from quorate.cluster.replicated_log import DEFAULT_GROUP
+from quorate.tasks import cancel_all
 from quorate.testkit import closed_loop
 from quorate.transactions import Coordinator
 from quorate.transactions.administration import Administration
@@ -38,7 +39,6 @@ from quorate.transactions.coordinator.decisions import TRANSACTIONS_MAX
 from quorate.transactions.log import CoordinatorLog
 from quorate.transactions.records import GROUP, Branch, Mode, began_ms, pack
 from quorate.transactions.resources import BranchId, name_of_group
-from quorate.transactions.tasks import cancel_all
 
 TIMEOUT_S = 300
 """The timeout of every step and of every transaction. It only ends a run that hangs."""

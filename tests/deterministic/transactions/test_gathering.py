@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from quorate.tasks import gather_all
 from quorate.transactions.log import LOOP_ITERATIONS, OPEN_MIN, WAIT_S_MAX, GroupCommit
-from quorate.transactions.tasks import gather_all, gather_requests
 
 
 async def leaving_turns(monkeypatch: pytest.MonkeyPatch, *, open_count: int, turn_s: float) -> list[int]:
@@ -101,51 +101,3 @@ async def test_a_cancellation_reaches_all_tasks_even_if_the_first_suppresses_it(
     await asyncio.wait([task], timeout=5)
 
     assert task.cancelled()
-
-
-async def test_requests_overlap_in_one_task_and_the_first_error_is_raised_once_all_have_ended() -> None:
-    events: list[str] = []
-    caller = asyncio.current_task()
-
-    async def request(name: str, *delays_s: float) -> None:
-        events.append(f"{name} began")
-        for delay_s in delays_s:
-            await asyncio.sleep(delay_s)
-        assert caller is asyncio.current_task()
-        events.append(f"{name} ended")
-        raise ValueError(name)
-
-    with pytest.raises(ValueError, match="first"):
-        await gather_requests([request("first", 1, 1), request("second", 1.5)])
-    assert ["first began", "second began", "second ended", "first ended"] == events
-
-
-async def test_a_request_handles_the_error_of_its_own_future() -> None:
-    async def retry() -> None:
-        response = asyncio.get_running_loop().create_future()
-        asyncio.get_running_loop().call_soon(response.set_exception, OSError())
-        with pytest.raises(OSError):
-            await response
-
-    await gather_requests([retry(), retry()])
-
-
-async def test_a_cancellation_reaches_all_requests_and_their_futures() -> None:
-    responses = [asyncio.get_running_loop().create_future() for _ in range(2)]
-    cancelled = []
-
-    async def request(response: "asyncio.Future[None]") -> None:
-        try:
-            await response
-        except asyncio.CancelledError:
-            cancelled.append(response)
-            raise
-
-    task = asyncio.create_task(gather_requests([request(response) for response in responses]))
-    await asyncio.sleep(0)
-    task.cancel()
-    await asyncio.wait([task], timeout=5)
-
-    assert task.cancelled()
-    assert responses == cancelled
-    assert all(response.cancelled() for response in responses)

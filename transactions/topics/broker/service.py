@@ -19,13 +19,13 @@ from quorate.cluster.wire.permissions import ANY_USER, Permission, Verb
 from quorate.cluster.wire.rpc import Method, ServerConnection
 from quorate.errors import BadRequest, QuorateError, Unavailable
 from quorate.protocols.shared import sessions
+from quorate.tasks import wait_until_set
 from quorate.transactions.commands import Decision, GetOutcome
 from quorate.transactions.coordinator.service import PARTICIPANT
 from quorate.transactions.encoding import stamped
 from quorate.transactions.records import GROUP as COORDINATOR
 from quorate.transactions.records import State
 from quorate.transactions.resources import TOPICS
-from quorate.transactions.tasks import wait_until_set
 from quorate.transactions.topics.broker import permissions
 from quorate.transactions.topics.broker.delivery import Consumer, Delivery, Process
 from quorate.transactions.topics.broker.machine import TopicsMachine

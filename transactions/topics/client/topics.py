@@ -16,16 +16,15 @@ from msgpack import Packer, packb, unpackb
 from quorate import tracing
 from quorate._renamed import RenamedMembers
 from quorate.cluster.client import Client, Subscription
-from quorate.cluster.client.scheduling import wait_until_done
 from quorate.cluster.wire.request_limits import UNENCODABLE, check_size, exceeds, unencodable
 from quorate.errors import BadRequest, Forbidden, Overloaded, QuorateError, Unavailable, Uncertain
 from quorate.logs import application_logger
 from quorate.protocols.shared.sessions import Status
+from quorate.tasks import BackgroundTasks, wait_until_done
 from quorate.transactions.arguments import advise, check_number, check_text, require
 from quorate.transactions.encoding import R, Request, Unknown
 from quorate.transactions.records import State, pack
 from quorate.transactions.resources import TOPICS
-from quorate.transactions.tasks import TaskOwner
 from quorate.transactions.topics.operations import ADDING, Acknowledge, Decide, Decision, Fail, GetOutcome, Join, Send
 from quorate.transactions.topics.records import (
     BODY_BYTES_MAX,
@@ -210,11 +209,12 @@ class ConsumerLoop:
             await message.nack(reason="the consumer left the loop without acknowledging the message")
 
 
-class Topics(TaskOwner):
+class Topics:
     """The message broker's client in one process. `worker` is the id of that process."""
 
     def __init__(self, client: Client, worker: str, make_id: Callable[[int], str], is_upgraded: Callable[[], bool] = lambda: False) -> None:
-        super().__init__()
+        self._tasks = BackgroundTasks()
+        self.spawn = self._tasks.spawn
         self._client = client.group(TOPICS)
         self.worker = worker
         self._make_id = make_id
@@ -498,7 +498,7 @@ class Topics(TaskOwner):
         if self._alive is not None:
             self._alive.cancel()
             await asyncio.wait([self._alive])
-        await self._wait_for_spawned()
+        await self._tasks.wait()
         await self._flush()
 
 
