@@ -28,8 +28,8 @@ QUEUE_MAX = 100_000
 SILENCE_MS_MAX = 250
 """How long the client waits for data from a node before it pings the node. This applies only after an unanswered request."""
 BUSY_SILENCE_MS_MAX = 1_000
-"""The same time if the node's last message was that it is busy, because pings from thousands of waiting clients would keep it busy. It
-equals the default election timeout, so it does not delay a failover.
+"""How long the client waits for data before it pings a node that has reported being busy. Earlier pings from thousands of waiting clients
+would keep the node busy. The value equals the default election timeout, so it does not delay a failover.
 """
 PING_MS_MAX = 750
 """How long the client waits for the response to a ping before it closes the connection. This timeout and SILENCE_MS_MAX add up to about one

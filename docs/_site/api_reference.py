@@ -15,6 +15,7 @@ from sphinx.pycode import ModuleAnalyzer
 from sphinx.transforms.post_transforms import SphinxPostTransform
 from sphinx.util import logging
 
+from quorate import Client
 from quorate._renamed import ARGUMENTS, EXPORTS, MEMBERS
 from quorate.sync.bridge.wrappers import Attribute
 
@@ -40,7 +41,7 @@ def _directive(module: str, name: str) -> str:
         options = [":members:", ":undoc-members:", f":exclude-members: {', '.join(['code', *old_names])}"]
         if any(map(_is_public, value.__bases__)):
             options.append(":show-inheritance:")
-        if value.__module__.startswith("quorate.sync."):  # These classes inherit public members from internal base classes.
+        if value.__module__.startswith("quorate.sync.") or value is Client:  # These inherit public members from internal base classes.
             skipped = [
                 base.__name__ for base in value.__mro__[1:] if _is_public(base) or base.__module__ in ("builtins", "collections.abc")
             ]

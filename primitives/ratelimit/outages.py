@@ -13,7 +13,7 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from quorate.clock import Timing, to_ms
-from quorate.cluster.client.client import Client, internals_of
+from quorate.cluster.client.client import Client, last_overload
 from quorate.cluster.kv_api.results import LimitReached
 from quorate.errors import Overloaded, QuorateError, Refused, Unavailable, Uncertain
 from quorate.primitives.backends.inactivity import CHECK_COUNT, Watchdog
@@ -55,7 +55,7 @@ class OutageMonitor:
         self._timeout = timeout
         self._step_ms = ceil(to_ms(timeout, "timeout") / CHECK_COUNT)
         self._backlog_ms = max(BACKLOG_MS, to_ms(timeout, "timeout"))
-        self._internals = [internals_of(client) for client in clients]
+        self._clients = list(clients)
         self._in_flight = PerLoop(lambda: asyncio.Semaphore(IN_FLIGHT_MAX))
         self._pending_count = 0
         self._verdict: QuorateError | None = None
@@ -120,7 +120,7 @@ class OutageMonitor:
         A client internally retries the requests that fail with Overloaded. Without these errors, an overloaded cluster would look like an
         unresponsive one.
         """
-        return [internals.last_overload() for internals in self._internals]
+        return [last_overload(client) for client in self._clients]
 
 
 class AttemptWatchdog(Watchdog):

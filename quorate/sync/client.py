@@ -10,7 +10,8 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from quorate.cluster import client as aio
-from quorate.cluster.client.client import LINEARIZABLE, SESSION_TTL_S, TIMEOUT_S
+from quorate.cluster.client.client import SESSION_TTL_S, TIMEOUT_S
+from quorate.cluster.client.operations.base import LINEARIZABLE
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import KeyValue, PutResult, SwapResult, WatchEvent
 from quorate.cluster.replicated_log import DEFAULT_GROUP, Consistency

@@ -13,7 +13,7 @@ from queue import Empty
 from typing import TypeVar
 
 from quorate import clock, isolation
-from quorate.cluster.client.client import Client, internals_of
+from quorate.cluster.client.client import Client
 from quorate.primitives.backends.keys.backend import KeyBackend
 from quorate.primitives.ratelimit.shared import DistributedRateLimiter
 from quorate.sync.bridge.runtime import current_runtime
@@ -122,7 +122,7 @@ async def _iterate(loop: asyncio.AbstractEventLoop) -> None:
 
 def backends_of(client: Client) -> list[KeyBackend]:
     """Returns the lock backends of a client's groups."""
-    return [each for group in list(client._groups.values()) if isinstance(each := internals_of(group).kept.get(KeyBackend), KeyBackend)]
+    return [each for group in list(client._groups.values()) if isinstance(each := group.kept.get(KeyBackend), KeyBackend)]
 
 
 def disconnect(client: Client) -> None:

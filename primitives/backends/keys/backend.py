@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from secrets import token_hex
 
-from quorate.cluster.client.client import Client, internals_of
+from quorate.cluster.client.client import Client
 from quorate.cluster.kv_api import commands
 from quorate.cluster.kv_api.limits import KEY_BYTES_MAX
 from quorate.errors import BadRequest, Compacted, TooLarge
@@ -93,11 +93,10 @@ def backend_of(on: Client | Backend) -> Backend:
         raise BadRequest(
             f"`on` must be an asyncio client or backend, got {on!r:.80}; for a synchronous one, import the primitive from `quorate.sync`"
         )
-    internals = internals_of(on)
-    backend = internals.kept.get(KeyBackend)
+    backend = on.kept.get(KeyBackend)
     if not isinstance(backend, KeyBackend):
-        backend = internals.kept[KeyBackend] = KeyBackend(ClientStore(on))
-        internals.at_close.append(backend.sessions.close)
+        backend = on.kept[KeyBackend] = KeyBackend(ClientStore(on))
+        on.at_close.append(backend.sessions.close)
     return backend
 
 

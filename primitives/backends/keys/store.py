@@ -9,7 +9,7 @@ from random import Random
 from typing import Protocol
 
 from quorate.clock import Timing
-from quorate.cluster.client.client import Client, internals_of
+from quorate.cluster.client.client import Client
 from quorate.cluster.kv_api.commands import Comparison, Operation, Text
 from quorate.cluster.kv_api.results import DeleteResult, RangeResult, TxnResult, WatchEvent
 from quorate.cluster.replicated_log import Consistency
@@ -88,9 +88,8 @@ class ClientStore:
     """Adapts a Client to the KeyStore protocol."""
 
     def __init__(self, client: Client) -> None:
-        internals = internals_of(client)
         self.client, self.group_name = client, client.group_name
-        self.timing, self.rng, self.background = internals.timing, internals.rng, internals.background
+        self.timing, self.rng, self.background = client.timing, client.rng, client.background
         self.transaction, self.delete, self.range, self.watch = client.transaction, client.delete, client.range, client.watch
         self.lease, self.call, self.notify, self.subscribe = client.lease, client.call, client.notify, client.subscribe
 

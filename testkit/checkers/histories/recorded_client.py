@@ -7,7 +7,8 @@ unchanged.
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from quorate.cluster.client.client import LINEARIZABLE, Client
+from quorate.cluster.client.client import Client
+from quorate.cluster.client.operations.base import LINEARIZABLE
 from quorate.cluster.kv_api import codes
 from quorate.cluster.kv_api.commands import Comparison, Operation, Relation, Target, Text, to_bytes
 from quorate.cluster.kv_api.results import DeleteResult, GetResult, KeyValue, PutResult, RangeResult, SwapResult, TxnResult

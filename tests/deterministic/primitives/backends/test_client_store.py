@@ -6,7 +6,6 @@ from unittest.mock import patch
 import pytest
 
 from quorate import ManualClock, connect
-from quorate.cluster.client.client import COMPATIBLE_ATTRIBUTES, internals_of
 from quorate.primitives.backends.keys.backend import key_backend
 
 ADDRESS = "127.0.0.1:1"
@@ -20,10 +19,10 @@ def test_primitives_use_a_clock_and_a_generator_that_a_program_has_assigned() ->
     assert store.timing is clock and store.rng is rng
 
 
-@pytest.mark.parametrize("name", COMPATIBLE_ATTRIBUTES)
+@pytest.mark.parametrize("name", ["timing", "rng", "background", "kept", "at_close"])
 def test_a_compatible_attribute_can_be_read_patched_and_restored(name: str) -> None:
     client = connect(ADDRESS)
     original = getattr(client, name)
     with patch.object(client, name) as replacement:
-        assert getattr(internals_of(client), name) is replacement
-    assert getattr(internals_of(client), name) is original
+        assert getattr(client, name) is replacement
+    assert getattr(client, name) is original

@@ -1,0 +1,164 @@
+"""The client's operations on the members of a group: status, membership changes, leadership transfers and snapshots."""
+
+from quorate.cluster.client.operations.base import Operations
+from quorate.cluster.client.status import MemberStatus, NodeIdentity, NodeStatus, SnapshotInfo
+from quorate.protocols.core import Member, MembershipChange, MoveMember, PromoteLearner, RemoveMember
+
+
+class MemberOperations(Operations):
+    """The methods of `Client` that administer a replication group."""
+
+    async def status(self, node: str | None = None, *, timeout: float | None = None) -> NodeStatus:
+        """Returns the status of a node, including its view of the members.
+
+        Args:
+            node: The name or client address of the node. Defaults to the leader, or to any reachable node if there is no leader.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
+        return await self._administration.status(node, self._deadline_ms(timeout))
+
+    async def members(self, *, timeout: float | None = None) -> tuple[MemberStatus, ...]:
+        """Returns the members of the group, as reported by the leader.
+
+        Args:
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
+        return await self._administration.members(self._deadline_ms(timeout))
+
+    async def identity(self, node: str, *, timeout: float | None = None) -> NodeIdentity:
+        """Returns the identity of a node. The node does not have to be a cluster member yet.
+
+        Args:
+            node: The name or client address of the node.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+        """
+        return await self._administration.identity(node, self._deadline_ms(timeout))
+
+    async def add_member(
+        self,
+        name: str,
+        *,
+        peer_address: str,
+        client_address: str,
+        number: int = 0,
+        storage: str = "",
+        promote: bool = True,
+        timeout: float | None = None,
+    ) -> Member:
+        """Adds a running node to the group as a learner.
+
+        Args:
+            name: The name of the node.
+            peer_address: The `host:port` address at which other nodes reach the node.
+            client_address: The `host:port` address at which clients reach the node.
+            number: The member number. With 0, the next unused number is assigned.
+            storage: The storage ID of the node's data directory. By default, it is requested from the node.
+            promote: Whether the learner is automatically promoted to a voter once it has caught up.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The member that was added.
+
+        Raises:
+            ChangeRefused: The node is already a member, it has data from another cluster, or the leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
+        member = Member(name, number, storage, voter=False, promote=promote, peer_address=peer_address, client_address=client_address)
+        return await self._administration.add(member, self._deadline_ms(timeout))
+
+    async def promote_member(self, name: str, *, timeout: float | None = None) -> None:
+        """Promotes a learner to a voter.
+
+        Args:
+            name: The name of the learner.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The learner has not caught up, or the leader rejected the change for another reason.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
+        await self._administration.reconfigure(PromoteLearner(name), self._deadline_ms(timeout))
+
+    async def remove_member(self, name: str, *, timeout: float | None = None) -> None:
+        """Removes a member from the group.
+
+        Args:
+            name: The name of the member.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
+        await self._administration.reconfigure(RemoveMember(name), self._deadline_ms(timeout))
+
+    async def move_member(self, name: str, *, peer_address: str = "", client_address: str = "", timeout: float | None = None) -> None:
+        """Updates the addresses of a member. A change in the default group is propagated to all other groups.
+
+        Args:
+            name: The name of the member.
+            peer_address: The new peer address, or an empty string to keep the current one.
+            client_address: The new client address, or an empty string to keep the current one.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
+        await self._administration.reconfigure(MoveMember(name, peer_address, client_address), self._deadline_ms(timeout))
+
+    async def replace_member(self, name: str, *, storage: str = "", timeout: float | None = None) -> Member:
+        """Replaces a member that has lost its disk. The node is removed, added again as a learner, and promoted once it has caught up.
+
+        Args:
+            name: The name of the member.
+            storage: The storage ID of the new data directory. By default, it is requested from the node.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            The member that was added.
+
+        Raises:
+            BadRequest: The group has no member with this name.
+            ChangeRefused: The node still has its original disk, or the leader rejected the change.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
+        return await self._administration.replace(name, storage, self._deadline_ms(timeout))
+
+    async def transfer_leadership(self, *, to: str = "", timeout: float | None = None) -> None:
+        """Transfers leadership to another voter and waits until the transfer is complete.
+
+        Args:
+            to: The name of the new leader. Defaults to the voter with the most up-to-date log.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ChangeRefused: The leader rejected the transfer.
+            Uncertain: No response arrived. Check which node is the leader before retrying.
+        """
+        await self._administration.transfer(to, self._deadline_ms(timeout))
+
+    async def snapshot(self, node: str | None = None, *, timeout: float | None = None) -> SnapshotInfo:
+        """Takes a snapshot of the group's state on one node.
+
+        Args:
+            node: The name or client address of the node. Defaults to the leader.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A description of the snapshot.
+        """
+        return await self._administration.snapshot(node, self._deadline_ms(timeout))
+
+    async def reconfigure(self, change: MembershipChange, *, timeout: float) -> None:
+        """Makes one membership change and waits until it takes effect.
+
+        Args:
+            change: The membership change.
+            timeout: The timeout in seconds.
+
+        Raises:
+            ChangeRefused: The change was rejected.
+            Uncertain: No response arrived. Check the member list before retrying.
+        """
+        await self._administration.reconfigure(change, self._deadline_ms(timeout))

@@ -1,0 +1,124 @@
+"""The client's operations for custom services: RPC methods, subscriptions and the replicated log."""
+
+from collections.abc import AsyncIterator
+
+from quorate.clock import to_ms
+from quorate.cluster.client.operations.base import LINEARIZABLE, Operations
+from quorate.cluster.client.subscription import Subscription
+from quorate.cluster.replicated_log import Consistency, Leadership
+from quorate.cluster.wire.request_limits import check_size
+from quorate.cluster.wire.rpc import CLIENT_FRAME_MAX
+
+
+class ServiceOperations(Operations):
+    """The methods of `Client` that reach a custom service or its state machine."""
+
+    async def call(self, method: str, *params: object, timeout: float | None = None, repeatable: bool = False) -> object:
+        """Calls an RPC method of a service on the leader of this group.
+
+        Args:
+            method: The name of the method.
+            *params: The parameters, which must be serializable with MessagePack.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+            repeatable: Whether the method is idempotent. If true, the call is retried until the timeout expires. Otherwise it is retried
+                only if the previous attempt definitely had no effect.
+
+        Returns:
+            The result of the method.
+
+        Raises:
+            Uncertain: No response arrived, and the method may have been executed.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
+        self._reopen_if_loop_closed()
+        if repeatable:
+            return await self._requests.to_leader(method, params, self._deadline_ms(timeout))
+        return await self._requests.to_leader_once(method, params, self._deadline_ms(timeout), advice="check whether it took effect")
+
+    def notify(self, method: str, *params: object) -> None:
+        """Calls an RPC method of a service on the leader of this group without waiting for a response.
+
+        No error is reported if the call is lost or if the client is not connected to a leader.
+
+        Args:
+            method: The name of the method.
+            *params: The parameters, which must be serializable with MessagePack.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
+        if self._leader.connection is not None:
+            self._leader.connection.notify(method, params)
+
+    async def ask(self, node: str, method: str, *params: object, timeout: float | None = None, keep_connection: bool = False) -> object:
+        """Calls an RPC method of a service on a specific node. The call is not retried.
+
+        Args:
+            node: The name or client address of the node.
+            method: The name of the method.
+            *params: The parameters, which must be serializable with MessagePack.
+            timeout: The timeout in seconds. Defaults to the client's timeout.
+            keep_connection: Whether to wait for an unresponsive node until the timeout expires. By default, the connection is closed if the
+                node sends nothing for about one second.
+
+        Returns:
+            The result of the method.
+
+        Raises:
+            Unavailable: The node did not respond. The method may still have been executed.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
+        return await self._administration.ask(node, method, params, self._deadline_ms(timeout), keep_connection=keep_connection)
+
+    def subscribe(self, method: str, *params: object, end: str, timeout: float | None = None) -> Subscription:
+        """Subscribes to the notifications of a service on the leader of this group.
+
+        Args:
+            method: The RPC method that starts the subscription. It receives a subscription ID followed by `params`. The service must send
+                its notifications under the same method name, with the ID as the first parameter.
+            *params: The parameters, which must be serializable with MessagePack.
+            end: The RPC method that ends the subscription. It is called with the subscription ID when the `async with` block exits.
+            timeout: The timeout for starting the subscription, in seconds. Defaults to the client's timeout.
+
+        Returns:
+            A subscription. Enter it with `async with`, and then iterate over it with `async for`.
+        """
+        check_size(params, "the request", CLIENT_FRAME_MAX)
+        self._reopen_if_loop_closed()
+        return Subscription(self._requests, method, params, end, self._timeout_ms if timeout is None else to_ms(timeout, "timeout"))
+
+    async def propose(self, command: bytes, *, timeout: float) -> bytes:
+        """Proposes a command to the group's state machine and waits until it is applied. The command is applied at most once.
+
+        Args:
+            command: The encoded command.
+            timeout: The timeout in seconds.
+
+        Returns:
+            The result that the state machine returned.
+        """
+        self._reopen_if_loop_closed()
+        return await self._propose(command, self._deadline_ms(timeout))
+
+    async def query(self, query: bytes, *, timeout: float, consistency: Consistency = LINEARIZABLE) -> bytes:
+        """Runs a read-only query on the group's state machine.
+
+        Args:
+            query: The encoded query.
+            timeout: The timeout in seconds.
+            consistency: The consistency level of the read.
+
+        Returns:
+            The result that the state machine returned.
+        """
+        check_size(query, "the query", CLIENT_FRAME_MAX)
+        self._reopen_if_loop_closed()
+        return await self._requests.query(consistency, query, self._deadline_ms(timeout), spread=self._shared.spread_reads)
+
+    async def leadership(self) -> AsyncIterator[Leadership]:
+        """Reports the current term of the group, and then each new term that the client observes.
+
+        Yields:
+            A `Leadership` for each term. `is_leader` is always false, because a client is not a member.
+        """
+        self._reopen_if_loop_closed()
+        async for term in self._leader.terms():
+            yield Leadership(term, False)
