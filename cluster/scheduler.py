@@ -1,8 +1,9 @@
 """Shares a node's event loop fairly between its clients and its background work.
 
 Connections are sorted into classes by the time that they usually need before they are idle again. New connections and the node's own work
-are two more classes. The classes share the time equally, and so do the members of a class, both by start-time fair queueing. A light client
-therefore does not queue behind heavy ones, however many they are, and nobody starves.
+are two more classes. The classes share the time equally, by start-time fair queueing. So do the members of the heaviest class and the
+node's own jobs, while the members of the other classes take turns. A light client therefore does not queue behind heavy ones, however many
+they are, and nobody starves.
 
 Consensus messages and timers do not pass through the scheduler, so they wait for at most one turn.
 """

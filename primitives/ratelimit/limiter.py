@@ -233,9 +233,9 @@ class RateLimiter(WaitingLimiter):
         self._timing = clock or LoopTiming()
         period, burst = self.rate.period_s * self._second, burst or self.rate.count
         if warm_up is None:
-            self._use(ALGORITHMS[algorithm](self.rate.count, period, burst))
+            self._algorithm = ALGORITHMS[algorithm](self.rate.count, period, burst)
         else:
-            self._use(WarmUp(self.rate.count, period, burst, round(warm_up * self._second)))
+            self._algorithm = WarmUp(self.rate.count, period, burst, round(warm_up * self._second))
         self._max_keys = max_keys
         self._lock = RLock()  # The lock is reentrant, because the garbage collector may finalize an abandoned waiter while it is held.
         self._recent: dict[str, Any] = {}
@@ -278,45 +278,10 @@ class RateLimiter(WaitingLimiter):
         Raises:
             BadRequest: `cost` is negative.
         """
-        if cost == 1 and self._gcra is not None:
-            # This branch inlines Gcra.take and the two common outcomes of _decide, which offsets most of the cost of the lock.
-            count, period, room = self._gcra
-            if key not in self._refused:
-                try:
-                    self._lock.acquire()  # This is faster than `with`. It is inside `try`, so that a signal cannot leave the lock held.
-                    now, state = self._now(), self._recent.get(key)
-                    if state is not None and now < self._drop_at and not (self._wait_queues and key in self._wait_queues):
-                        if count != 1:
-                            now *= count
-                        if state <= now:
-                            self._recent[key] = now + period
-                            return True
-                        if state - now <= room:
-                            self._recent[key] = state + period
-                            return True
-                finally:
-                    self._lock.release()
-            elif observer is None and self._recent.get(key, 0) - self._now() * count > room:
-                # This rejection needs no lock. The state was read before the clock, and other threads can only have increased the state.
-                try:
-                    self._refused[key] += 1
-                    return False
-                except KeyError:
-                    pass
         if not cost >= 0:
             raise negative_cost_error(cost)
-        try:
-            self._lock.acquire()
-            now, state = self._now(), self._recent.get(key)
-            # This is a fast path for the common outcome of _decide, for any algorithm and cost. A rejection changes no usage, so _decide
-            # can safely evaluate the request again.
-            is_routine = state is not None and now < self._drop_at and key not in self._wait_queues and key not in self._refused
-            if is_routine and (state := self._algorithm.take(state, now, cost)) is not None:
-                self._recent[key] = state
-                return True
-            allowed = self._decide(key, cost, now)
-        finally:
-            self._lock.release()
+        with self._lock:
+            allowed = self._decide(key, cost, self._now())
         if self._unlogged:
             self._log()
         return allowed
@@ -468,10 +433,6 @@ class RateLimiter(WaitingLimiter):
                 self._log()
 
     # The methods below are called with the lock held.
-
-    def _use(self, algorithm: Algorithm[Any]) -> None:
-        self._algorithm = algorithm
-        self._gcra = (algorithm.count, algorithm.period, algorithm.full - algorithm.period) if isinstance(algorithm, Gcra) else None
 
     def _decide(self, key: str, cost: int, now: int) -> bool:
         """Admits or rejects a request that does not wait, and reports the outcome."""

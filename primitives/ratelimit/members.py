@@ -79,7 +79,7 @@ class LocalShare(RateLimiter):
         """Sets the number of equal shares into which the limit is divided. Existing usage is preserved."""
         with self._lock:
             self.parts = parts
-            self._use(self._whole.divided(parts))
+            self._algorithm = self._whole.divided(parts)
 
 
 class ShareMembership:

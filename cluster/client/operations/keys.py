@@ -9,7 +9,7 @@ from quorate.cluster.client.operations.base import LINEARIZABLE, Operations
 from quorate.cluster.client.transaction import KeyValueTransaction
 from quorate.cluster.client.watches import Watch
 from quorate.cluster.kv_api import commands, decoding
-from quorate.cluster.kv_api.codes import LOCKED, PUT, SELECT
+from quorate.cluster.kv_api.codes import PUT, SELECT
 from quorate.cluster.kv_api.commands import Comparison, Operation, SortKey, Text, bounds, to_bytes
 from quorate.cluster.kv_api.decoding import decode_get, decode_put
 from quorate.cluster.kv_api.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -85,13 +85,7 @@ class KeyOperations(Operations):
             if type(key) is not bytes or type(value) is not bytes or len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
                 key, value = to_bytes(key), _value(value)
             operation = (PUT, key, value)
-        self._reopen_if_loop_closed()
-        deadline_ms = self._now_ms() + (self._timeout_ms if timeout is None else to_ms(timeout, "timeout"))
-        command = commands.encode(operation)
-        result = await self._propose(command, deadline_ms)
-        if result[1] == LOCKED:
-            result = await self._writes.retry_while_locked(command, result, deadline_ms)
-        return decode_put(result)
+        return decode_put(await self._write(operation, timeout))
 
     async def get(
         self, key: Text, *, revision: int = 0, consistency: Consistency = LINEARIZABLE, timeout: float | None = None

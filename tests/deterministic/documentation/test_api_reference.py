@@ -54,7 +54,8 @@ def undocumented(name: str) -> list[str]:
     if not value.__module__.startswith("quorate"):  # The name is an alias of a built-in type.
         return []
     old_names = {old for base in value.__mro__ for old in MEMBERS.get(base.__name__, ())}
-    members = {key: each for key, each in vars(value).items() if key[0] != "_" and key not in old_names}
+    owners = value.__mro__ if name == "quorate.Client" else [value]  # The client inherits its operations from internal classes.
+    members = {key: each for owner in owners for key, each in vars(owner).items() if key[0] != "_" and key not in old_names}
     missing = [
         f"{name}.{key}"
         for key, each in members.items()
