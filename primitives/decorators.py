@@ -16,7 +16,7 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType, TracebackTyp
 from typing import Any, Generic, ParamSpec, TypeVar, cast
 
 from quorate.errors import NEEDS_ASYNC_WITH, BadRequest
-from quorate.loops import running_loop
+from quorate.loops import running_loop, runs_coroutines
 from quorate.primitives.blocks import Blocks, resumed
 
 P = ParamSpec("P")
@@ -36,10 +36,6 @@ class Kind(Enum):
 
 
 ASYNC_KINDS = (Kind.COROUTINE, Kind.ASYNC_GENERATOR, Kind.ASYNC_CONTEXT_MANAGER)
-LOOP_RUNNERS = frozenset({"run", "run_until_complete", "run_coroutine_threadsafe"})
-"""The names of functions that run a coroutine. If a wrapper calls one of them, it is assumed to run the wrapped coroutine instead of
-returning it.
-"""
 
 # contextlib has no public way to recognize the results of its decorators, so samples provide the code objects and the types.
 _SAMPLES: dict[Kind, Function] = {
@@ -246,7 +242,7 @@ def kind_of(function: Function) -> Kind:
 def _wrapped_kind(function: Any) -> Kind:
     """Returns the `Kind` of the function inside a plain wrapper. The result is only a hint, because the wrapper can return anything."""
     while function is not None and (kind := kind_of(function)) is Kind.PLAIN:
-        if not LOOP_RUNNERS.isdisjoint(getattr(getattr(function, "__code__", None), "co_names", ())):
+        if runs_coroutines(function):
             break
         if isinstance(function, partial):
             function = function.func

@@ -5,18 +5,17 @@ cannot overtake it.
 """
 
 import asyncio
-import dis
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
-from itertools import pairwise
 from typing import Any, Generic, TypeVar, cast
 
 from quorate.errors import BadRequest
 from quorate.interruptions import TIMER_SIGNALS, watching_for_interruptions
+from quorate.loops import is_missing_loop_error, needs_event_loop
 from quorate.transactions.client.context import current
 from quorate.transactions.client.responses import is_ending
 
@@ -28,16 +27,6 @@ THREAD_COUNT_MAX = 32
 Each function has its own thread pool, so a slow function cannot delay other functions. Nor can it delay host name lookups, which run in the
 event loop's default executor.
 """
-NO_LOOP_MESSAGES = ("no running event loop", "There is no current event loop")
-"""The prefixes of the RuntimeError messages that asyncio raises when a task or a future is created in a worker thread."""
-LOOP_NAMES = frozenset({"create_task", "ensure_future", "gather", "get_event_loop", "get_running_loop", "shield", "wrap_future"})
-"""The asyncio functions that work only in the event loop's thread."""
-BLOCKING_NAMES = frozenset({"run", "run_coroutine_threadsafe", "run_until_complete"})
-"""The names of asyncio functions that are meant for use outside the event loop's thread. A function that calls one of these asyncio
-functions is run in a worker thread.
-"""
-PLAIN_VALUE_OPERATIONS = ("LOAD_CONST", "LOAD_SMALL_INT", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "BINARY_OP", "UNARY_", "BUILD_", "FORMAT_")
-"""Prefixes of the bytecode operations whose result is not awaitable."""
 
 
 class Function(Generic[T]):
@@ -48,8 +37,8 @@ class Function(Generic[T]):
     send(message)` does, the result is awaited, and later calls skip the thread.
 
     `role` names the callable in errors, for example "the cancel handler of book". With `takes_session`, the callable receives an
-    AsyncSession, which cannot be used from a thread. The constructor raises BadRequest for a value that is not callable, for a generator
-    function, and for a synchronous function that would receive a session.
+    AsyncSession, which cannot be used from a thread. The constructor raises BadRequest for a value that is not callable, and for a generator
+    function. A synchronous function that receives a session is refused at its first call, when its result turns out not to be awaitable.
     """
 
     def __init__(self, function: Callable[..., Awaitable[T]] | Callable[..., T], *, role: str, takes_session: bool = False) -> None:
@@ -67,9 +56,7 @@ class Function(Generic[T]):
         if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
             raise BadRequest(self._generator_message())
         is_async = inspect.iscoroutinefunction(_target(inspect.unwrap(target, stop=inspect.iscoroutinefunction)))
-        if takes_session and not is_async and _returns_only_plain_values(target):
-            raise BadRequest(self._session_message())
-        self._runs_on_loop = is_async or takes_session or _uses_event_loop(target)
+        self._runs_on_loop = is_async or takes_session or needs_event_loop(target)
         # Threads start on demand, so the pool is still usable after a fork.
         self._threads = ThreadPoolExecutor(THREAD_COUNT_MAX, f"quorate-{self.name}")
 
@@ -129,7 +116,7 @@ class Function(Generic[T]):
         try:
             return future.result()
         except RuntimeError as error:
-            if str(error).startswith(NO_LOOP_MESSAGES):  # This attempt fails, but a retry will run on the event loop.
+            if is_missing_loop_error(error):  # This attempt fails, but a retry will run on the event loop.
                 self._runs_on_loop = True
             raise
 
@@ -172,25 +159,6 @@ def _target(function: Callable[..., object]) -> Callable[..., Any]:
         function = function.func
     method = type(function).__call__
     return method if inspect.isfunction(method) and not inspect.iscoroutinefunction(function) else function
-
-
-def _uses_event_loop(function: Callable[..., object]) -> bool:
-    """Returns True if the function's own code refers to a name that needs the running event loop."""
-    names = set(getattr(getattr(function, "__code__", None), "co_names", ()))
-    return bool("run_in_executor" in names or ("asyncio" in names and names & LOOP_NAMES)) and not names & BLOCKING_NAMES
-
-
-def _returns_only_plain_values(function: Callable[..., object]) -> bool:
-    """Returns True if the bytecode proves that the function never returns an awaitable.
-
-    It returns False for `def cancel(session): return release(session)`, because the result of that call may be awaitable.
-    """
-    code = getattr(function, "__code__", None)
-    return code is not None and all(
-        previous.opname.startswith(PLAIN_VALUE_OPERATIONS) and not instruction.is_jump_target
-        for previous, instruction in pairwise(dis.get_instructions(code))
-        if instruction.opname == "RETURN_VALUE"
-    )
 
 
 def call_and_wait(call: Callable[[], object]) -> object:

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import partial, wraps
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -97,12 +97,14 @@ async def test_a_synchronous_callable_returns_its_result(plain) -> None:
 
 @pytest.mark.parametrize("plain", [*SYNCHRONOUS.values(), returns_nothing, lambda session: True])
 @pytest.mark.parametrize("place", ["action", "confirm", "cancel", "check"])
-def test_a_synchronous_function_that_would_receive_a_session_is_refused_when_declared(plain, place: str) -> None:
+async def test_a_synchronous_function_that_receives_a_session_is_refused_at_its_first_call(plain, place: str) -> None:
     shop = Coordinator().database("shop", "postgresql+asyncpg:///shop", mode="xa" if place == "check" else "local")
-    declare = shop.action if place == "action" else getattr(shop.action(double), place)
 
     with pytest.raises(BadRequest, match=r"declare it with `async def`|<lambda>"):
-        declare(plain)
+        action = shop.action(plain if place == "action" else double)
+        if place != "action":
+            getattr(action, place)(plain)
+        await getattr(action, "_function" if place == "action" else f"_{place}")(MagicMock())
 
 
 async def test_a_function_that_uses_the_event_loop_after_its_effect_runs_once() -> None:
@@ -124,9 +126,10 @@ async def test_a_function_that_runs_its_own_event_loop_gets_a_thread() -> None:
     assert 6 == await Function(charge, role="the handler")()
 
 
-async def test_a_call_that_fails_for_lack_of_an_event_loop_is_left_to_the_callers_retry() -> None:
-    function = Function(decorated(ASYNCHRONOUS["lambda that needs the loop"]), role="the handler")
-    with pytest.raises(RuntimeError, match="no running event loop"):
+@pytest.mark.parametrize("get_loop", [asyncio.get_running_loop, asyncio.get_event_loop])
+async def test_a_call_that_fails_for_lack_of_an_event_loop_is_left_to_the_callers_retry(get_loop) -> None:
+    function = Function(lambda number: get_loop().create_task(double(number)), role="the handler")
+    with pytest.raises(RuntimeError, match=r"no (running|current) event loop"):
         await function(3)
 
     assert 6 == await function(3)
