@@ -4,21 +4,16 @@ A put to an existing key does not touch the index. Creating or deleting a key co
 copy-on-write: it shares the chunks without copying them, and each chunk is copied before it is next modified.
 """
 
-import gc
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any
 
+from quorate.cluster.node.process import garbage
+
 CHUNK_KEYS_MAX = 1_024
 """The number of keys above which a chunk is split. With larger chunks, each insertion moves more memory. With smaller chunks, the list of
 chunks is longer.
-"""
-YOUNG_CHUNKS_MAX = 64
-"""The number of new chunks after which the index starts a collection of the garbage collector's young generations.
-
-The collector schedules its work by counting new containers, regardless of their size, and then visits every key in a new chunk. Left to
-itself, it would let thousands of restored, split or copied chunks accumulate, and block the node for 20 ms per million keys.
 """
 
 
@@ -32,8 +27,6 @@ class KeyIndex:
         self._shared = bytearray()
         """One flag per chunk. The flag is 1 if the chunk is shared with another index."""
         self._count = 0
-        self._young_count = 0
-        """The number of chunks created since the index last started a garbage collection."""
 
     def __len__(self) -> int:
         return self._count
@@ -161,17 +154,11 @@ class KeyIndex:
         if self._shared[at]:
             self._chunks[at] = self._chunks[at].copy()
             self._shared[at] = 0
-            self._on_new_chunk()
+            garbage.on_large_container()
         return self._chunks[at]
 
     def _insert_chunk(self, at: int, chunk: list[bytes]) -> None:
         self._chunks.insert(at, chunk)
         self._lasts.insert(at, chunk[-1])
         self._shared.insert(at, 0)
-        self._on_new_chunk()
-
-    def _on_new_chunk(self) -> None:
-        self._young_count += 1
-        if self._young_count >= YOUNG_CHUNKS_MAX and gc.isenabled():
-            self._young_count = 0
-            gc.collect(1)
+        garbage.on_large_container()

@@ -37,7 +37,7 @@ class Function(Generic[T]):
     send(message)` does, the result is awaited, and later calls skip the thread.
 
     `role` names the callable in errors, for example "the cancel handler of book". With `takes_session`, the callable receives an
-    AsyncSession, which cannot be used from a thread. The constructor raises BadRequest for a value that is not callable, and for a generator
+    AsyncSession, which cannot be used from a thread. The constructor raises BadRequest for a value that is not callable or is a generator
     function. A synchronous function that receives a session is refused at its first call, when its result turns out not to be awaitable.
     """
 

@@ -20,17 +20,10 @@ from quorate.cluster.node.capacity.memory_limits import conserve_address_space
 from quorate.cluster.node.capacity.open_files import raise_limit
 from quorate.cluster.node.environment import Environment
 from quorate.cluster.node.node import Node
-from quorate.cluster.node.process import hangup, systemd
+from quorate.cluster.node.process import garbage, hangup, systemd
 from quorate.cluster.node.process.startup import resume_garbage_collection
 from quorate.errors import QuorateError
 
-YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS = 10_000, 2, 50_000
-"""The garbage collector's thresholds for its three generations.
-
-A partial collection scans 30,000 objects in about 3 ms, and requests wait during that time. A full collection takes seconds because the
-node's state is large. The state has no reference cycles, so a full collection would free almost nothing. Full collections are therefore
-deferred until a billion objects have been allocated.
-"""
 SWITCH_INTERVAL_S = 0.0005
 """The longest time for which the event loop can hold the GIL while the log thread is waiting for it.
 
@@ -120,7 +113,7 @@ def run(
     for what in warnings:
         report("check the settings", what=what)
     resume_garbage_collection()
-    gc.set_threshold(YOUNG_ALLOCATIONS, OLDER_ROUNDS, OLDEST_ROUNDS)
+    garbage.take_over()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     try:
         environment = environment or Environment(in_background=_disk_threads(), cpu_s=thread_time, timer_rests=True)
@@ -135,6 +128,7 @@ async def _run(config: NodeConfig, environment: Environment, stop_within_s: floa
         node, loop = Node(config, environment), asyncio.get_running_loop()
         _stop_on_signal(lambda: loop.call_soon_threadsafe(lambda: node.stop()), stop_within_s)
         _reload_on_signal(lambda: node, loop)
+        garbage.collect_rarely(environment.rng, is_leader=lambda: any(replica.is_leader for replica in node.replicas))
         notifying = asyncio.create_task(systemd.notify_when_ready(lambda: node.is_serving))
         try:
             while (code := await node.run()) == 0 and node.starts_again and not node.stopping.is_set():

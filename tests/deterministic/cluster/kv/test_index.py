@@ -1,12 +1,11 @@
 """Keys in order: the index is a sorted set, and a frozen one never changes."""
 
-import gc
 from random import Random
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate.cluster.kv.index import CHUNK_KEYS_MAX, YOUNG_CHUNKS_MAX, KeyIndex
+from quorate.cluster.kv.index import CHUNK_KEYS_MAX, KeyIndex
 
 
 def filled(keys: list[bytes]) -> KeyIndex:
@@ -96,24 +95,3 @@ def test_sorted_keys_from_a_snapshot_are_appended() -> None:
 
     assert list(index.slice(b"", b"")) == sorted([*keys, b"000000+"])
     assert len(index) == 3_001
-
-
-def test_restored_and_copied_chunks_do_not_accumulate_for_one_garbage_collection() -> None:
-    def young_count() -> int:
-        young = {id(each) for generation in (0, 1) for each in gc.get_objects(generation)}
-        return sum(id(chunk) in young for chunk in index.frozen()._chunks)
-
-    index, firsts = KeyIndex(), [b"%04d" % number for number in range(3 * YOUNG_CHUNKS_MAX)]
-    thresholds = gc.get_threshold()
-    gc.set_threshold(1_000_000)
-    try:
-        for first in firsts:
-            index.extend([first, first + b"z"])
-        restored = young_count()
-        for first in firsts:
-            index.add(first + b"m")
-        copied = young_count()
-    finally:
-        gc.set_threshold(*thresholds)
-
-    assert max(restored, copied) < YOUNG_CHUNKS_MAX

@@ -99,11 +99,11 @@ async def test_a_synchronous_callable_returns_its_result(plain) -> None:
 @pytest.mark.parametrize("place", ["action", "confirm", "cancel", "check"])
 async def test_a_synchronous_function_that_receives_a_session_is_refused_at_its_first_call(plain, place: str) -> None:
     shop = Coordinator().database("shop", "postgresql+asyncpg:///shop", mode="xa" if place == "check" else "local")
+    action = shop.action(plain if place == "action" else double, name="double")
+    if place != "action":
+        getattr(action, place)(plain)
 
-    with pytest.raises(BadRequest, match=r"declare it with `async def`|<lambda>"):
-        action = shop.action(plain if place == "action" else double)
-        if place != "action":
-            getattr(action, place)(plain)
+    with pytest.raises(BadRequest, match="declare it with `async def`"):
         await getattr(action, "_function" if place == "action" else f"_{place}")(MagicMock())
 
 
