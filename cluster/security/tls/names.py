@@ -8,11 +8,15 @@ label of the host name (RFC 9525, section 6.3).
 
 import asyncio
 import ssl
+import sys
 from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import NamedTuple, cast
 
 NODE_URI, USER_URI = "quorate:node:", "quorate:user:"
+CACHED_ISSUERS_MAX = 64
+"""The number of decoded CA certificates that are kept for later handshakes. A cluster has only a few."""
 
 
 class Certificate(NamedTuple):
@@ -71,9 +75,21 @@ def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
 
 def verified_chain(connection: ssl.SSLObject) -> list[Certificate]:
     """Returns the peer's certificate and its issuers, up to the trusted CA. The list is empty if the peer did not present a certificate."""
-    # Use the private method, because the public one requires Python 3.13 and does not decode the certificates.
-    chain = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]
-    return [Certificate.decode(each.get_info()) for each in chain or ()]
+    if sys.version_info < (3, 13):
+        chain = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]  # These versions have no public method.
+        return [Certificate.decode(each.get_info()) for each in chain or ()]
+    else:
+        chain = connection.get_verified_chain()
+        return [Certificate.decode(connection.getpeercert() or {}), *map(_decode_issuer, chain[1:])] if chain else []
+
+
+@lru_cache(CACHED_ISSUERS_MAX)
+def _decode_issuer(der: bytes) -> Certificate:
+    """Decodes a CA certificate. The `ssl` module does this only for the certificates that a context trusts."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(cadata=der)
+    (fields,) = context.get_ca_certs()
+    return Certificate.decode(fields)
 
 
 def covers(names: Collection[str], host: str) -> bool:
