@@ -34,6 +34,7 @@ POLL_BACKOFF_S = Backoff(0.001, 0.1)
 """The backoff for polling while a cancellation is deferred. Polling is needed because Python does not report when a generator resumes."""
 WRAPPER_TYPES = frozenset({"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"})
 """The built-in awaitable types that do not expose the object that they wrap as an attribute."""
+EXIT_STACKS = contextlib.ExitStack, contextlib.AsyncExitStack
 
 _CONTEXTLIB = vars(contextlib)
 
@@ -97,8 +98,8 @@ def _owner(frame: FrameType) -> Hashable:
     while frame.f_code.co_name in DELEGATING and frame.f_back is not None:
         if frame.f_globals is _CONTEXTLIB:
             # `pop_all` moves the callbacks to another stack, so they identify the block better than the stack does.
-            stack = frame.f_locals.get("self")
-            return id(getattr(stack, "_exit_callbacks", stack))
+            manager = frame.f_locals["self"]
+            return id(vars(manager)["_exit_callbacks"] if isinstance(manager, EXIT_STACKS) else manager)
         frame = frame.f_back
     return frame
 
@@ -122,6 +123,7 @@ def _task_or_thread() -> object:
 
 
 def _has_returned(owner: Hashable) -> bool:
+    """Returns True if the owner cannot exit its block itself. Without this check, a manual exit could end another task's `with` block."""
     return isinstance(owner, FrameType) and opname[owner.f_code.co_code[owner.f_lasti]].startswith("RETURN_")
 
 

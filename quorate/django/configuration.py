@@ -5,7 +5,6 @@ asked to finish real transactions, and would finish them in the test database.
 """
 
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from quorate.cluster.security.tls.credentials import Credentials
 from quorate.errors import BadRequest
 from quorate.primitives.arguments import check_numbers
 from quorate.sync.bridge.runtime import current_runtime
+from quorate.sync.django_internals import is_testing
 from quorate.transactions.outbox.publisher import Publish, Publisher
 from quorate.transactions.outbox.relay import RelaySettings
 from quorate.transactions.owners import check_service
@@ -202,12 +202,6 @@ def _relay_settings(section: Mapping[str, Any]) -> RelaySettings:
             raise InvalidSetting(f'QUORATE["OUTBOX"]["{key}"] must be a positive {kind}, got {value!r}', f"The default is {default:g}")
         check_numbers(**{f'QUORATE["OUTBOX"]["{key}"]': value})
     return RelaySettings(section["ATTEMPTS"], section["LEASE"], section["BACKOFF"])
-
-
-def is_testing() -> bool:
-    """Returns True between Django's `setup_test_environment` and `teardown_test_environment`, which every test runner calls."""
-    # Django has no public flag. `mail.outbox` is not one, because the in-memory email backend also sets it outside tests.
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 _cached: tuple[object, Configuration | InvalidSetting] | None = None

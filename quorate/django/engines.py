@@ -16,9 +16,10 @@ from sqlalchemy import event
 from sqlalchemy.engine import URL
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from quorate.django.configuration import VENDORS, DatabaseSettings, InvalidSetting, is_testing
+from quorate.django.configuration import VENDORS, DatabaseSettings, InvalidSetting
 from quorate.errors import BadRequest, Unavailable
 from quorate.sync.bridge.calls import call_in_thread
+from quorate.sync.django_internals import is_testing
 from quorate.transactions.outbox.tables import OUTBOX
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.dialect import first_line

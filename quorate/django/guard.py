@@ -11,6 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
 from quorate.sync.atomic_blocks import note_write
+from quorate.sync.django_internals import has_commit_hook
 from quorate.transactions.actions.writes import StepWrites, admit_write, guarded_transaction
 from quorate.transactions.client.context import TransactionContext
 from quorate.transactions.sql.routines import is_reading_call
@@ -105,6 +106,6 @@ def _record(step: StepWrites, connection: BaseDatabaseWrapper, sql: str) -> None
 
     if connection.in_atomic_block and is_ordinary(sql):  # MariaDB and MySQL commit DDL implicitly.
         connection.on_commit(keep)  # Django discards the hook if it rolls back the transaction or the savepoint.
-        step.record(keep, sql, lambda: any(entry[1] is keep for entry in connection.run_on_commit))
+        step.record(keep, sql, partial(has_commit_hook, connection, keep))
     else:
         keep()

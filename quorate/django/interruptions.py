@@ -15,6 +15,7 @@ from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.interruptions import STOP_SIGNALS, is_interruption, watching_for_interruptions
+from quorate.sync.django_internals import forget_atomic_blocks
 
 
 def may_break_connections(error: BaseException) -> bool:
@@ -23,8 +24,7 @@ def may_break_connections(error: BaseException) -> bool:
 
 def discard(connection: BaseDatabaseWrapper) -> None:
     """Closes a connection, so that its next use opens a new one. No atomic block of that connection may enclose the caller."""
-    connection.in_atomic_block = connection.needs_rollback = connection.closed_in_transaction = False
-    connection.atomic_blocks, connection.savepoint_ids = [], []
+    forget_atomic_blocks(connection)
     if connection.vendor == "sqlite" and connection.connection is not None:
         connection.rollback()  # Django never closes an in-memory database, and an unfinished cursor would keep a file locked.
         connection.set_autocommit(True)

@@ -15,10 +15,10 @@ from quorate.django.configuration import Configuration, InvalidSetting, Unconfig
 from quorate.django.interruptions import discard, may_break_connections
 from quorate.errors import BadRequest
 from quorate.forks import after_fork
-from quorate.sync.atomic_blocks import is_test_case_block
 from quorate.sync.bridge.calls import Block
 from quorate.sync.bridge.runtime import ExitStage, current_runtime
 from quorate.sync.client import Client
+from quorate.sync.django_internals import is_in_test_case
 from quorate.sync.transactions.coordinator import Coordinator
 from quorate.sync.transactions.lifetime import Instance, Lifetime, State
 from quorate.sync.transactions.transaction import Transaction
@@ -120,11 +120,6 @@ def is_in_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Returns True if a statement on the connection would not commit by itself. This function does not connect."""
     is_autocommit = connection.settings_dict["AUTOCOMMIT"] if connection.connection is None else connection.autocommit
     return connection.in_atomic_block or not is_autocommit
-
-
-def is_in_test_case(connection: BaseDatabaseWrapper) -> bool:
-    """Returns True if the connection's innermost atomic block is the one in which `django.test.TestCase` runs a test."""
-    return any(map(is_test_case_block, connection.atomic_blocks[-1:]))
 
 
 def atomic_block_error(refusal: str, connection: BaseDatabaseWrapper) -> BadRequest:

@@ -5,10 +5,10 @@ from importlib import import_module
 from django.db import connections
 from django.db.backends.base.base import NO_DB_ALIAS, BaseDatabaseWrapper
 
-from quorate.django.configuration import is_testing
 from quorate.django.project import lifetime
 from quorate.django.schema import CONTENTS, has_tables
 from quorate.django.threads import close_idle_connections
+from quorate.sync.django_internals import is_testing
 
 MIGRATIONS = ("0001_initial",)
 

@@ -22,6 +22,7 @@ from quorate.primitives.coordination.locks import Grant, acquiring
 from quorate.primitives.errors import LockLost
 from quorate.sync.bridge.calls import run_release
 from quorate.sync.bridge.runtime import current_runtime
+from quorate.sync.django_internals import is_under_test_case
 
 T = TypeVar("T")
 
@@ -32,11 +33,6 @@ DEADLOCK_S = 10.0
 or threads, which the backend cannot see, so only a timeout can detect it.
 """
 DEADLOCKED = "was given up, because its transaction was blocked while others waited for it, which is probably a deadlock"
-
-
-def is_test_case_block(block: Any) -> bool:
-    """Returns True for an atomic block in which `django.test.TestCase` runs its tests. Such a block never commits."""
-    return bool(block._from_testcase)
 
 
 def atomic_transactions() -> list["_Transaction"]:
@@ -51,7 +47,7 @@ def atomic_transactions() -> list["_Transaction"]:
     return [
         vars(each).get("_quorate_transaction") or _Transaction(each)
         for each in connections.all(initialized_only=True)
-        if each.in_atomic_block and not any(map(is_test_case_block, each.atomic_blocks))
+        if each.in_atomic_block and not is_under_test_case(each)
     ]
 
 

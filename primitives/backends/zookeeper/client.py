@@ -16,6 +16,8 @@ from queue import Empty, SimpleQueue
 from threading import Thread, Timer
 from typing import TYPE_CHECKING, Any, Protocol
 
+from quorate.errors import BadRequest
+
 if TYPE_CHECKING:
     from kazoo.interfaces import IAsyncResult
     from kazoo.protocol.states import WatchedEvent
@@ -65,6 +67,7 @@ class ThreadedClient:
         self._listener = listener
         self._now_ms = now_ms
         self._operations: SimpleQueue[tuple[Operation, Callable[[Any], None]] | None] = SimpleQueue()
+        self._is_granted = False
         self.stopped = asyncio.Event()
         """Set when kazoo's threads have ended."""
         Thread(target=self._run, args=(hosts, ttl, options), name="quorate-zookeeper", daemon=True).start()
@@ -85,9 +88,8 @@ class ThreadedClient:
 
     def _run(self, hosts: str, ttl: float, options: dict[str, Any]) -> None:
         try:
-            on_granted = partial(self._call_on_loop, self._listener.on_granted)
             threads = options.get("handler") or SequentialThreadingHandler()
-            handler = TappedHandler(threads, self._now_ms, on_granted)
+            handler = TappedHandler(threads, self._now_ms, self._on_granted)
             client = KazooClient(hosts, timeout=ttl, **{"connection_retry": RECONNECT, **options, "handler": handler})
             client.add_listener(partial(self._on_state, client))
             try:
@@ -119,8 +121,15 @@ class ThreadedClient:
     def _on_result(self, on_reply: Callable[[Any], None], result: "IAsyncResult[Any]") -> None:
         self._call_on_loop(on_reply, result.value if result.exception is None else result.exception)
 
+    def _on_granted(self, asked_ms: int, granted_ms: int) -> None:
+        self._is_granted = True
+        self._call_on_loop(self._listener.on_granted, asked_ms, granted_ms)
+
     def _on_state(self, client: "KazooClient", state: str) -> None:
-        if state == KazooState.CONNECTED:
+        if state == KazooState.CONNECTED and not self._is_granted:  # A holder could outlive a session that is shorter than its TTL.
+            problem = "cannot read the granted session timeout with this version of kazoo; install kazoo 2.11"
+            self._call_on_loop(self._listener.end, BadRequest(problem))
+        elif state == KazooState.CONNECTED:
             self._call_on_loop(self._listener.on_connected)
         elif state == KazooState.SUSPENDED:
             self._call_on_loop(self._listener.on_disconnected)

@@ -5,8 +5,7 @@ redirects therefore use. Requests for other hosts are sent unchanged.
 """
 
 import sys
-from contextlib import ExitStack, suppress
-from operator import attrgetter
+from contextlib import ExitStack
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -18,6 +17,7 @@ from urllib3.exceptions import HTTPError
 from quorate.cluster.wire.tcp import split_address
 from quorate.errors import BadRequest
 from quorate.forks import call_in_forked_child, detect_fork
+from quorate.logs import warn_once
 from quorate.primitives.arguments import check_instance
 from quorate.primitives.balancing.instances import Instance
 from quorate.primitives.discovery.retries import IDEMPOTENT
@@ -96,9 +96,7 @@ class ServiceAdapter(HTTPAdapter):
             connect_s, read_s = _connect_and_read(timeout)
             shortened: Any = Timeout(connect=shorter(connect_s, limit_s), read=read_s, total=limit_s)
             response = send(routed, stream, shortened, verify, cert)
-            # The service's timeouts end with the headers. urllib3 has no public way to reach the socket of a response.
-            with suppress(AttributeError):
-                attrgetter("_fp.fp.raw._sock")(response.raw).settimeout(read_s)
+            _set_read_timeout(response.raw, read_s)  # The service's timeouts end with the headers.
             return response
 
         # A file or an iterator cannot be sent twice.
@@ -109,6 +107,15 @@ class ServiceAdapter(HTTPAdapter):
         body: Any = response.raw
         body.held, body.__class__ = held, ResponseBody
         return response
+
+
+def _set_read_timeout(body: Any, timeout_s: float | None) -> None:
+    """Sets the timeout for reading a response's body. urllib3 has no public way to reach the socket after `Connection: close`."""
+    try:
+        if not body.closed:
+            body._fp.fp.raw._sock.settimeout(timeout_s)
+    except AttributeError as error:  # The request has been executed, and an application's tests may have mocked the response.
+        warn_once(f"a ServiceClient's timeout also limits each read of a response body, because urllib3's socket was not found: {error}")
 
 
 def _connect_and_read(timeout: Any) -> tuple[float | None, float | None]:

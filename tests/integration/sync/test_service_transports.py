@@ -9,10 +9,12 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from io import BytesIO
 
 import httpx
 import pytest
 import requests
+from urllib3 import HTTPResponse
 
 from quorate.sync import BadRequest, Balancer, BreakerOpen, CircuitBreaker, ServiceClient
 from tests.support.company_certificates import issue, save
@@ -259,6 +261,19 @@ def test_the_timeout_of_the_service_does_not_apply_to_the_body(library, start):
                 instance.proceed.set()
             assert b"firstlast" == reading.result()
             break
+
+
+def test_a_response_whose_socket_cannot_be_found_is_returned_with_a_warning(start, monkeypatch, caplog):
+    session = requests.Session()
+    session.mount("http://", billing(start(), timeout=PATIENCE_S).requests())
+    session.get("http://billing/")
+    assert "socket was not found" not in caplog.text
+
+    body = HTTPResponse(BytesIO(b"mocked"), status=200, preload_content=False)
+    monkeypatch.setattr(requests.adapters.HTTPAdapter, "send", lambda self, request, *_: self.build_response(request, body))
+
+    assert "mocked" == session.get("http://billing/").text
+    assert "socket was not found" in caplog.text
 
 
 def test_the_certificate_must_be_valid_for_the_service_name(library, start, tmp_path):

@@ -9,8 +9,9 @@ import pytest
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.security import make_digest_acl
 
-from quorate import Busy, Election, Forbidden, Lock, Unavailable, ZooKeeperBackend
+from quorate import BadRequest, Busy, Election, Forbidden, Lock, Unavailable, ZooKeeperBackend
 from quorate.primitives.backends.interface import Backend
+from quorate.primitives.backends.zookeeper.client import TappedSocket
 from quorate.primitives.backends.zookeeper.session import IN_FLIGHT_MAX
 from tests.contracts.backends import LONG_S, lock, name, start_waiter
 from tests.support.databases import Server
@@ -66,6 +67,13 @@ async def test_a_holder_relies_only_on_the_session_timeout_that_the_server_grant
     timing.now_ms = lambda: awake_ms() + SESSION_MS_MAX
 
     assert not hold.is_valid
+
+
+async def test_no_lock_is_granted_if_kazoo_bypasses_the_tapped_socket(world: ZooKeeperWorld, name: str, monkeypatch) -> None:
+    monkeypatch.delattr(TappedSocket, "recv")
+
+    with pytest.raises(BadRequest, match="cannot read the granted session timeout"):
+        await (await world.backend()).acquire(lock(name))
 
 
 @pytest.mark.parametrize("outage", ["down", "silent"])
