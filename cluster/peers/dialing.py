@@ -121,6 +121,6 @@ async def say_hello(
         except BaseException:
             stream.abort("the handshake failed")
             # Break the reference cycle between the stream, the error and this stack frame. A node rarely collects cycles (see
-            # node/process/main.py).
+            # node/process/garbage.py).
             del stream
             raise

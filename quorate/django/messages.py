@@ -10,10 +10,11 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from quorate.django.configuration import current_configuration
-from quorate.django.project import is_in_test_case, is_in_transaction
+from quorate.django.project import is_in_transaction
 from quorate.django.statements import insert_unless_present
 from quorate.errors import BadRequest
 from quorate.forks import after_fork
+from quorate.sync.django_internals import has_commit_hook, is_in_test_case
 from quorate.transactions.outbox.inbox import inbox_insert, inbox_row
 from quorate.transactions.outbox.message import OutboxMessage, decode_headers
 from quorate.transactions.outbox.notifications import CHANNEL
@@ -138,7 +139,7 @@ def _wake_on_commit(connection: BaseDatabaseWrapper) -> None:
         return
     if connection.in_atomic_block or connection.get_autocommit():  # Django has no commit hook under manual transaction management.
         wake = _waker(connection.alias)
-        if not any(entry[1] is wake for entry in connection.run_on_commit):
+        if not has_commit_hook(connection, wake):
             transaction.on_commit(wake, connection.alias, robust=True)  # If it fails, the relay finds the messages by polling.
 
 

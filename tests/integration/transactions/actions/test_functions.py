@@ -99,7 +99,9 @@ async def test_a_synchronous_callable_returns_its_result(plain) -> None:
 @pytest.mark.parametrize("place", ["action", "confirm", "cancel", "check"])
 async def test_a_synchronous_function_that_receives_a_session_is_refused_at_its_first_call(plain, place: str) -> None:
     shop = Coordinator().database("shop", "postgresql+asyncpg:///shop", mode="xa" if place == "check" else "local")
-    action = shop.action(plain if place == "action" else double, name="double")
+    plain = partial(plain)
+    plain.__name__ = "plain"  # An action cannot be anonymous.
+    action = shop.action(plain if place == "action" else double)
     if place != "action":
         getattr(action, place)(plain)
 
