@@ -1,6 +1,7 @@
 """Options that several commands share."""
 
 import inspect
+import sys
 from collections.abc import Callable
 from functools import wraps
 from typing import Annotated, Any, Concatenate, ParamSpec
@@ -84,7 +85,9 @@ def common_options(
         _, *own = inspect.signature(function).parameters.values()
         parameters = [inspect.Parameter("context", kind, annotation=typer.Context), *own, *added]
         vars(command)["__signature__"] = inspect.Signature(parameters)
-        command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+        annotations = command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+        if sys.version_info >= (3, 14):  # Typer wraps the command with `functools.wraps`, which copies only this attribute (PEP 749).
+            command.__annotate__ = lambda _: annotations
         return command
 
     return decorate
