@@ -471,7 +471,7 @@ class LocalCluster(RenamedMembers):
             if child is not None and child.poll() is not None and child.stdin is not None:
                 child.stdin.close()
 
-    def signal(self, name: str, number: signal.Signals) -> None:
+    def signal(self, name: str, number: "signal.Signals") -> None:
         """Sends a signal to a node.
 
         Args:

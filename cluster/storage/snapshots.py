@@ -80,7 +80,7 @@ class SnapshotStore:
         make_directory(self.files, self.directory)
         self._clean()
 
-    def list(self) -> list[Snapshot]:
+    def list(self) -> "list[Snapshot]":
         """Returns the existing snapshots, oldest first.
 
         Files with a corrupt manifest or trailer are skipped here. Such damage is reported when `read` is called for the snapshot.
