@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-RESULTS = Path("build/test-results")
+RESULTS = Path(os.environ.pop("TEST_RESULTS", "build/test-results"))
 CORE_COUNT = len(os.sched_getaffinity(0))
 RERUN_COUNT_MAX = 5
 """The maximum number of timed-out tests to rerun in one stage. More timeouts than this suggest a bug rather than a slow machine, so the
@@ -55,7 +55,7 @@ STAGES = (
     # A test with real nodes keeps up to two cores busy.
     Stage("full", Path("tests/full"), max(2, CORE_COUNT // 2), is_in_gate=False),
 )
-CHECKS = {"lowest versions": ["scripts/test-lowest"], "new seeds": ["scripts/simulate", "20"]}
+CHECKS = {"lowest versions": ["scripts/test-lowest"], "newest versions": ["scripts/test-newest"], "new seeds": ["scripts/simulate", "20"]}
 """The checks of the full suite that run as separate programs. They are skipped when --area is given."""
 
 
