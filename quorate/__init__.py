@@ -13,6 +13,8 @@ The public names are listed in `__init__.pyi`. Each name is imported on first us
 the command line, a node and the simulator do not need the dependencies of a client.
 """
 
+import sys
+
 import lazy_loader
 
 from quorate import _moved, _renamed
@@ -20,3 +22,7 @@ from quorate import _moved, _renamed
 _moved.install()
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
 __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)
+
+# Unlocked counters and shared msgpack packers rely on the GIL.
+if "free-threading" in sys.version and getattr(sys.flags, "gil", None) != 1:
+    raise ImportError("Quorate does not support free-threaded Python; use a standard build, or enable the GIL with PYTHON_GIL=1")

@@ -1,5 +1,7 @@
 """Applications work in interpreters that imitate macOS and Windows. tests/full/test_platforms.py covers the commands."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -27,3 +29,11 @@ def test_an_application_on_macos_embeds_a_node_that_flushes_the_drive(tmp_path: 
     flushed = {str(Path(path).relative_to(tmp_path)) for path in macos.calls("F_FULLFSYNC")}
     assert {"data", "data/wal", "data/wal/segment-0000000001.wal", "data/state.json.partial"} <= flushed
     assert [] == macos.calls("fsync")
+
+
+def test_a_free_threaded_interpreter_is_refused_at_import() -> None:
+    program = "import sys; sys.version = '3.14.7 free-threading build'; import quorate"
+
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+
+    assert "ImportError: Quorate does not support free-threaded Python" in ran.stderr
