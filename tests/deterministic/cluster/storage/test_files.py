@@ -75,9 +75,13 @@ def test_a_file_is_replaced_atomically(files: Files, tmp_path: Path) -> None:
     assert ["a"] == files.list(str(tmp_path))
 
 
-def test_synchronous_writes_are_used_only_on_file_systems_known_to_support_them() -> None:
+def test_synchronous_writes_are_used_only_on_file_systems_known_to_support_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.RWF_DSYNC", 2, raising=False)
     assert "RWF_DSYNC on tmpfs" == RealFiles().sync_method("/dev/shm")
     assert "fdatasync on proc" == RealFiles().sync_method("/proc")
+
+    monkeypatch.delattr("os.RWF_DSYNC")  # A Python that was built for an old glibc lacks the flag.
+    assert "fdatasync on tmpfs" == RealFiles().sync_method("/dev/shm")
 
 
 @contextmanager

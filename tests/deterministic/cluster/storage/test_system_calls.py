@@ -20,6 +20,7 @@ class Kernel:
         self.has_dsync = True
         self.bytes_per_write_max = 1 << 20
         self._pwritev = os.pwritev
+        monkeypatch.setattr(os, "RWF_DSYNC", 2, raising=False)  # A Python that was built for an old glibc lacks the flag.
         monkeypatch.setattr(os, "pwritev", self._write)
         monkeypatch.setattr(os, "fdatasync", self._sync)
         monkeypatch.setattr(os, "fsync", self._sync)
