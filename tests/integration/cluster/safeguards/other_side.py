@@ -86,6 +86,7 @@ class OtherSide:
         """Reads one byte, or nothing if the connection is closed."""
         with suppress(OSError):
             return await self._repeat(lambda: self.socket.recv(1))
+        _clear_openssl_errors()
         return b""
 
     async def until_readable(self) -> None:
@@ -99,3 +100,12 @@ class OtherSide:
             with suppress(ssl.SSLWantReadError, BlockingIOError):
                 return attempt()
             await self.until_readable()
+
+
+def _clear_openssl_errors() -> None:
+    """Empties the thread's OpenSSL error queue, as a rejected cipher list does.
+
+    Python 3.14 and 3.15 leave the BrokenPipeError of an SSLSocket in that queue, and then raise it again for healthy connections.
+    """
+    with suppress(ssl.SSLError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).set_ciphers("unknown")
