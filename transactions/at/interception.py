@@ -14,40 +14,21 @@ from sqlalchemy.pool import PoolProxiedConnection
 
 from quorate.transactions.at.recorder import Recorder
 from quorate.transactions.at.sql import Result
-from quorate.transactions.sql.open_transaction import OpenTransaction, transaction_of
+from quorate.transactions.sql.cursors import BufferedCursor
+from quorate.transactions.sql.open_transaction import transaction_of
 
 
-class FinishedCursor:
-    """A DBAPI cursor over a result that is already complete."""
+class FinishedCursor(BufferedCursor):
+    """A DBAPI cursor over the result of a statement that the recorder has run."""
 
-    arraysize = 1
-    server_side = False
-
-    def __init__(self) -> None:
-        self.load(Result(None, [], -1))
+    rowcount = -1
+    lastrowid: int | None = None
 
     def load(self, result: Result) -> None:
         self.rowcount = result.rowcount
         self.lastrowid = result.lastrowid
         self.description = result.description
-        self._rows = deque(result.rows)
-
-    def fetchone(self) -> tuple[Any, ...] | None:
-        return self._rows.popleft() if self._rows else None
-
-    def fetchmany(self, size: int | None = None) -> list[tuple[Any, ...]]:
-        return [self._rows.popleft() for _ in range(min(size or self.arraysize, len(self._rows)))]
-
-    def fetchall(self) -> list[tuple[Any, ...]]:
-        found = list(self._rows)
-        self._rows.clear()
-        return found
-
-    def close(self) -> None:
-        self._rows.clear()
-
-    async def _async_soft_close(self) -> None:
-        """Does nothing. SQLAlchemy calls this method before it returns the result."""
+        self.rows = deque(result.rows)
 
 
 class BatchContext(DefaultExecutionContext):
@@ -75,12 +56,6 @@ class AuditedConnection(AsyncConnection):
         if self.sync_connection is not None and (recorder := _recorder_of(self.sync_connection)) is not None:
             await self.run_sync(lambda _: recorder.watch_driver())
         return await super().get_raw_connection()
-
-
-def attach(transaction: OpenTransaction, recorder: Recorder) -> None:
-    """Routes the transaction's statements to the recorder."""
-    transaction.recorder = recorder
-    transaction.connection.__class__ = AuditedConnection
 
 
 def install(engine: AsyncEngine) -> None:

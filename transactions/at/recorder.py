@@ -24,6 +24,7 @@ from quorate.transactions.at.rows import BATCH_ROWS_MAX, Identity, identity, in_
 from quorate.transactions.at.sql import MARKER, Result
 from quorate.transactions.at.syntax.analysis import analyze
 from quorate.transactions.at.syntax.statement import Insert, Kind, LockingRead, Modification, Savepoint, Statement
+from quorate.transactions.sql.sqlalchemy_internals import has_backslash_escapes
 
 _CUSTOM_SETTING = re.compile(r"\w+(\.\w+)+")
 _ROW_OF_PLACEHOLDERS = re.compile(r"\bVALUES?\s*(\(\s*%s\s*(?:,\s*%s\s*)*\))(?!\s*,)", re.IGNORECASE)
@@ -106,7 +107,7 @@ class Recorder:
         sql = self._capture.sql
         dialect = sql.connection.dialect
         style = "" if parameters is None else dialect.paramstyle
-        escapes = getattr(dialect, "_backslash_escapes", True)  # SQLAlchemy derives this attribute from sql_mode.
+        escapes = self._capture.images.language != "mysql" or has_backslash_escapes(dialect)
         statement, keys = analyze(text, self._capture.images.language, style, backslash_escapes=escapes)
         if self.refusal is not None and statement.kind is not Kind.ROLLBACK_TO:
             raise self.refusal

@@ -4,12 +4,11 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 from sqlalchemy import text
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import URL, AdaptedConnection, Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
-from sqlalchemy.util import await_only
 
 from quorate.errors import Refused, Uncertain
 from quorate.transactions.at.catalog import Table
@@ -17,7 +16,7 @@ from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
 from quorate.transactions.at.dialects.postgresql import PostgreSQLImageDialect
 from quorate.transactions.at.dialects.sqlite import SQLiteImageDialect
-from quorate.transactions.at.interception import attach, install
+from quorate.transactions.at.interception import AuditedConnection, install
 from quorate.transactions.at.record import Step, pack
 from quorate.transactions.at.recorder import Recorder
 from quorate.transactions.at.restoring.rollback import BranchRollback
@@ -78,6 +77,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         self._cleanup_task: asyncio.Task[None] | None = None
         if not only_finishes:
             self.removers.append(lambda connection, horizon_ms: self.undo_table.remove_old(connection, horizon_ms))
+        self.connections.connection_class = AuditedConnection
         install(self.engine)
 
     async def open(self, coordinator: str, *, creates_identity: bool = True) -> None:
@@ -169,13 +169,16 @@ class ATDatabase(SqlDatabase, UndoingResource):
         check_branch(branch)
         transaction = await self.begin_for_application(None, timeout)
         assert transaction.connection.sync_connection is not None, "the transaction must be connected"
+        adapted = cast(AdaptedConnection, transaction.connection.sync_connection.connection.dbapi_connection)
+
+        async def wait(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
+            for keys in filter(None, self.lock_keys(rows)):
+                await check_free(keys, wait_s=wait_s)
 
         def check(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
-            for keys in filter(None, self.lock_keys(rows)):
-                await_only(check_free(keys, wait_s=wait_s))
+            adapted.run_async(lambda _: wait(rows, wait_s))
 
-        recorder = Recorder(self.images, transaction.connection.sync_connection, check)
-        attach(transaction, recorder)
+        recorder = transaction.recorder = Recorder(self.images, transaction.connection.sync_connection, check)
         return ATLocalTransaction(self, branch, transaction, recorder)
 
     # Phase two

@@ -102,7 +102,8 @@ class SqlExecutor:
 
     def _size(self, text: str, parameters: Any) -> int:
         """Returns the size of a statement after a MySQL driver has replaced its placeholders with literals."""
-        driver: Any = self.connection.connection.driver_connection
+        adapted: Any = self.connection.connection.dbapi_connection
+        driver = adapted.driver_connection  # The pool's attribute of this name is None after `detach`.
         values = parameters.values() if isinstance(parameters, dict) else parameters
         return sum(len(each.encode(errors="replace")) for each in (text, *map(driver.escape, values)))
 

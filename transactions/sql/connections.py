@@ -58,6 +58,8 @@ class Connections:
             raise self.bad(error.message) from None
         self.sessions: Sessions | None = None
         """The application's own session factory, if it has one."""
+        self.connection_class = AsyncConnection
+        """The class of the connections. AT mode uses a subclass."""
         self.check_first: Callable[[AsyncConnection], Awaitable[None]] | None = None
         """A check that a connection must pass before any connection is used. It is removed once it has succeeded."""
         self.check_each: Callable[[AsyncConnection], Awaitable[None]] | None = None
@@ -76,11 +78,14 @@ class Connections:
         if self.on_close is not None:
             await self.on_close()
 
-    async def connect(self, *, timeout: float) -> AsyncConnection:
-        """Returns a connection, or raises Unavailable with the reason."""
+    async def connect(self, *, timeout: float, sessions: Sessions | None = None) -> AsyncConnection:
+        """Returns a connection, or raises Unavailable with the reason. With `sessions`, the connection suits that factory's sessions."""
         try:
             async with asyncio.timeout(timeout):
-                connection = await self.engine.connect()
+                if sessions is None:
+                    connection = await self.connection_class(self.engine)
+                else:
+                    connection = await sessions.connect(self.engine, self.connection_class)
                 if self.check_first is not None:
                     try:
                         await self.check_first(connection)
@@ -103,9 +108,10 @@ class Connections:
         self, branch: BranchId | None, *, isolation: str | None, timeout: float, for_application: bool = False
     ) -> OpenTransaction:
         """Begins a transaction. With `for_application`, its session uses the application's session class, options and listeners."""
-        make_session = self.sessions.joining if for_application and self.sessions is not None else plain_session
+        sessions = self.sessions if for_application else None
+        make_session = plain_session if sessions is None else sessions.joining
         for is_last in (False, True):
-            connection = await self.connect(timeout=timeout)
+            connection = await self.connect(timeout=timeout, sessions=sessions)
             try:
                 await self._check(connection)
                 return await OpenTransaction.begin(

@@ -21,8 +21,10 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from quorate.errors import BadRequest, Refused
+from quorate.loops import running_loop
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.dialect import ENDED_UNSEEN, Dialect, Failure, Send, first_line
+from quorate.transactions.sql.sqlalchemy_internals import before_commit_listeners
 from quorate.transactions.sql.statements import is_ordinary
 
 OPTION = "quorate_transaction"
@@ -274,13 +276,14 @@ def _may_have_work(session: AsyncSession) -> bool:
     own = session.sync_session
     if type(session) is not AsyncSession or type(own) is not Session:
         return True
-    return bool(own.identity_map or own.new or own.in_nested_transaction() or own.dispatch.before_commit)
+    return bool(own.identity_map or own.new or own.in_nested_transaction() or before_commit_listeners(own))
 
 
 def _flush(session: Session, closes: bool) -> None:
     while (savepoint := session.get_nested_transaction()) is not None:  # Closing the session would roll it back.
         savepoint.commit()
-    session.dispatch.before_commit(session)
+    for listener in before_commit_listeners(session):
+        listener(session)
     session.flush()
     if closes:
         session.close()
@@ -354,7 +357,8 @@ def _on_error(context: ExceptionContext) -> None:
     connection = context.connection
     if connection is None or context.is_disconnect or context.sqlalchemy_exception is None:
         return
-    if (transaction := transaction_of(connection)) is not None:
+    # A thread cannot use the driver. It handles only the errors of a stream, whose cursor has already called `on_error` on the loop.
+    if running_loop() is not None and (transaction := transaction_of(connection)) is not None:
         transaction.on_error(connection, context.sqlalchemy_exception)
 
 

@@ -6,7 +6,6 @@ state outside a transaction, because a pooler may assign each transaction a diff
 
 from collections.abc import Awaitable
 from contextlib import suppress
-from functools import cache
 from typing import Any, Protocol, cast
 
 from sqlalchemy import event, text
@@ -15,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from quorate.errors import BadRequest, Refused
 from quorate.transactions.resources import BranchId
+from quorate.transactions.sql.asyncpg_internals import asyncpg_sender
 from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, first_line, scalar, verbatim
 from quorate.transactions.sql.statements import standard_ending
 
@@ -60,17 +60,11 @@ the search path instead, so that error messages can suggest a GRANT.
 
 
 class _Asyncpg(Protocol):
-    _top_xact: object
-
-    def execute(self, query: str) -> Awaitable[str]: ...
-
     def get_server_pid(self) -> int: ...
 
     def is_closed(self) -> bool: ...
 
     def is_in_transaction(self) -> bool: ...
-
-    def transaction(self) -> object: ...
 
 
 class _PsycopgCursor(Protocol):
@@ -99,8 +93,7 @@ class PostgreSQL(Dialect):
 
     def sender(self, driver: str, connection: object) -> Send:
         if driver == "asyncpg":
-            asyncpg = cast(_Asyncpg, connection)
-            return _old_asyncpg_sender(asyncpg) if _is_asyncpg_old() else asyncpg.execute
+            return asyncpg_sender(connection)
         psycopg = cast(_Psycopg, connection)
 
         async def send(statements: str) -> str:
@@ -218,29 +211,6 @@ async def _end(send: Send, statements: str) -> None:
         if getattr(error, "sqlstate", None) == IN_FAILED_TRANSACTION:
             raise Refused(f"the transaction was rolled back because an earlier statement failed: {first_line(error)}") from None
         raise
-
-
-@cache
-def _is_asyncpg_old() -> bool:
-    from importlib.metadata import version
-
-    return tuple(map(int, version("asyncpg").split(".")[:2])) < (0, 32)
-
-
-def _old_asyncpg_sender(connection: _Asyncpg) -> Send:
-    """Returns a `Send` function that also tells asyncpg whether a transaction is open.
-
-    `session.stream()` needs a cursor, and versions of asyncpg before 0.32 refuse to open a cursor unless they know that a transaction is
-    open.
-    """
-
-    async def send(statements: str) -> str:
-        try:
-            return await connection.execute(statements)
-        finally:
-            connection._top_xact = connection.transaction() if not connection.is_closed() and connection.is_in_transaction() else None
-
-    return send
 
 
 # A write on a control connection gets a transaction of its own, so that it commits durably. With asyncpg, so does every other statement:

@@ -49,6 +49,10 @@ class Sessions:
         session: AsyncSession = self._factory(bind=engine)
         return session
 
+    async def connect(self, engine: AsyncEngine, connection_class: type[AsyncConnection]) -> AsyncConnection:
+        """Opens a connection that can be passed to `joining`."""
+        return await connection_class(engine)
+
     def joining(self, connection: AsyncConnection) -> AsyncSession:
         """Returns a session that joins the transaction that is open on `connection`."""
         binds = {key: connection if bind is connection.engine else bind for key, bind in (self._factory.kw.get("binds") or {}).items()}

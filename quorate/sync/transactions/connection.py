@@ -1,113 +1,163 @@
 """Lets a thread use a SQLAlchemy `Connection` whose driver is asynchronous.
 
-Invariant: the driver is used only on the loop. Every method that can reach the driver runs there, in the task of the thread's transaction,
-together with the connection's event listeners. The ORM above the connection stays in the thread.
+Invariant: the driver is used only on the loop. The public methods of the connection and of its transactions run there, in the task of the
+thread's transaction, together with their event listeners. The ORM and the results stay in the thread, and a result reaches the driver only
+through DBAPI objects that pass its calls to the loop. Any other path to the driver raises SQLAlchemy's MissingGreenlet.
 """
 
 import asyncio
 from collections.abc import Callable
-from functools import partial, wraps
+from contextlib import closing
+from functools import partial, partialmethod, wraps
 from typing import Any, TypeVar, cast
 
-from sqlalchemy.engine import Connection, CursorResult
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.engine import Connection, CursorResult, Engine, NestedTransaction, RootTransaction
+from sqlalchemy.pool import PoolProxiedConnection
 
 from quorate.errors import BadRequest
+from quorate.loops import running_loop
 from quorate.sync.bridge.calls import shared_channel
-from quorate.sync.bridge.runtime import Runtime, current_runtime
+from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.transactions.transaction import in_transaction, interrupted
+from quorate.transactions.sql.cursors import BufferedCursor
 from quorate.transactions.sql.open_transaction import transaction_of
+from quorate.transactions.sql.sqlalchemy_internals import greenlet_spawn, replace_cursor
 
 T = TypeVar("T")
 
 INHERITED = "this session was opened before fork() and belongs to the parent process; open another one"
-WORK = (
-    *("execute", "exec_driver_sql", "scalar", "execution_options", "get_isolation_level"),
-    *("_begin_impl", "_commit_impl", "_savepoint_impl", "_release_savepoint_impl"),
-)
-"""The methods of `Connection` that are refused after the transaction's timeout. SQLAlchemy's transaction objects call the private ones."""
-CLEANUP = ("close", "invalidate", "_rollback_impl", "_rollback_to_savepoint_impl")
-"""The methods of `Connection` that still run after the timeout, because SQLAlchemy calls them while it handles an error."""
+CLEANUP = ("close", "invalidate", "rollback")
+"""The methods that still run after the transaction's timeout, because SQLAlchemy calls them while it handles an error."""
 
 
-class ThreadConnection(Connection):
-    """The connection of a transaction's session. `adopt` turns an open connection into an instance of this class."""
+class _Bridge:
+    """Runs the calls of one connection on the loop, one at a time. No single call can take longer than `timeout_s`."""
 
-    _quorate_runtime: Runtime
-    _quorate_timeout_s: float
-    _quorate_in_use: asyncio.Lock
+    def __init__(self, timeout_s: float) -> None:
+        self.in_use = asyncio.Lock()
+        self._runtime = current_runtime()
+        self._timeout_s = timeout_s
 
-    @classmethod
-    def adopt(cls, connection: Connection, timeout_s: float) -> "ThreadConnection":
-        """Makes the connection usable from threads. No single call can then take longer than `timeout_s`."""
-        connection.__class__ = cls
-        vars(connection).update(_quorate_runtime=current_runtime(), _quorate_timeout_s=timeout_s, _quorate_in_use=asyncio.Lock())
-        return cast(ThreadConnection, connection)
-
-    async def _time_out(self) -> None:
-        """Releases the database locks. A running statement ends first, because the driver needs the connection to cancel it."""
-        async with self._quorate_in_use:
-            if (transaction := transaction_of(self)) is not None:
-                await transaction.time_out()
-
-    def _on_loop(self, call: Callable[[], T], *, is_cleanup: bool = False) -> T:
-        runtime = self._quorate_runtime
-        if runtime.is_inherited:
+    def run(self, call: Callable[[], T], *, is_cleanup: bool = False) -> T:
+        if self._runtime.is_inherited:
             raise BadRequest(INHERITED)
-        if asyncio._get_running_loop() is runtime.loop:
+        if running_loop() is self._runtime.loop:
             return call()
 
         async def work() -> T:
-            async with asyncio.timeout(self._quorate_timeout_s), self._quorate_in_use:
-                result: T = await greenlet_spawn(call)
-                if isinstance(result, CursorResult) and result.cursor is not None:
-                    await self._hand_over(result)
-            return result
+            async with asyncio.timeout(self._timeout_s), self.in_use:
+                return await greenlet_spawn(self._for_thread, call)
 
         return shared_channel().run_even_if_cancelled(work, cancelled=interrupted) if is_cleanup else in_transaction(work)
 
-    async def _hand_over(self, result: CursorResult[Any]) -> None:
-        """Ensures that the thread can read and close the result."""
-        if getattr(result.context, "_is_server_side", False):
-            result.cursor = _StreamingCursor(self, result.cursor)  # type: ignore[assignment]
-        elif (close := getattr(result.cursor, "_async_soft_close", None)) is not None:  # SQLAlchemy has this method since 2.0.44.
-            await close()  # The rows are already buffered, and remain readable.
-
-    def _handle_dbapi_exception(self, error: BaseException, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
-        """Handles an error on the loop, even if it occurred while a thread was fetching rows. Error listeners can use the driver."""
-        handle = partial(super()._handle_dbapi_exception, error, *args, **kwargs)
-
-        def raise_and_handle() -> None:
-            try:
-                raise error
-            except BaseException:  # SQLAlchemy reads the error from `sys.exc_info`.
-                handle()
-
-        return handle() if asyncio._get_running_loop() is not None else self._on_loop(raise_and_handle, is_cleanup=True)
+    def _for_thread(self, call: Callable[[], T]) -> T:
+        """Makes the call, and ensures that the thread can read and close its result."""
+        result = call()
+        if isinstance(result, CursorResult):
+            is_stream = result.context.execution_options.get("stream_results")
+            replace_cursor(result, partial(_StreamingCursor, self, result.context.root_connection) if is_stream else _buffered)
+        return result
 
 
-def _bridged(name: str, *, is_cleanup: bool) -> Callable[..., object]:
-    @wraps(getattr(Connection, name))
-    def method(self: ThreadConnection, /, *args: object, **kwargs: object) -> object:
-        # The method is looked up on each call, because tracing libraries replace it.
-        return self._on_loop(partial(getattr(Connection, name), self, *args, **kwargs), is_cleanup=is_cleanup)
-
-    return method
+def _buffered(cursor: Any) -> BufferedCursor:
+    with closing(cursor):
+        return BufferedCursor(cursor.fetchall(), cursor.description)
 
 
-for _name in (*WORK, *CLEANUP):
-    setattr(ThreadConnection, _name, _bridged(_name, is_cleanup=_name in CLEANUP))
+class _DbapiProxy:
+    """A pooled connection or a cursor that SQLAlchemy can clean up in a thread, as it does after an error in the middle of a stream."""
 
-
-class _StreamingCursor:
-    """A server-side cursor, which fetches its rows on the loop."""
-
-    def __init__(self, connection: ThreadConnection, cursor: Any) -> None:
-        self._connection = connection
-        self._cursor = cursor
+    def __init__(self, bridge: _Bridge, target: Any) -> None:
+        self._bridge = bridge
+        self._target = target
 
     def __getattr__(self, name: str) -> object:
-        value = getattr(self._cursor, name)
-        if not callable(value):
+        value = getattr(self._target, name)
+        if name not in CLEANUP:
             return value
-        return lambda *args, **kwargs: self._connection._on_loop(partial(value, *args, **kwargs), is_cleanup=name == "close")
+        return lambda *args, **kwargs: self._bridge.run(partial(value, *args, **kwargs), is_cleanup=True)
+
+
+class _StreamingCursor(_DbapiProxy):
+    """A server-side cursor, which fetches its rows on the loop."""
+
+    def __init__(self, bridge: _Bridge, connection: Connection, cursor: Any) -> None:
+        super().__init__(bridge, cursor)
+        self._connection = connection
+
+    def _fetch(self, name: str, *args: object) -> object:
+        connection = self._connection
+
+        def fetch() -> object:
+            try:
+                return getattr(self._target, name)(*args)
+            except Exception as error:
+                if (transaction := transaction_of(connection)) is not None:
+                    transaction.on_error(connection, error)
+                if connection.dialect.driver == "asyncpg":  # SQLAlchemy converts its errors to DBAPI errors, except in a stream.
+                    converted: Any = connection.dialect.loaded_dbapi.Error(str(error))
+                    converted.sqlstate = converted.pgcode = getattr(error, "sqlstate", None)  # Only the server's errors have a code.
+                    raise converted from error
+                raise
+
+        return self._bridge.run(fetch)
+
+    fetchone = partialmethod(_fetch, "fetchone")
+    fetchmany = partialmethod(_fetch, "fetchmany")
+    fetchall = partialmethod(_fetch, "fetchall")
+
+
+def _on_loop(*names: str) -> Callable[[type[T]], type[T]]:
+    """Returns a class decorator that overrides public methods of a connection or a transaction, so that they run on the loop."""
+
+    def override(base: type, name: str) -> Callable[..., object]:
+        @wraps(getattr(base, name))
+        def method(self: Any, /, *args: object, **kwargs: object) -> object:
+            connection = self if base is Connection else self.connection
+            # The method is looked up on each call, because tracing libraries replace it.
+            return connection._bridge.run(partial(getattr(base, name), self, *args, **kwargs), is_cleanup=name in CLEANUP)
+
+        return method
+
+    def decorate(cls: type[T]) -> type[T]:
+        for name in names:
+            setattr(cls, name, override(cls.__bases__[0], name))
+        return cls
+
+    return decorate
+
+
+@_on_loop("commit", "rollback", "close")
+class _RootTransaction(RootTransaction):
+    """The transaction of a `ThreadConnection`."""
+
+
+@_on_loop("commit", "rollback", "close")
+class _NestedTransaction(NestedTransaction):
+    """A savepoint of a `ThreadConnection`."""
+
+
+@_on_loop("execute", "exec_driver_sql", "scalar", "execution_options", "get_isolation_level", "close", "invalidate", "detach")
+@_on_loop("begin_twophase", "recover_twophase", "commit_prepared", "rollback_prepared")
+class ThreadConnection(Connection):
+    """The connection of a transaction's session. It is opened on the loop, and any thread can then use it."""
+
+    def __init__(self, engine: Engine, timeout_s: float) -> None:
+        self._bridge = _Bridge(timeout_s)
+        super().__init__(engine, cast(PoolProxiedConnection, _DbapiProxy(self._bridge, engine.raw_connection())))
+
+    def begin(self) -> RootTransaction:
+        if self.get_transaction() is not None:
+            return super().begin()  # This raises SQLAlchemy's usual error.
+        return self._bridge.run(partial(_RootTransaction, self))
+
+    def begin_nested(self) -> NestedTransaction:
+        if self.get_transaction() is None:
+            self.begin()
+        return self._bridge.run(partial(_NestedTransaction, self))
+
+    async def _time_out(self) -> None:
+        """Releases the database locks. A running statement ends first, because the driver needs the connection to cancel it."""
+        async with self._bridge.in_use:
+            if (transaction := transaction_of(self)) is not None:
+                await transaction.time_out()

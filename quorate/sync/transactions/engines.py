@@ -25,6 +25,8 @@ from quorate.transactions.api.coordinator_client import Coordinator
 from quorate.transactions.sql.connections import Connections
 from quorate.transactions.sql.database import SqlDatabase
 from quorate.transactions.sql.dialect import first_line
+from quorate.transactions.sql.psycopg_internals import waits_in_c
+from quorate.transactions.sql.sqlalchemy_internals import connection_listeners, engine_arguments
 from quorate.transactions.sql.urls import make_engine, make_sync_engine, with_async_driver
 
 T = TypeVar("T")
@@ -157,7 +159,7 @@ class Engines:
 
 def _gevent_remedy(driver: str) -> str | None:
     """Returns what would make a synchronous driver cooperate with gevent, or None if the driver already does."""
-    if driver == "psycopg" and sys.modules["psycopg.waiting"].wait.__name__ == "wait_c":
+    if driver == "psycopg" and waits_in_c():
         return "call gevent.monkey.patch_all() before psycopg is imported; with gunicorn --preload, call it in gunicorn.conf.py"
     if driver == "psycopg2" and sys.modules["psycopg2.extensions"].get_wait_callback() is None:
         return "use psycopg, or patch psycopg2 with psycogreen"
@@ -166,11 +168,7 @@ def _gevent_remedy(driver: str) -> str | None:
 
 def _listeners(engine: Engine) -> set[tuple[str, Callable[..., object]]]:
     """Returns the listeners that run for each use of a connection. They can select a tenant, which a single comparison would not reveal."""
-    events: dict[str, Any] = {
-        "begin": engine.dispatch.begin,
-        "engine_connect": engine.dispatch.engine_connect,
-        "checkout": engine.pool.dispatch.checkout,
-    }
+    events = connection_listeners(engine)
     return {(event, each) for event, found in events.items() for each in found if not getattr(each, "__module__", "").startswith(OBSERVERS)}
 
 
@@ -185,15 +183,12 @@ def _settings(connection: Connection, label: str) -> dict[str, object]:
 def _options_of(engine: Engine) -> dict[str, Any]:
     """Returns the arguments of `create_engine` that the application gave and that do not depend on the driver."""
     execution = dict(engine.get_execution_options())
-    isolation = execution.pop("isolation_level", getattr(engine.dialect, "_on_connect_isolation_level", None))
-    options = {
+    options = engine_arguments(engine)
+    isolation = execution.pop("isolation_level", options["isolation_level"])
+    options |= {
         "execution_options": execution,
         "isolation_level": None if isolation == "AUTOCOMMIT" else isolation,
         "echo": engine.echo,
         "hide_parameters": engine.hide_parameters,
-        "json_serializer": getattr(engine.dialect, "_json_serializer", None),
-        "json_deserializer": getattr(engine.dialect, "_json_deserializer", None),
-        "pool_pre_ping": engine.pool._pre_ping,
-        "pool_recycle": engine.pool._recycle,
     }
     return {name: value for name, value in options.items() if value is not None}

@@ -20,6 +20,7 @@ from quorate.sync.transactions.transaction import state_of
 from quorate.transactions.client.context import current
 from quorate.transactions.sql.database import ACTION_TIMEOUT_S
 from quorate.transactions.sql.sessions import JOINING, Sessions, refuse_other_connections
+from quorate.transactions.sql.sqlalchemy_internals import greenlet_spawn
 
 T = TypeVar("T")
 
@@ -47,13 +48,16 @@ class ThreadSessions(Sessions):
         """Returns a placeholder that never connects. Check handlers read through the synchronous engine instead."""
         return AsyncSession(engine)
 
-    def joining(self, connection: AsyncConnection) -> AsyncSession:
-        own = connection.sync_connection
-        assert own is not None, "the connection has been started"
+    async def connect(self, engine: AsyncEngine, connection_class: type[AsyncConnection]) -> AsyncConnection:
         context = current.get()
         # A transaction's own deadline comes first. This limit is for confirm and cancel handlers, which have no other.
-        own = ThreadConnection.adopt(own, ACTION_TIMEOUT_S + (context.left if context is not None else 0))
-        if context is not None:
+        timeout_s = ACTION_TIMEOUT_S + (context.left if context is not None else 0)
+        return connection_class(engine, await greenlet_spawn(ThreadConnection, engine.sync_engine, timeout_s))
+
+    def joining(self, connection: AsyncConnection) -> AsyncSession:
+        own = connection.sync_connection
+        assert isinstance(own, ThreadConnection), own
+        if (context := current.get()) is not None:
             state_of(context).unlockers.append(own._time_out)
         binds = {key: own if bind is self.engine else bind for key, bind in (self.maker.kw.get("binds") or {}).items()}
         session = self.maker(bind=own, binds=binds, **JOINING)

@@ -13,6 +13,7 @@ from weakref import WeakSet
 from sqlalchemy import Engine, QueuePool
 
 from quorate.forks import after_fork, register_at_fork
+from quorate.loops import running_loop
 from quorate.sync.bridge.runtime import current_runtime
 from quorate.sync.bridge.threads import Mailbox
 
@@ -34,7 +35,7 @@ def pause_during_forks(engine: Engine) -> None:
 
 def _before_fork() -> None:
     runtime, pools = current_runtime(), [engine.pool for engine in _engines if isinstance(engine.pool, QueuePool)]
-    if asyncio._get_running_loop() is not None or not any(pool.checkedin() or pool.checkedout() for pool in pools):
+    if running_loop() is not None or not any(pool.checkedin() or pool.checkedout() for pool in pools):
         return
     paused, thread = runtime.threads.mailbox(), threading.get_ident()
     _forking[thread] = None

@@ -1,0 +1,8 @@
+"""The undocumented members of psycopg that Quorate reads. A release that removes one causes an AttributeError or an ImportError."""
+
+
+def waits_in_c() -> bool:
+    """Returns True if psycopg waits for the server in C code, which gevent cannot patch. psycopg decides that when it is imported."""
+    from psycopg import waiting
+
+    return bool(waiting.wait.__name__ == "wait_c")  # type: ignore[attr-defined]
