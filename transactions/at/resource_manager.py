@@ -8,9 +8,10 @@ from typing import Protocol, TypeVar, cast
 
 from sqlalchemy import text
 from sqlalchemy.engine import URL, AdaptedConnection, Connection
+from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 
-from quorate.errors import Refused, Uncertain
+from quorate.errors import Refused, Unavailable, Uncertain
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
@@ -294,8 +295,11 @@ class ATLocalTransaction:
                     position = await lock(keys)
                 last = database.in_own_role(database.undo_table.insert_statement(self.branch, position, pack(steps), database.identity))
             transaction.check()
-        except BaseException:
+        except BaseException as error:
+            is_lost = isinstance(error, PendingRollbackError) and transaction.connection.invalidated
             await self.abandon()
+            if is_lost:  # The application has caught the error that reported the loss.
+                raise Unavailable(f"{database.connections}: the connection was lost before the commit; retry the transaction") from None
             raise
         try:
             await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, "; ".join(filter(None, (guard, last))))))

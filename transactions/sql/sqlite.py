@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from quorate.errors import BadRequest
 from quorate.transactions.resources import BranchId
 from quorate.transactions.sql.dialect import Dialect, Durability, Failure, Send, verbatim
+from quorate.transactions.sql.sqlite_streams import end_streams_with_transactions
 from quorate.transactions.sql.statements import standard_ending
 
 FAILURES = {
@@ -100,6 +101,7 @@ class SQLite(Dialect):
 
     def install(self, engine: AsyncEngine) -> None:
         event.listen(engine.sync_engine, "begin", _begin)
+        end_streams_with_transactions(engine.sync_engine)
 
 
 def check_journal_mode(mode: str, file: str) -> None:

@@ -96,6 +96,7 @@ class _StreamingCursor(_DbapiProxy):
                     transaction.on_error(connection, error)
                 if connection.dialect.driver == "asyncpg":  # SQLAlchemy converts its errors to DBAPI errors, except in a stream.
                     converted: Any = connection.dialect.loaded_dbapi.Error(str(error))
+                    converted.orig = error
                     converted.sqlstate = converted.pgcode = getattr(error, "sqlstate", None)  # Only the server's errors have a code.
                     raise converted from error
                 raise

@@ -229,7 +229,7 @@ def test_a_session_can_choose_its_isolation_level(coordinator: Coordinator, bank
             assert not store.is_unlocked()
 
 
-@pytest.mark.parametrize("store", only_with_all("postgresql-xa", "postgresql-at"), indirect=True)
+@pytest.mark.parametrize("store", only_with_all("postgresql-xa", "postgresql-at", "postgresql+asyncpg-xa"), indirect=True)
 def test_an_error_in_the_middle_of_a_stream_is_a_database_error(coordinator: Coordinator, bank: Database) -> None:
     with pytest.raises(DBAPIError, match="division by zero"), coordinator.begin(), bank.session() as session:
         result = session.execute(text("SELECT 1 / (500 - n) FROM generate_series(1, 999) n"), execution_options={"yield_per": 10})
