@@ -4,20 +4,20 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from itertools import islice
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
 from sqlalchemy import text
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import URL, AdaptedConnection, Connection
+from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
-from sqlalchemy.util import await_only
 
-from quorate.errors import Refused, Uncertain
+from quorate.errors import Refused, Unavailable, Uncertain
 from quorate.transactions.at.catalog import Table
 from quorate.transactions.at.dialects.base import ImageDialect
 from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
 from quorate.transactions.at.dialects.postgresql import PostgreSQLImageDialect
 from quorate.transactions.at.dialects.sqlite import SQLiteImageDialect
-from quorate.transactions.at.interception import attach, install
+from quorate.transactions.at.interception import AuditedConnection, install
 from quorate.transactions.at.record import Step, pack
 from quorate.transactions.at.recorder import Recorder
 from quorate.transactions.at.restoring.rollback import BranchRollback
@@ -78,6 +78,7 @@ class ATDatabase(SqlDatabase, UndoingResource):
         self._cleanup_task: asyncio.Task[None] | None = None
         if not only_finishes:
             self.removers.append(lambda connection, horizon_ms: self.undo_table.remove_old(connection, horizon_ms))
+        self.connections.connection_class = AuditedConnection
         install(self.engine)
 
     async def open(self, coordinator: str, *, creates_identity: bool = True) -> None:
@@ -169,13 +170,16 @@ class ATDatabase(SqlDatabase, UndoingResource):
         check_branch(branch)
         transaction = await self.begin_for_application(None, timeout)
         assert transaction.connection.sync_connection is not None, "the transaction must be connected"
+        adapted = cast(AdaptedConnection, transaction.connection.sync_connection.connection.dbapi_connection)
+
+        async def wait(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
+            for keys in filter(None, self.lock_keys(rows)):
+                await check_free(keys, wait_s=wait_s)
 
         def check(rows: list[tuple[Table, Identity]], wait_s: float) -> None:
-            for keys in filter(None, self.lock_keys(rows)):
-                await_only(check_free(keys, wait_s=wait_s))
+            adapted.run_async(lambda _: wait(rows, wait_s))
 
-        recorder = Recorder(self.images, transaction.connection.sync_connection, check)
-        attach(transaction, recorder)
+        recorder = transaction.recorder = Recorder(self.images, transaction.connection.sync_connection, check)
         return ATLocalTransaction(self, branch, transaction, recorder)
 
     # Phase two
@@ -291,8 +295,11 @@ class ATLocalTransaction:
                     position = await lock(keys)
                 last = database.in_own_role(database.undo_table.insert_statement(self.branch, position, pack(steps), database.identity))
             transaction.check()
-        except BaseException:
+        except BaseException as error:
+            is_lost = isinstance(error, PendingRollbackError) and transaction.connection.invalidated
             await self.abandon()
+            if is_lost:  # The application has caught the error that reported the loss.
+                raise Unavailable(f"{database.connections}: the connection was lost before the commit; retry the transaction") from None
             raise
         try:
             await asyncio.shield(database.spawn(database.commit(transaction, self._has_committed, "; ".join(filter(None, (guard, last))))))
