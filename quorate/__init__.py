@@ -13,10 +13,9 @@ The public names are listed in `__init__.pyi`. Each name is imported on first us
 the command line, a node and the simulator do not need the dependencies of a client.
 """
 
-import lazy_loader
-
 from quorate import _moved, _renamed
+from quorate._exports import attach_stub
 
 _moved.install()
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
 __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)

@@ -15,9 +15,8 @@ top-level modules. The public names are listed in __init__.pyi. They are importe
 driver.
 """
 
-import lazy_loader
-
 from quorate import _renamed
+from quorate._exports import attach_stub
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)
 __getattr__, __dir__, __all__ = _renamed.with_old_exports(__name__, __all__, __getattr__)

@@ -6,6 +6,6 @@ existing cluster. All calls block, so an asynchronous test should run the slow o
 The names in this package are imported lazily, because most commands only read `cluster.json`.
 """
 
-import lazy_loader
+from quorate._exports import attach_stub
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -14,6 +14,6 @@ Rows that must commit together with the application's data are written on Django
 messages, runs on the event loop of `quorate.sync` with connections of its own. The public names are listed in `__init__.pyi`.
 """
 
-from quorate.sync.bridge.exports import attach_stub
+from quorate._exports import attach_stub
 
 __getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

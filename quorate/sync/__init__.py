@@ -13,6 +13,6 @@ The asyncio implementation runs on one background thread in each process, and th
 package connects the two. The public names are listed in `__init__.pyi`, and each is imported on first use.
 """
 
-from quorate.sync.bridge.exports import attach_stub
+from quorate._exports import attach_stub
 
 __getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -3,6 +3,6 @@
 pytest imports this package in every project that has Quorate installed, so the names in `__init__.pyi` are imported on first use.
 """
 
-import lazy_loader
+from quorate._exports import attach_stub
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -14,6 +14,6 @@ Example:
 Names are imported on first use, because the command line and the watchdogs need only a few of them and must start quickly.
 """
 
-import lazy_loader
+from quorate._exports import attach_stub
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

@@ -1,5 +1,5 @@
 """Records histories of concurrent operations and checks them against consistency models."""
 
-import lazy_loader
+from quorate._exports import attach_stub
 
-__getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
+__getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

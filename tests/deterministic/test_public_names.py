@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from pkgutil import iter_modules
 from typing import get_args, get_type_hints
 
 import aiohttp
@@ -16,6 +17,10 @@ from quorate._renamed import EXPORTS
 
 LIBRARIES = {"aiohttp": aiohttp, "httpx": httpx}
 """Modules that quorate imports lazily, and whose names appear in annotations."""
+LAZY_PACKAGES = (
+    *("quorate", "quorate.transactions", "quorate.sync", "quorate.sync.transactions", "quorate.testing"),
+    *("quorate.cluster.local", "quorate.testkit.chaos", "quorate.testkit.checkers"),
+)
 
 
 def types_in(hint: object) -> Iterator[type]:
@@ -50,15 +55,20 @@ def test_every_type_in_a_public_signature_has_a_public_name(name: str) -> None:
                     assert found is getattr(quorate, found.__name__, None), f"{found.__module__}.{found.__name__} in {signature}"
 
 
-@pytest.mark.parametrize(
-    "package", ["quorate", "quorate.transactions", "quorate.cluster.local", "quorate.testkit.chaos", "quorate.testkit.checkers"]
-)
+@pytest.mark.parametrize("package", LAZY_PACKAGES)
 def test_every_public_name_resolves_to_what_type_checkers_see(package: str) -> None:
     module = import_module(package)
     declared = {}
     for node in ast.parse(Path(module.__file__).with_suffix(".pyi").read_text()).body:
         for alias in node.names if isinstance(node, ast.ImportFrom) else ():
             assert alias.name == alias.asname, "Type checkers export only the form `name as name`."
-            declared[alias.name] = getattr(import_module(f".{node.module}", package), alias.name)
+            declared[alias.name] = getattr(import_module("." * node.level + node.module, package), alias.name)
 
     assert declared == {name: getattr(module, name) for name in module.__all__ if name not in EXPORTS.get(package, ())}
+
+
+@pytest.mark.parametrize("package", [*LAZY_PACKAGES, "quorate.django"])
+def test_no_submodule_can_overwrite_a_public_name(package: str) -> None:
+    module = import_module(package)
+
+    assert [] == [each.name for each in iter_modules(module.__path__) if each.name in module.__all__]

@@ -12,6 +12,6 @@ Every class here wraps its asyncio counterpart, so synchronous and asyncio proce
 branches. docs/guides/transactions/sync.md is the guide. The public names are listed in `__init__.pyi`, and each is imported on first use.
 """
 
-from quorate.sync.bridge.exports import attach_stub
+from quorate._exports import attach_stub
 
 __getattr__, __dir__, __all__ = attach_stub(__name__, __file__)

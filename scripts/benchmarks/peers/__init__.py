@@ -28,7 +28,7 @@ PACKAGES = {
 }
 # The versions are pinned so that later runs compare with the same clients.
 PYTHON_CLIENTS = ("aetcd==1.0.0", "grpcio==1.85.1", "protobuf==7.36.2", "kazoo==2.11.0", "redis==8.1.0", "hiredis>=3", "uvloop>=0.19")
-LOCAL_LIBRARIES = (  # The libraries for scripts/bench --local. Quorate itself needs the last three.
+LOCAL_LIBRARIES = (  # The libraries for scripts/bench --local. Quorate itself needs the last two.
     "aiobreaker==1.2.0",
     "aiolimiter==1.3.0",
     "circuitbreaker==2.1.3",
@@ -39,7 +39,6 @@ LOCAL_LIBRARIES = (  # The libraries for scripts/bench --local. Quorate itself n
     "purgatory==3.0.1",
     "throttled-py==3.5.0",
     "uhashring==2.5",
-    "lazy-loader>=0.4",
     "uvloop>=0.19",
     "xxhash>=3.4.1",
 )
