@@ -5,14 +5,14 @@ Each injection has its own random number generator, so adding or omitting one fa
 
 import re
 from collections.abc import Callable
-from dataclasses import replace
+from functools import partial
 from random import Random
 
 from quorate.protocols.core import NodeId
 from quorate.testkit.engine_simulator.faults import shapes
+from quorate.testkit.engine_simulator.faults.link_choices import LINK_FAULTS, Severity, choose
 from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
 from quorate.testkit.engine_simulator.world.clock import DRIFT_MAX_PPM
-from quorate.testkit.engine_simulator.world.policy import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.fault_names import NODE_FAULTS, recorded, resolve
 from quorate.testkit.node_simulator.cluster import SimulatedCluster
@@ -22,9 +22,9 @@ from quorate.testkit.node_simulator.lost_writes import LostWrites
 
 PAUSE_NS_MAX = 1_500 * MILLISECOND
 STALL_NS_MAX = 6_000 * MILLISECOND
-FLAP_NS_MAX = 200 * MILLISECOND
-SWIZZLE_NS_MAX = 100 * MILLISECOND
-FLAKY = Rule(MILLISECOND, 20 * MILLISECOND, 100_000, 100_000, 100_000, 50 * MILLISECOND)
+SEVERITY = Severity(
+    mix_ppm=(100_000, 100_000, 100_000), delays_ms=(20, 200), jitter_ms=100, bytes_per_s=(20_000, 200_000), flaps_whole_nodes=False
+)
 EXIT_POLL_NS = 100 * MILLISECOND
 HOST_FAULTS = (
     *("kill", "kill soon", "pause", "clock drift", "slow-disk", "fail-disk"),
@@ -50,7 +50,10 @@ class Nemesis:
         self.injection_count = 0
         self.counts: dict[str, int] = {}
         """The number of times that each fault was injected."""
-        self._faults: dict[str, Callable[..., bool | None]] = {name: getattr(self, "_" + re.sub("[ -]", "_", name)) for name in NODE_FAULTS}
+        self._faults: dict[str, Callable[..., bool | None]] = {
+            name: partial(self._link_fault, name) if name in LINK_FAULTS else getattr(self, "_" + re.sub("[ -]", "_", name))
+            for name in NODE_FAULTS
+        }
 
     def start(self) -> None:
         if self._settings.fault_ns and any(self._settings.weights.values()):
@@ -155,6 +158,17 @@ class Nemesis:
 
     # Links
 
+    def _link_fault(self, fault: str) -> bool:
+        choice = choose(fault, self._shuffled(), self._rng, SEVERITY, self._settings.rule)
+        if choice.rule is not None:
+            self._cluster.set(choice.pairs, choice.rule)
+        elif choice.steps:
+            for step in choice.steps:
+                self._cluster.schedule.after(step.after_ns, self._step, step)
+        else:
+            self._cut(choice.pairs)
+        return bool(choice.pairs)
+
     def _cut(self, pairs: list[Pair]) -> bool:
         self._cluster.cut(pairs)
         if pairs and self._rng.random() < 0.7:
@@ -165,76 +179,19 @@ class Nemesis:
         if self.on:
             self._cluster.restore(pairs)
 
-    def _isolate(self) -> bool:
-        names = self._shuffled()
-        return self._cut(shapes.isolate(names, names[0]))
-
     def _isolate_leader(self) -> bool:
         leader = self._cluster.leader()
         return leader is not None and self._cut(shapes.isolate(list(self._cluster.hosts), leader))
-
-    def _partition(self) -> bool:
-        names = self._shuffled()
-        at = self._rng.randint(1, len(names))
-        return self._cut(shapes.halves(names[:at], names[at:]))
-
-    def _one_way(self) -> bool:
-        names = self._shuffled()
-        at = self._rng.randint(1, len(names))
-        return self._cut(shapes.one_way(names[:1], names[1:at]) if self._rng.random() < 0.5 else shapes.one_way(names[1:at], names[:1]))
-
-    def _bridge(self) -> bool:
-        return self._cut(shapes.bridge(self._shuffled()))
-
-    def _ring(self) -> bool:
-        return self._cut(shapes.ring(self._shuffled()))
-
-    def _minority(self) -> bool:
-        return self._cut(shapes.minority(self._shuffled()))
-
-    def _flapping(self) -> bool:
-        return self._play(shapes.flapping(self._pair(), self._rng.randrange(FLAP_NS_MAX) + 1, self._rng.randint(2, 8)))
-
-    def _swizzle(self) -> bool:
-        names = self._shuffled()
-        victims = names[: self._rng.randint(1, len(names))]
-        pairs = dict.fromkeys(pair for victim in victims for pair in shapes.isolate(names, victim))
-        return self._play(shapes.swizzle(list(pairs), self._rng.randrange(SWIZZLE_NS_MAX) + 1, self._rng))
-
-    def _play(self, steps: list[Step]) -> bool:
-        """Schedules a sequence of steps that disconnect and reconnect network links. Returns True if any link is affected."""
-        for step in steps:
-            self._cluster.schedule.after(step.after_ns, self._step, step)
-        return any(step.pairs for step in steps)
 
     def _step(self, step: Step) -> None:
         if self.on:
             (self._cluster.cut if step.cut else self._cluster.restore)(list(step.pairs))
 
-    def _pair(self) -> list[Pair]:
-        names = self._shuffled()
-        return [(names[0], names[1])] if len(names) > 1 else []
-
-    def _mix(self) -> bool:
-        pairs = self._pair()
-        self._cluster.set(pairs, FLAKY)
-        return bool(pairs)
-
-    def _delay(self) -> bool:
-        pairs = self._pair()
-        self._cluster.set(pairs, Rule(self._rng.choice((20, 200)) * MILLISECOND, 100 * MILLISECOND))
-        return bool(pairs)
-
-    def _bandwidth(self) -> bool:
-        """Limits a link's bandwidth so severely that messages queue up if the link is busy."""
-        pairs = self._pair()
-        self._cluster.set(pairs, replace(self._settings.rule, bytes_per_s=self._rng.choice((20_000, 200_000))))
-        return bool(pairs)
-
     def _reset(self) -> bool:
-        for one, other in self._pair():
-            self._cluster.streams.reset(one, other)
-        return len(self._cluster.hosts) > 1
+        names = self._shuffled()
+        if len(names) > 1:
+            self._cluster.streams.reset(names[0], names[1])
+        return len(names) > 1
 
     def _heal(self) -> None:
         self._cluster.restore()

@@ -1,17 +1,19 @@
 """Network faults: partitions of various shapes, and slow or lossy links."""
 
 from dataclasses import replace
+from functools import partial
 
 from quorate.testkit.engine_simulator.faults import shapes
 from quorate.testkit.engine_simulator.faults.injection import Fault, Injection
+from quorate.testkit.engine_simulator.faults.link_choices import LINK_FAULTS, Severity, choose
 from quorate.testkit.engine_simulator.faults.repairs import Repairs
-from quorate.testkit.engine_simulator.faults.shapes import Pair, Step
+from quorate.testkit.engine_simulator.faults.shapes import Pair
 from quorate.testkit.engine_simulator.world.policy import PPM, Rule
-from quorate.testkit.engine_simulator.world.schedule import MILLISECOND
 from quorate.testkit.engine_simulator.world.world import World
 
-FLAP_NS_MAX = 200 * MILLISECOND
-SWIZZLE_NS_MAX = 100 * MILLISECOND
+SEVERITY = Severity(
+    mix_ppm=(300_000, 200_000, 300_000), delays_ms=(100, 1_000), jitter_ms=300, bytes_per_s=(5_000, 50_000), flaps_whole_nodes=True
+)
 
 
 class LinkFaults:
@@ -19,23 +21,27 @@ class LinkFaults:
         self._world = world
         self._repairs = repairs
         self.faults: dict[str, Fault] = {
-            "isolate": self._isolate,
+            **{name: partial(self._inject, name) for name in LINK_FAULTS},
             "isolate leader": self._isolate_leader,
-            "partition": self._partition,
-            "one-way": self._one_way,
-            "bridge": self._bridge,
-            "ring": self._ring,
-            "minority": self._minority,
-            "flapping": self._flapping,
-            "swizzle": self._swizzle,
-            "mix": self._mix,
-            "delay": self._delay,
-            "bandwidth": self._bandwidth,
             "corrupt": self._corrupt,
             "drop first": self._drop_first,
             "reset": self._reset,
             "heal": self._heal,
         }
+
+    def _inject(self, fault: str, injection: Injection) -> bool:
+        choice = choose(fault, injection.shuffled(), injection.rng, SEVERITY, self._world.settings.rule)
+        if not choice.pairs:
+            return False
+        if choice.rule is not None:
+            return self._change(injection, choice.rule)
+        injection.add_hits_by_name(choice.nodes)
+        if not choice.steps:
+            return self._cut(injection, choice.pairs)
+        injection.detail = f"{len(choice.steps)} steps"
+        for step in choice.steps:
+            self._world.schedule.after(step.after_ns, self._repairs.cut if step.cut else self._repairs.heal, list(step.pairs))
+        return True
 
     def _cut(self, injection: Injection, pairs: list[Pair]) -> bool:
         """Cuts the links, either silently or with a connection error such as a router would report."""
@@ -50,72 +56,12 @@ class LinkFaults:
             self._repairs.heal_later(injection, pairs)
         return True
 
-    def _isolate(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        injection.add_hits_by_name(names[:1])
-        return self._cut(injection, shapes.isolate(names, names[0]))
-
     def _isolate_leader(self, injection: Injection) -> bool:
         leader = self._world.leader()
         if leader is None:
             return False
         injection.add_hits(leader)
         return self._cut(injection, shapes.isolate(list(self._world.nodes), leader.name))
-
-    def _partition(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        injection.add_hits_by_name(names)
-        at = injection.rng.randint(1, len(names))
-        return self._cut(injection, shapes.halves(names[:at], names[at:]))
-
-    def _one_way(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        at = injection.rng.randint(1, len(names))
-        injection.add_hits_by_name(names[:at])
-        if injection.rng.random() < 0.5:
-            return self._cut(injection, shapes.one_way(names[:1], names[1:at]))
-        return self._cut(injection, shapes.one_way(names[1:at], names[:1]))
-
-    def _bridge(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        injection.add_hits_by_name(names)
-        return self._cut(injection, shapes.bridge(names))
-
-    def _ring(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        injection.add_hits_by_name(names)
-        return self._cut(injection, shapes.ring(names))
-
-    def _minority(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        injection.add_hits_by_name(names)
-        return self._cut(injection, shapes.minority(names))
-
-    def _flapping(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        if len(names) < 2:
-            return False
-        injection.add_hits_by_name(names[:2])
-        pairs = injection.rng.choice((shapes.isolate(names, names[0]), [(names[0], names[1])]))
-        return self._schedule_steps(
-            injection, shapes.flapping(pairs, injection.rng.randrange(FLAP_NS_MAX) + 1, injection.rng.randint(2, 8))
-        )
-
-    def _swizzle(self, injection: Injection) -> bool:
-        names = injection.shuffled()
-        victims = names[: injection.rng.randint(1, len(names))]
-        injection.add_hits_by_name(victims)
-        pairs = [pair for victim in victims for pair in shapes.isolate(names, victim)]
-        return self._schedule_steps(
-            injection, shapes.swizzle(list(dict.fromkeys(pairs)), injection.rng.randrange(SWIZZLE_NS_MAX) + 1, injection.rng)
-        )
-
-    def _schedule_steps(self, injection: Injection, steps: list[Step]) -> bool:
-        """Schedules a sequence of steps, each of which cuts or heals links."""
-        injection.detail = f"{len(steps)} steps"
-        for step in steps:
-            self._world.schedule.after(step.after_ns, self._repairs.cut if step.cut else self._repairs.heal, list(step.pairs))
-        return bool(steps)
 
     def _change(self, injection: Injection, rule: Rule) -> bool:
         """Applies the delay and loss settings in `rule` to one randomly chosen link."""
@@ -126,16 +72,6 @@ class LinkFaults:
         injection.detail = f"{names[0]}>{names[1]}" + (f" {' '.join(sorted(rule.only))}" if rule.only else "")
         self._world.network.set([(names[0], names[1])], rule)
         return True
-
-    def _mix(self, injection: Injection) -> bool:
-        return self._change(injection, Rule(MILLISECOND, 20 * MILLISECOND, 300_000, 200_000, 300_000, 50 * MILLISECOND))
-
-    def _delay(self, injection: Injection) -> bool:
-        return self._change(injection, Rule(injection.rng.choice((100, 1_000)) * MILLISECOND, 300 * MILLISECOND))
-
-    def _bandwidth(self, injection: Injection) -> bool:
-        """Limits the bandwidth of a link so severely that a backlog builds up under load."""
-        return self._change(injection, replace(self._world.settings.rule, bytes_per_s=injection.rng.choice((5_000, 50_000))))
 
     def _corrupt(self, injection: Injection) -> bool:
         rule = replace(
