@@ -1,22 +1,20 @@
 """Defines `LocalCluster`, which starts, stops, kills, pauses and monitors nodes that run as real processes on this machine.
 
 Attached nodes (the default) exit when this process exits, for any reason. Detached nodes (`quorate up --detach`) keep running and can be
-found again through cluster.json.
+found again through cluster.json. The files are handled in `directory`, and the processes in `nodes` and `proxy`.
 """
 
 import secrets
 import shutil
 import signal
-import subprocess
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 
-import tomli_w
-
 from quorate._renamed import RenamedMembers
-from quorate.clock import monotonic, sleep_blocking, utc_now
+from quorate.clock import monotonic, sleep_blocking
 from quorate.cluster.client.probe import TIMEOUT_S, Silent, has_stopped
 from quorate.cluster.client.probe import call as call
 from quorate.cluster.client.probe import identity as identity
@@ -28,18 +26,17 @@ from quorate.cluster.local.directory import (
     ClusterRecord,
     Directory,
     LocalError,
-    NodeRecord,
     NotReady,
     Settings,
+    add_joining_node,
     give_etcd_port,
     new_node,
-    node_settings,
     remove_atomically,
 )
-from quorate.cluster.local.exits import ExitMonitor
 from quorate.cluster.local.logs import readable, tail
+from quorate.cluster.local.nodes import NodeProcesses
 from quorate.cluster.local.ports import free_ports
-from quorate.cluster.local.process import identity_of, leave_to_parent, node_command, reap, send, spawn, wait_for_exit
+from quorate.cluster.local.process import send
 from quorate.cluster.local.proxy import LocalProxy, new_proxy, ports_needed
 from quorate.cluster.replicated_log import DEFAULT_GROUP
 from quorate.cluster.security.tls.contexts import TlsFiles
@@ -54,12 +51,8 @@ READY_S = 30.0
 """The default readiness timeout. It is long enough for three Python processes to start and replay their logs on a busy two-core machine."""
 STOP_S = 15.0
 """How long a node is given to transfer leadership, flush its log and exit before it is killed."""
-KILL_S = 5.0
-"""How long to wait for a killed process to exit. A killed process exits immediately unless it is blocked on disk I/O."""
 POLL_S = 0.05
 """The interval between status requests to nodes that are not ready yet."""
-PAUSE_POLL_S = 0.001
-"""The interval for checking whether a process has paused. SIGSTOP takes effect within a scheduler tick."""
 HUNG_S = 10.0
 """A node that does not respond for this long is considered hung, even on a busy machine."""
 LOG_TAIL_LINES = 5
@@ -94,21 +87,17 @@ class LocalCluster(RenamedMembers):
 
     def __init__(self, directory: Directory, *, attached: bool, command: Callable[[Path], list[str]] | None = None) -> None:
         self._directory = directory
-        self._attached = attached
-        self._children: dict[str, subprocess.Popen[bytes]] = {}
+        self._processes = NodeProcesses(directory, attached=attached, command=command)
         self.proxy = LocalProxy(directory, attached=attached)
         """The handle of the fault proxy process.
 
         :meta private:
         """
-        self.endings = ExitMonitor(directory.log_path)
+        self.endings = self._processes.exits
         """The monitor that records unexpected node exits for chaos runs.
 
         :meta private:
         """
-        self._expected_running: set[str] = set()
-        """The nodes that this object started and has not stopped or killed. If one of these nodes is not running, it has failed."""
-        self._command = command or (lambda config: node_command(config, attached=attached))
         self._kills_on_exit = True
         call_in_forked_child(self)
 
@@ -190,9 +179,7 @@ class LocalCluster(RenamedMembers):
         """
         self._kills_on_exit = False
         self.proxy.leave_to_parent()
-        for child in self._children.values():
-            leave_to_parent(child)
-        self._children.clear()
+        self._processes.leave_to_parent()
 
     # Properties
 
@@ -228,11 +215,11 @@ class LocalCluster(RenamedMembers):
 
     def client_address(self, name: str) -> str:
         """Returns the client address of the node `name`, as `host:port`."""
-        return self._node(name).client
+        return self._directory.node(name).client
 
     def http_address(self, name: str) -> str:
         """Returns the HTTP address of the node `name`, as `host:port`."""
-        return self._node(name).http
+        return self._directory.node(name).http
 
     def etcd_address(self, name: str) -> str:
         """Returns the address at which the node `name` serves etcd's v3 API, as `host:port`.
@@ -240,7 +227,7 @@ class LocalCluster(RenamedMembers):
         Raises:
             LocalError: The node does not serve etcd's API.
         """
-        if not (address := self._node(name).etcd):
+        if not (address := self._directory.node(name).etcd):
             raise LocalError(f"{name} does not serve etcd's API; create the cluster with etcd=True, or call enable_etcd()")
         return address
 
@@ -254,11 +241,11 @@ class LocalCluster(RenamedMembers):
 
     def is_running(self, name: str) -> bool:
         """Returns whether the node `name` has a live process. A paused node counts as running."""
-        return self._node(name).running
+        return self._directory.node(name).running
 
     def pid(self, name: str) -> int:
         """Returns the process ID of the node `name`, or 0 if the node is not running."""
-        node = self._node(name)
+        node = self._directory.node(name)
         return node.pid if node.running else 0
 
     def exit_code(self, name: str) -> int | None:
@@ -266,14 +253,7 @@ class LocalCluster(RenamedMembers):
 
         A negative value `-N` means that the process was killed by signal N.
         """
-        child = self._children.get(name)
-        return child.poll() if child is not None else None
-
-    def _node(self, name: str) -> NodeRecord:
-        nodes = self.record.nodes
-        if name not in nodes:
-            raise LocalError(f"unknown node {name!r}; the nodes of this cluster are {', '.join(nodes)}")
-        return nodes[name]
+        return self._processes.exit_code(name)
 
     # Operations
 
@@ -284,7 +264,7 @@ class LocalCluster(RenamedMembers):
             name: The name of the node.
             settings: The settings to merge in, nested as in the configuration file. They override the cluster-wide settings.
         """
-        self._node(name)
+        self._directory.node(name)
         with self._directory.changing() as record:
             node = record.nodes[name]
             node.settings = merged(node.settings, settings)
@@ -333,19 +313,7 @@ class LocalCluster(RenamedMembers):
             LocalError: The cluster already has 15 nodes, or it uses a fault proxy.
         """
         with self._directory.changing() as record:
-            if record.proxy is not None:
-                raise LocalError(
-                    "cannot add a node to a cluster that was started with a fault proxy, because the proxy forwards traffic "
-                    "only between the original nodes"
-                )
-            if len(record.nodes) >= NODES_MAX:
-                raise LocalError(f"cannot add a node: a local cluster can have at most {NODES_MAX} nodes")
-            number = max(node.number for node in record.nodes.values()) + 1
-            name = f"n{number}"
-            record.nodes[name] = new_node(number, iter(free_ports(3, self._directory.lock_path)), join=True)
-            record.nodes[name].settings = dict(settings or {})
-            if any(node.etcd for node in record.nodes.values()) and not record.nodes[name].etcd:
-                give_etcd_port(record.nodes[name], *free_ports(1, self._directory.lock_path))
+            name = add_joining_node(record, settings or {}, self._directory.lock_path)
             if record.certificates is not None:
                 _make_certificates(record.certificates, [name], [])
         return name
@@ -360,25 +328,9 @@ class LocalCluster(RenamedMembers):
         Returns:
             The names of the nodes that were started.
         """
-        started = []
         with self._directory.changing() as record:
             self.proxy.start(record)
-            for name in self._to_start(names):
-                node = record.nodes[name]
-                self.endings.check(name, node.identity)
-                if node.running:
-                    continue
-                node.spawning = True
-                self._directory.write(record)
-                child = self._spawn(record, name, environment or {})
-                identity = identity_of(child.pid)
-                node.pid, node.started, node.spawning = child.pid, identity.started if identity else "", False
-                node.started_at = utc_now().isoformat(timespec="seconds")
-                self.endings.started(name, identity)
-                self._children[name] = child
-                self._expected_running.add(name)
-                started.append(name)
-        return tuple(started)
+            return self._processes.start(record, self._to_start(names), environment or {})
 
     def ensure_running(self, *names: str, silent_s: float = HUNG_S) -> tuple[str, ...]:
         """Starts stopped nodes, resumes paused nodes, and restarts nodes that are hung or have a failed replica.
@@ -393,7 +345,7 @@ class LocalCluster(RenamedMembers):
             The names of the nodes that were started, resumed or restarted.
         """
         chosen = self._to_start(names)
-        paused = {name for name in chosen if self._node(name).paused}
+        paused = {name for name in chosen if self._directory.node(name).paused}
         for name in paused:
             self.resume(name)
         with ThreadPoolExecutor(max_workers=len(chosen)) as pool:
@@ -414,15 +366,6 @@ class LocalCluster(RenamedMembers):
         except QuorateError:
             return True
 
-    def _spawn(self, record: ClusterRecord, name: str, environment: Mapping[str, str]) -> "subprocess.Popen[bytes]":
-        directory = self._directory.node_path(name)
-        directory.mkdir(parents=True, exist_ok=True)
-        config = self._directory.config_path(name)
-        head = "# Generated from cluster.json on every start. Do not edit.\n"
-        config.write_text(head + tomli_w.dumps(node_settings(record, name, self.data_path(name))), "utf-8", "backslashreplace")
-        reap(self._children.pop(name, None))
-        return spawn(self._command(config), log=self.log_path(name), directory=directory, attached=self._attached, environment=environment)
-
     def stop(self, *names: str, timeout_s: float = STOP_S) -> None:
         """Stops nodes gracefully with SIGTERM and waits for them to exit. A paused node is resumed so that it can shut down.
 
@@ -430,18 +373,7 @@ class LocalCluster(RenamedMembers):
             *names: The nodes to stop. Defaults to all nodes and the fault proxy.
             timeout_s: The time in seconds after which any remaining nodes are killed.
         """
-        chosen = self._chosen(names)
-        self._expected_running.difference_update(chosen)
-        for name in chosen:
-            identity = self.endings.expect_exit(name, self._node(name).identity)
-            send(identity, signal.SIGTERM)
-            send(identity, signal.SIGCONT)
-        deadline = monotonic() + timeout_s
-        for name in chosen:
-            identity = self._node(name).identity
-            if identity is not None and not wait_for_exit(identity, self._children.get(name), deadline):
-                self.kill(name)
-        self._close(chosen)
+        self._processes.stop(self._chosen(names), timeout_s)
         if not names:
             self.proxy.stop()
 
@@ -454,22 +386,7 @@ class LocalCluster(RenamedMembers):
         Raises:
             LocalError: A process did not exit within 5 seconds.
         """
-        chosen = self._chosen(names)
-        self._expected_running.difference_update(chosen)
-        for name in chosen:
-            send(self.endings.expect_exit(name, self._node(name).identity), signal.SIGKILL)
-        deadline = monotonic() + KILL_S
-        for name in chosen:
-            identity = self._node(name).identity
-            if identity is not None and not wait_for_exit(identity, self._children.get(name), deadline):
-                raise LocalError(f"{name} (pid {identity.pid}) did not exit after SIGKILL; it may be blocked on disk I/O")
-        self._close(chosen)
-
-    def _close(self, names: Iterable[str]) -> None:
-        for name in names:
-            child = self._children.get(name)
-            if child is not None and child.poll() is not None and child.stdin is not None:
-                child.stdin.close()
+        self._processes.kill(self._chosen(names))
 
     def signal(self, name: str, number: signal.Signals) -> None:
         """Sends a signal to a node.
@@ -481,7 +398,7 @@ class LocalCluster(RenamedMembers):
         Raises:
             LocalError: The node is not running.
         """
-        if not send(self._node(name).identity, number):
+        if not send(self._directory.node(name).identity, number):
             raise LocalError(f"{name} is not running; start it with `quorate start {name}`")
 
     def pause(self, name: str) -> None:
@@ -494,10 +411,7 @@ class LocalCluster(RenamedMembers):
             LocalError: The node is not running.
         """
         self.signal(name, signal.SIGSTOP)
-        deadline = monotonic() + KILL_S
-        # The signal takes effect asynchronously. Until then, the node can still respond to requests.
-        while not (node := self._node(name)).paused and node.running and monotonic() < deadline:
-            sleep_blocking(PAUSE_POLL_S)
+        self._processes.wait_paused(name)
 
     def resume(self, name: str) -> None:
         """Resumes a paused node with SIGCONT.
@@ -528,7 +442,7 @@ class LocalCluster(RenamedMembers):
         Raises:
             LocalError: The node is running.
         """
-        if self._node(name).running:
+        if self._directory.node(name).running:
             raise LocalError(f"{name} is running; stop it first with `quorate kill {name}`")
         remove_atomically(self.data_path(name))
 
@@ -544,7 +458,7 @@ class LocalCluster(RenamedMembers):
 
     def _chosen(self, names: tuple[str, ...]) -> tuple[str, ...]:
         for name in names:
-            self._node(name)
+            self._directory.node(name)
         return names or self.names
 
     def _to_start(self, names: tuple[str, ...]) -> tuple[str, ...]:
@@ -649,9 +563,9 @@ class LocalCluster(RenamedMembers):
         Raises:
             NotReady: A node exited or did not become ready in time. The message includes the reason or the end of the node's log.
         """
-        chosen = names or tuple(name for name in self.record.remaining if name in self._expected_running or self.is_running(name))
+        chosen = names or tuple(name for name in self.record.remaining if name in self._processes.expected_running or self.is_running(name))
         for name in chosen:
-            self._wait(lambda name=name: self._is_ready(name), "is not ready", (name,), timeout_s)  # type: ignore[misc]
+            self._wait(partial(self._is_ready, name), "is not ready", (name,), timeout_s)
 
     def _is_ready(self, name: str) -> bool:
         try:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from quorate.cluster.local.ports import free_ports
 from quorate.cluster.local.process import Identity, is_paused, is_running, process_of
 from quorate.cluster.security.tls.contexts import TlsFiles
 from quorate.cluster.security.tls.credentials import Credentials
@@ -215,6 +216,13 @@ class Directory:
             _find_process(record.proxy, self.proxy_config_path)
         return record
 
+    def node(self, name: str) -> NodeRecord:
+        """Reads the record of one node. Raises LocalError if the name is unknown."""
+        nodes = self.read().nodes
+        if name not in nodes:
+            raise LocalError(f"unknown node {name!r}; the nodes of this cluster are {', '.join(nodes)}")
+        return nodes[name]
+
     def write(self, record: ClusterRecord) -> None:
         partial = self.record_path.with_suffix(".new")
         partial.write_text(json.dumps(asdict(record), indent=2) + "\n", "utf-8")
@@ -350,6 +358,24 @@ def new_node(number: int, ports: Iterator[int], *, join: bool) -> NodeRecord:
 def give_etcd_port(node: NodeRecord, port: int) -> None:
     """Makes a node serve etcd's v3 API. The port is stored as a setting of the node, so older releases can still read cluster.json."""
     node.settings = merged(node.settings, {"services": {"etcd": {"listen": f"127.0.0.1:{port}"}}})
+
+
+def add_joining_node(record: ClusterRecord, settings: Settings, lock_path: Path) -> str:
+    """Adds a node to the record, reserves its ports, and returns its name."""
+    if record.proxy is not None:
+        raise LocalError(
+            "cannot add a node to a cluster that was started with a fault proxy, because the proxy forwards traffic "
+            "only between the original nodes"
+        )
+    if len(record.nodes) >= NODES_MAX:
+        raise LocalError(f"cannot add a node: a local cluster can have at most {NODES_MAX} nodes")
+    number = max(node.number for node in record.nodes.values()) + 1
+    name = f"n{number}"
+    record.nodes[name] = new_node(number, iter(free_ports(3, lock_path)), join=True)
+    record.nodes[name].settings = dict(settings)
+    if any(node.etcd for node in record.nodes.values()) and not record.nodes[name].etcd:
+        give_etcd_port(record.nodes[name], *free_ports(1, lock_path))
+    return name
 
 
 def node_settings(record: ClusterRecord, name: str, data: Path) -> Settings:
