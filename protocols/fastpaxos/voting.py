@@ -11,10 +11,10 @@ from quorate.protocols.fastpaxos.picking import pick
 from quorate.protocols.fastpaxos.stage import Stage
 from quorate.protocols.fastpaxos.state import FastState
 from quorate.protocols.fastpaxos.votes import Value, Vote, fast_vote, stage_of
-from quorate.protocols.multipaxos.acceptor import Acceptor
+from quorate.protocols.multipaxos.acceptor import Acceptor, pack_votes
 from quorate.protocols.multipaxos.roles import Follower, Leader
 from quorate.protocols.multipaxos.slots import proposed_in
-from quorate.protocols.shared.log import pack, packed_size, unpack_received
+from quorate.protocols.shared.log import packed_size, unpack_received
 
 # Votes are announced as ranges of slots. A gap that is longer than this starts a new message.
 GAP_MAX = 64
@@ -173,17 +173,9 @@ class FastVoting:
         state, log = self.state, self.state.log
         if not self.close(message) or not state.rules.can_report(message.first, log.base):
             return
-        votes: list[Entry] = []
-        size, through, last = 0, message.first - 1, max(log.last, message.first - 1)
-        for slot in range(message.first, last + 1):
-            entry = self.cast(message.stage, slot)
-            if entry is not None:
-                size += packed_size(entry)
-                if votes and size > state.options.accept_bytes_max:
-                    break
-                votes.append(entry)
-            through = slot
-        state.send_after_sync(sender, Closed(message.ballot, message.stage, message.first, through, last, pack(votes)))
+        last = max(log.last, message.first - 1)
+        votes, through = pack_votes(lambda slot: self.cast(message.stage, slot), message.first, last, state.options.accept_bytes_max)
+        state.send_after_sync(sender, Closed(message.ballot, message.stage, message.first, through, last, votes))
 
     # Announcing votes
 

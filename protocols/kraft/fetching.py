@@ -51,10 +51,7 @@ class KRaftFollowerHandler(core.FollowerHandler):
         else:
             return
         me.fetch = fetch
-        if state.promise_durable:
-            state.send(me.leader, fetch)
-        else:
-            state.send_after_sync(me.leader, fetch)
+        state.send_after_promise(me.leader, fetch)
 
     def _room(self) -> int:
         """Returns the number of bytes that the follower can still accept."""

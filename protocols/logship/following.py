@@ -107,10 +107,7 @@ class ReplicaHandler:
         if state.commit < message.commit <= state.log.last:
             state.commit = message.commit
         reply = HeartbeatReply(state.generation, message.round, state.log.last)
-        if state.promise_durable:
-            state.send(sender, reply)
-        else:
-            state.send_after_sync(sender, reply)
+        state.send_after_promise(sender, reply)
 
     def flush(self, me: Replica) -> None:
         """Sends one acknowledgement for all entries that were received in the current batch of inputs."""

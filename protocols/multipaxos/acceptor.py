@@ -3,6 +3,8 @@
 See "Paxos Made Simple", sections 2.2 and 2.3, and section 3 for phase 1 over all slots at once. Snapshots replace compacted slots.
 """
 
+from collections.abc import Callable
+
 from quorate.protocols.core import FAST, NUMBER_MAX, Entry, InvalidMessage, Message, NodeId, Reason, Snapshot, first_term, proposed_again
 from quorate.protocols.multipaxos.messages import Accept, Accepted, Chosen, Heartbeat, HeartbeatReply, Preempted, Prepare, Promise
 from quorate.protocols.multipaxos.roles import Follower, Leader
@@ -10,6 +12,21 @@ from quorate.protocols.multipaxos.state import PaxosState
 from quorate.protocols.shared.log import ReceivedBlobs, pack, packed_size, unpack_received
 from quorate.protocols.shared.progress import SnapshotTransfer
 from quorate.protocols.shared.snapshots import TruncatedProposals
+
+
+def pack_votes(vote_in: Callable[[int], Entry | None], first: int, last: int, bytes_max: int) -> tuple[bytes, int]:
+    """Packs as many votes from slot `first` to `last` as fit in a message, but at least one. Also returns the last slot that is covered."""
+    votes: list[Entry] = []
+    through, size = first - 1, 0
+    for slot in range(first, last + 1):
+        entry = vote_in(slot)
+        if entry is not None:
+            size += packed_size(entry)
+            if votes and size > bytes_max:
+                break
+            votes.append(entry)
+        through = slot
+    return pack(votes), through
 
 
 class Acceptor:
@@ -30,18 +47,9 @@ class Acceptor:
         is durable.
         """
         state, log = self.state, self.state.log
-        votes: list[Entry] = []
-        through, size = message.first - 1, 0
-        last = log.last if state.rules.reports_votes() else through
-        for slot in range(message.first, last + 1):
-            entry = log.get(slot)
-            if entry is not None:
-                size += packed_size(entry)
-                if votes and size > state.options.accept_bytes_max:
-                    break
-                votes.append(entry)
-            through = slot
-        state.send_after_sync(to, Promise(message.ballot, message.first, through, last, state.commit, pack(votes)))
+        last = log.last if state.rules.reports_votes() else message.first - 1
+        votes, through = pack_votes(log.get, message.first, last, state.options.accept_bytes_max)
+        state.send_after_sync(to, Promise(message.ballot, message.first, through, last, state.commit, votes))
 
     def refuse(self, to: NodeId, ballot: int) -> None:
         """Notifies the proposer that its ballot is rejected, and reports the ballot that this acceptor has promised."""
@@ -124,10 +132,7 @@ class Acceptor:
             state.unsaved = True
         self.adopt_commit(me, message.commit)
         reply = self.heartbeat_reply(me, message)
-        if state.promise_durable:
-            state.send(sender, reply)
-        else:
-            state.send_after_sync(sender, reply)
+        state.send_after_promise(sender, reply)
 
     def heartbeat_reply(self, me: Follower, message: Heartbeat) -> Message:
         return HeartbeatReply(self.state.ballot, message.round, me.upto, self.state.known_durable)

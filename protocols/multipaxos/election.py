@@ -95,10 +95,7 @@ class Elections(ElectionTimer):
         if free and not able:
             self.acceptor.send_snapshot(sender)
         reply = AskReply(state.ballot, message.asked, granted)
-        if state.promise_durable:
-            state.send(sender, reply)
-        else:
-            state.send_after_sync(sender, reply)
+        state.send_after_promise(sender, reply)
         return granted and self._yields_to(sender, message)
 
     def _yields_to(self, sender: NodeId, message: Ask) -> bool:

@@ -48,10 +48,7 @@ class Prepares:
         state = self.state
         phase.expected[name] = first
         message = Prepare(state.ballot, first, hand_over)
-        if state.promise_durable:
-            state.send(name, message)
-        else:
-            state.send_after_sync(name, message)
+        state.send_after_promise(name, message)
 
     def on_promise(self, phase: PhaseOne, sender: NodeId, message: Promise, *, hand_over: bool) -> bool:
         """Processes one part of a report, and returns whether that part was expected."""

@@ -75,10 +75,7 @@ class RaftFollowerHandler(core.FollowerHandler):
         state = self.state
         self._adopt_commit(message.commit)
         reply = HeartbeatReply(state.term, message.round, state.log.last)
-        if state.promise_durable:
-            state.send(sender, reply)
-        else:
-            state.send_after_sync(sender, reply)
+        state.send_after_promise(sender, reply)
 
     def on_commit(self, message: Commit) -> None:
         self._adopt_commit(message.index)

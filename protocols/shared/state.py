@@ -164,6 +164,10 @@ class NodeState(ABC, Generic[Role]):
     def send_after_sync(self, to: NodeId, message: Message) -> None:
         self.out.sends_after_sync.append(Send(to, message))
 
+    def send_after_promise(self, to: NodeId, message: Message) -> None:
+        """Sends a message that depends on the hard state but on no entry. It waits for a sync only if the hard state is not durable yet."""
+        (self.out.sends if self.promise_durable else self.out.sends_after_sync).append(Send(to, message))
+
     def ends_batch(self, size: int) -> bool:
         """Returns True if a follower's remaining entries must wait for the next batch, after a message of `size` bytes."""
         self.out.has_more |= size >= LARGE_MESSAGE_BYTES

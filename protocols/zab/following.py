@@ -202,10 +202,7 @@ class ZabFollowerHandler:
         state = self.state
         me.channel.acknowledged = me.channel.received
         reply = Pong(me.channel.link, me.channel.received, round_, state.log.durable if me.aligned else 0)
-        if state.promise_durable:
-            state.send(me.leader, reply)
-        else:
-            state.send_after_sync(me.leader, reply)
+        state.send_after_promise(me.leader, reply)
 
     def tick(self, me: Follower) -> None:
         state = self.state

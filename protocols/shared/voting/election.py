@@ -134,10 +134,7 @@ class Elections(ElectionTimer, Generic[Peer]):
             and not self.promises.is_binding
         )
         reply = PreVoteReply(state.term, message.term, granted)
-        if state.promise_durable:
-            state.send(sender, reply)
-        else:
-            state.send_after_sync(sender, reply)
+        state.send_after_promise(sender, reply)
         return granted and self._yields_to(sender, message)
 
     def _yields_to(self, sender: NodeId, message: PreVote) -> bool:
