@@ -1,7 +1,7 @@
 """Runs a database server for as long as any process holds a shared lock on a lock file, then stops it and removes its folder.
 
-The command-line arguments are `LOCK FOLDER USER COMMAND...`, where `LOCK` is the lock file. The server never outlives the processes that
-use it, even if those processes are killed.
+The command-line arguments are `LOCK FOLDER USER SIGNAL COMMAND...`, where `LOCK` is the lock file and `SIGNAL` is the number of the signal
+that kills the server. The server never outlives the processes that use it, even if those processes are killed.
 """
 
 import fcntl
@@ -28,7 +28,7 @@ def resume(pid: int) -> None:
         return  # the server has already exited
 
 
-def keep(lock: str, folder: str, user: str, command: list[str]) -> None:
+def keep(lock: str, folder: str, user: str, killed_by: int, command: list[str]) -> None:
     owner, group, others = (user, "nogroup", ()) if user else (None, None, None)
     with open(lock) as users, open(f"{folder}/log", "ab") as log:
         server = subprocess.Popen(
@@ -49,7 +49,7 @@ def keep(lock: str, folder: str, user: str, command: list[str]) -> None:
                 if server.poll() is not None:  # the server was killed and may be restarted
                     return
                 time.sleep(POLL_S)
-        server.send_signal(signal.SIGQUIT)  # PostgreSQL exits without a checkpoint but frees its shared memory
+        server.send_signal(killed_by)  # A clean shutdown would only write data that is about to be removed.
         resume(server.pid)
         try:
             server.wait(5)
@@ -60,4 +60,4 @@ def keep(lock: str, folder: str, user: str, command: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    keep(sys.argv[1], sys.argv[2], sys.argv[3], sys.argv[4:])
+    keep(sys.argv[1], sys.argv[2], sys.argv[3], int(sys.argv[4]), sys.argv[5:])

@@ -104,7 +104,7 @@ class Server(ABC):
         """Starts the server and waits until it accepts connections."""
         lock = str(self.folder / "users")
         keeper = subprocess.Popen(
-            [sys.executable, "-S", str(KEEPER), lock, str(self.folder), self.system_user, *self._command()],
+            [sys.executable, "-S", str(KEEPER), lock, str(self.folder), self.system_user, str(self.killed_by.value), *self._command()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             start_new_session=True,

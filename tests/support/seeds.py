@@ -12,7 +12,6 @@ def campaign_seeds(seeds: range, first_count: int = FIRST_COUNT) -> list[object]
     return [*seeds[:first_count], *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in seeds[first_count:])]
 
 
-def first_in_gate(cases: Iterable[object]) -> list[object]:
-    """For `pytest.mark.parametrize`: the gate runs the first seed or variant, and `--all` the others too."""
-    first, *others = cases
-    return [first, *(pytest.param(case, marks=pytest.mark.full) for case in others)]
+def first_in_gate(cases: Iterable[object], count: int = 1) -> list[object]:
+    """For `pytest.mark.parametrize`: the gate runs the first `count` seeds or variants, and `--all` the others too."""
+    return [case if index < count else pytest.param(case, marks=pytest.mark.full) for index, case in enumerate(cases)]

@@ -34,6 +34,7 @@ def test_passing_seeds_are_summarized(quorate: Command) -> None:
     assert "Never reached: " in ran.out
 
 
+@pytest.mark.full
 def test_the_number_of_workers_changes_nothing_but_the_speed(quorate: Command) -> None:
     def told(workers: str) -> dict[str, object]:
         ran = quorate("sim", "--seeds", "7", "--steps", "300", "--workers", workers, "--json")
@@ -46,6 +47,7 @@ def test_the_number_of_workers_changes_nothing_but_the_speed(quorate: Command) -
     assert (7, 0, []) == (one["seeds"], one["first_seed"], one["failures"])
 
 
+@pytest.mark.full
 def test_the_coverage_names_every_combination_and_how_often_it_was_reached(quorate: Command) -> None:
     document = json.loads(quorate("sim", "--seeds", "4", "--workers", "1", "--json").out)
 
@@ -187,6 +189,7 @@ def test_failures_are_sorted_by_seed_regardless_of_the_worker(quorate: Command) 
     assert [failure["seed"] for failure in one] == sorted(failure["seed"] for failure in one)
 
 
+@pytest.mark.full
 def test_failures_are_reported_with_their_replay_command_and_count(quorate: Command) -> None:
     ran = quorate(*LACKING, "--seeds", "60", "--workers", "2")
 

@@ -97,7 +97,13 @@ async def many_instances(connect, total: Cost, count: int) -> Cost:
 
 def scenarios(*modes: str) -> list[object]:
     limits = [(scenario, mode) for scenario in (many_keys, many_waiters, many_processes) for mode in modes]
-    return [pytest.param(partial(scenario, mode), id=f"{scenario.__name__}-{mode}") for scenario, mode in limits] + [many_instances]
+    return [
+        *(
+            pytest.param(partial(scenario, mode), id=f"{scenario.__name__}-{mode}", marks=[] if mode == "quota" else [pytest.mark.full])
+            for scenario, mode in limits
+        ),
+        many_instances,
+    ]
 
 
 @pytest.mark.parametrize("scenario", scenarios("local", "quota", "strict"))

@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 TRACE_OF_A_SEED = """
 from quorate.testkit.engine_simulator import Campaign
 from quorate.testkit.engine_simulator.engines.raft_view import RAFT
@@ -38,6 +40,7 @@ for seed in (3, 21, 43):
 """
 
 
+@pytest.mark.full
 def test_a_zab_seed_gives_the_same_trace_under_any_hash_seed() -> None:
     told = set()
     for hash_seed in ("0", "4242"):
@@ -62,6 +65,7 @@ print(measure_partition(RAFT, RAFT_OPTIONS, frame_bytes, 3, SHAPES[2]))
 """
 
 
+@pytest.mark.full
 def test_a_seed_gives_the_same_figures_under_any_hash_seed() -> None:
     def said(hash_seed: str) -> str:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}

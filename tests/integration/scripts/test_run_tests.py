@@ -59,6 +59,7 @@ def test_the_gate_runs_three_stages_and_records_each_test(run, tmp_path):
     assert float(row["seconds"]) >= 0
 
 
+@pytest.mark.full
 def test_the_full_suite_of_an_area_includes_marked_tests_and_no_other_area(run):
     marked = f"import pytest\n@pytest.mark.full\n{PASSES}"
     files = {"deterministic/locks/test_a.py": marked, "full/locks/test_a.py": PASSES, "full/queues/test_a.py": PASSES}
@@ -69,6 +70,7 @@ def test_the_full_suite_of_an_area_includes_marked_tests_and_no_other_area(run):
     assert summary.endswith("2 passed, 0 failed, 0 skipped\n")
 
 
+@pytest.mark.full
 def test_a_path_selects_its_stage_unless_it_is_ignored(run, tmp_path):
     files = {"full/test_a.py": PASSES, "full/test_b.py": PASSES}
 
@@ -86,6 +88,7 @@ def test_a_selection_without_tests_does_not_pass(run):
     assert 2 == code and "the areas are locks" in error
 
 
+@pytest.mark.full
 def test_a_timeout_of_real_processes_is_rerun_once_and_named(run):
     code, summary = run({"smoke/test_a.py": FAILS_ONCE.format(error="TimeoutError")}, "tests/smoke")
 

@@ -53,6 +53,7 @@ async def test_killing_every_node_at_once_loses_no_write(cluster: LocalCluster) 
         assert [] == await load.verify()
 
 
+@pytest.mark.full
 async def test_without_fdatasync_killing_all_nodes_loses_acknowledged_writes(cluster: LocalCluster) -> None:
     """A negative control: without the safeguard, the same crash must lose writes, or the tests above would prove nothing."""
     async with Workload(cluster.endpoints) as load:

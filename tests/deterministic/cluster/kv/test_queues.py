@@ -6,6 +6,7 @@ import pytest
 
 from quorate.cluster.kv_api import codes, commands, limits
 from tests.deterministic.cluster.kv.keyvalues import World, copied
+from tests.support.seeds import first_in_gate
 
 ENDS = commands.transaction([], [(codes.RANGE, *commands.prefix(b"q/"), 0, 0, codes.QUEUE_ENDS)])
 LISTING = commands.transaction([], [commands.range(prefix=b"q/")])
@@ -18,7 +19,7 @@ def change(rng: Random, lease: int) -> commands.Operation:
     return commands.put(key, rng.choice(("", "a", "b", "c")), lease=lease if rng.random() < 0.8 else 0)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", first_in_gate(range(5), 2))
 def test_the_queue_ends_are_the_oldest_and_newest_keys_with_a_lease_and_a_value(seed: int) -> None:
     rng, world = Random(seed), World()
     lease = world.do(commands.lease_grant(60_000)).id

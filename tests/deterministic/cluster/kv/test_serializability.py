@@ -169,6 +169,7 @@ def test_transactions_over_several_stores_are_strictly_serializable(seed: int) -
     assert cluster.committed > 50
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rules", [WithoutValidation(), WithoutLocks()], ids=lambda rules: type(rules).__name__)
 def test_without_one_of_the_rules_some_order_of_steps_is_not_serializable(rules: Rules) -> None:
     answers = [Cluster(seed, rules).run().answer for seed in SEEDS]

@@ -25,6 +25,7 @@ from quorate.testkit.node_simulator.disk import SimulatedDisk
 from quorate.testkit.node_simulator.host import Host
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from tests.deterministic.cluster.node.steps import do, is_quiet
+from tests.support.seeds import first_in_gate
 
 RAFT_IN_THE_GATE = [pytest.param(engine, marks=() if engine == "raft" else pytest.mark.full) for engine in CONSENSUS]
 SEGMENT = "/data/wal/segment-0000000001.wal"
@@ -80,7 +81,7 @@ def stall_an_idle_leader(engine: str) -> None:
         assert cluster.run_until(lambda: probes(host) == (True, True, []) and cluster.has_converged(), 5 * SECOND)
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 def test_a_stalled_leader_gives_up_all_groups_and_returns_with_its_disk(engine: str) -> None:
     stall_an_idle_leader(engine)
 
@@ -173,7 +174,7 @@ def send_a_damaged_snapshot(engine: str) -> None:
         assert "received snapshot is unusable" not in cluster.trace.events
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 def test_a_snapshot_that_turns_out_damaged_while_it_is_sent_is_replaced(engine: str) -> None:
     send_a_damaged_snapshot(engine)
 

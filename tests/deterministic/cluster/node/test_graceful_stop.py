@@ -12,6 +12,7 @@ from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from tests.deterministic.cluster.node.steps import LIMIT, do, is_quiet
+from tests.support.seeds import first_in_gate
 
 SLOW = Rule(delay_ns=10 * MILLISECOND, jitter_ns=5 * MILLISECOND)
 
@@ -69,7 +70,7 @@ def failures_of_rolling_restart(seed: int, settings: RunSettings, link: Rule = S
         return load.end()
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 def test_a_rolling_restart_fails_no_write(engine: str) -> None:
     assert set() == failures_of_rolling_restart(1, RunSettings(engine=engine))
 

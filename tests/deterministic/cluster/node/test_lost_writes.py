@@ -157,6 +157,7 @@ def test_no_write_is_lost_and_the_cluster_recovers_without_an_operator(story, en
         assert not cluster.loop.problems
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("story", "engine"), STORIES)
 def test_writes_are_lost_without_the_safeguard(story, engine, monkeypatch):
     monkeypatch.setattr(*SAFEGUARDS[story])

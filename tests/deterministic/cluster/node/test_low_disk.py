@@ -15,6 +15,7 @@ from quorate.transactions.encoding import stamped
 from quorate.transactions.topics.broker.machine import TopicsMachine
 from quorate.transactions.topics.operations import Operation
 from tests.deterministic.cluster.node.steps import do
+from tests.support.seeds import first_in_gate
 
 
 def leave_free(cluster: SimulatedCluster, mib: int, *names: str) -> None:
@@ -23,7 +24,7 @@ def leave_free(cluster: SimulatedCluster, mib: int, *names: str) -> None:
     cluster.run_for(3 * SECOND)
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 def test_one_node_with_low_disk_space_transfers_its_leaderships_and_writes_continue(engine: str) -> None:
     with quiet_cluster(1, RunSettings(engine=engine, reserve_mib=256)) as cluster:
         client = do(cluster, cluster.client("c1")[0].start())

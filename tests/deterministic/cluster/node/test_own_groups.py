@@ -12,6 +12,7 @@ from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import SimulatedCluster, quiet_cluster
 from quorate.testkit.node_simulator.settings import CONSENSUS, RunSettings
 from tests.deterministic.cluster.node.steps import GROUP, LIMIT, do, install_words, is_quiet, removed, restart
+from tests.support.seeds import first_in_gate
 
 __all__ = ["install_words"]
 
@@ -20,7 +21,7 @@ def names(cluster: SimulatedCluster, group: str) -> dict[NodeId, tuple[NodeId, .
     return {replica.node: replica.core.configuration.names for replica in cluster.replicas(group)}
 
 
-@pytest.mark.parametrize("engine", CONSENSUS)
+@pytest.mark.parametrize("engine", first_in_gate(CONSENSUS))
 def test_a_group_created_after_a_membership_change_starts_with_the_current_members(install_words, engine: str) -> None:
     """The nodes ran without the service first; it is installed while they are stopped."""
     with quiet_cluster(1, RunSettings(engine=engine, joining=1)) as cluster:

@@ -13,6 +13,7 @@ from quorate.cluster.replica.group_machine import GroupMachine, UnknownCommands,
 from quorate.cluster.wire.batches import BATCHED_BYTES_MAX, WRITE_COUNT_MAX, decode_batch, decode_results, encode_batch
 from quorate.protocols.core import Entry, Kind
 from quorate.protocols.shared import sessions
+from tests.support.seeds import first_in_gate
 
 SESSION, LEASE = 2, 3
 PUT = commands.encode(commands.put("key", "value"))
@@ -53,7 +54,7 @@ def random_command(rng, only_puts):
     return commands.encode(commands.put(key, value) if only_puts or rng.random() < 0.5 else rng.choice(others))
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", first_in_gate(range(8), 3))
 def test_a_batch_has_the_results_and_the_effect_of_its_writes(seed, monkeypatch):
     """The batches overlap, arrive late, fill the session and use an unknown session."""
     monkeypatch.setattr(store, "SEGMENT_EVENTS", 7)

@@ -22,6 +22,7 @@ from quorate.protocols.core import Effects, Message, NodeId, Recovered
 from quorate.protocols.raft import RaftOptions, raft
 from tests.support.clocks import VirtualClock
 from tests.support.cluster.node.world import MEMBERS, Directory, Words
+from tests.support.seeds import first_in_gate
 
 STEPS = 1_500
 CUT_STEPS = 300
@@ -189,7 +190,7 @@ def no_threads_or_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.cluster.replica.applying.SLICE_S", float("inf"))
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
+@pytest.mark.parametrize("seed", first_in_gate(range(1, 6), 2))
 async def test_acknowledged_writes_are_applied_once_on_every_replica_and_are_visible_to_reads(tmp_path: Path, seed: int) -> None:
     together = await Cluster(tmp_path, seed).begin()
     await together.run()

@@ -17,6 +17,7 @@ from quorate.protocols.core import Effects, Recovered
 from quorate.testkit.node_faults.faulty_files import Crash, Faults, FaultyFiles
 from tests.contracts.storage import Promised, batch, entry, snapshot
 from tests.support.cluster.storage.world import JournalWorld
+from tests.support.seeds import first_in_gate
 
 GROUPS = ("busy", "idle", "also")
 BATCHES = 60
@@ -140,7 +141,7 @@ def test_a_crash_at_any_step_loses_nothing_that_was_reported_durable(tmp_path: P
         life(tmp_path / f"{crash_at}", 7, crash_at, tear=tear)
 
 
-@pytest.mark.parametrize("seed", [7, 8])
+@pytest.mark.parametrize("seed", first_in_gate([7, 8]))
 def test_a_disk_that_fails_from_any_step_on_loses_nothing_that_was_reported_durable(tmp_path: Path, step_count: int, seed: int) -> None:
     for fail_at in range(step_count):
         life(tmp_path / f"{fail_at}", seed, None, fail_at=fail_at)

@@ -17,6 +17,7 @@ from quorate.testkit.engine_simulator.world.network import Rule
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
 from tests.deterministic.primitives.coordination.simulated_locks import run_locks
+from tests.support.seeds import first_in_gate
 
 DELAY_NS = 30 * MILLISECOND
 
@@ -88,7 +89,7 @@ def test_only_the_next_waiter_acquires_before_the_release_is_committed():
         assert (True, False) == (releasing.done(), third.grant.done())
 
 
-@pytest.mark.parametrize("lost_count", [1, 2])
+@pytest.mark.parametrize("lost_count", first_in_gate([1, 2]))
 def test_after_lost_releases_one_contender_holds_the_lock_and_is_listed_as_the_holder(lost_count):
     with queue_of_three() as (cluster, *contenders):
         holder, *waiting = contenders[lost_count:]
@@ -127,7 +128,7 @@ def test_the_next_holder_sees_a_write_that_the_holder_began_and_did_not_wait_for
         assert has_rule == any(b"balance" in replica.machine.store.records for replica in cluster.replicas())
 
 
-@pytest.mark.parametrize(("client_count", "task_count"), [(2, 1), (5, 1), (1, 5)])
+@pytest.mark.parametrize(("client_count", "task_count"), [(2, 1), pytest.param(5, 1, marks=pytest.mark.full), (1, 5)])
 def test_a_lock_is_passed_on_in_order_with_one_subscription_for_each_client_and_no_watch_or_read(client_count, task_count, monkeypatch):
     subscribe, leases, tokens = TurnTracker.subscribe, [], []
     monkeypatch.setattr(TurnTracker, "subscribe", lambda heads, lease, tell: leases.append(lease) or subscribe(heads, lease, tell))
@@ -282,13 +283,14 @@ def test_many_waiters_survive_a_failover_without_reading_the_queue(monkeypatch):
             cluster.run(turn)
 
 
-@pytest.mark.parametrize("permits", [1, 2])
+@pytest.mark.parametrize("permits", first_in_gate([1, 2]))
 def test_locks_hold_under_faults_on_nodes_of_the_older_release(monkeypatch, permits):
     monkeypatch.setattr(LockMethods, "methods", lambda _: {})
 
     assert run_locks(1, permits, faults=10).entered_count > 10
 
 
+@pytest.mark.full
 def test_ordering_by_key_instead_of_by_arrival_produces_two_holders(monkeypatch):
     contenders = TurnTracker._contenders
 

@@ -16,7 +16,7 @@ from tests.deterministic.primitives.coordination.simulated_coordination import (
     run_queue,
     run_retries,
 )
-from tests.support.seeds import campaign_seeds, first_in_gate
+from tests.support.seeds import campaign_seeds
 
 RUNS: dict[str, Callable[[int, int], World]] = {
     "queue": run_queue,
@@ -44,13 +44,18 @@ def is_absence_of_claim(comparison: tuple[int, bytes, int, bytes | int]) -> bool
     return comparison[0] == Target.VERSION and comparison[1].endswith(CLAIM)
 
 
-@pytest.mark.parametrize("seed", first_in_gate([3, 5]))
-def test_each_job_is_completed_once_and_in_order(seed: int) -> None:
-    """The linearizability checker may give up on a long run, so a short one is judged too. Every run has other checks as well."""
-    world = run_queue(seed, faults=20)
+def test_each_job_is_completed_once_and_in_order() -> None:
+    """The run is short, because the linearizability checker may give up on a long one. Every run has other checks as well."""
+    world = run_queue(1, faults=6)
 
-    assert Validity.VALID is run_queue(1, faults=6).verdict
-    assert world.done_count > 50
+    assert Validity.VALID is world.verdict
+    assert world.done_count > 10
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [3, 5])
+def test_each_job_is_completed_once_under_many_faults(seed: int) -> None:
+    assert run_queue(seed, faults=20).done_count > 50
 
 
 def test_each_job_is_done_once_or_becomes_a_dead_letter() -> None:

@@ -248,7 +248,7 @@ def after_faults(seed: int) -> GossipWorld:
     return world
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", first_in_gate(range(10), 3))
 def test_all_nodes_eventually_converge_after_any_faults(seed: int) -> None:
     world = after_faults(seed)
 

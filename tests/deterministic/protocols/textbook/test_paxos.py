@@ -180,6 +180,7 @@ ABLATIONS = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("without", ABLATIONS, ids=lambda without: without.safeguard)
 def test_without_the_safeguard_a_random_run_breaks_an_invariant(without: Ablation) -> None:
     def lives() -> None:

@@ -145,7 +145,9 @@ def test_forged_frames_are_for_runs_that_must_fail(fault: str) -> None:
         assert scenario_files.from_text(f"{text}expect: {{control: true}}\n", "x.yaml").expect.control
 
 
-@pytest.mark.parametrize("text", ["", "just words", "- a\n- b", "name: x\ndoc: y", "\x00", "[" * 2_000, "a: 1\n---\nb: 2"])
+@pytest.mark.parametrize(
+    "text", ["", "just words", "- a\n- b", "name: x\ndoc: y", "\x00", pytest.param("[" * 2_000, marks=pytest.mark.full), "a: 1\n---\nb: 2"]
+)
 def test_an_invalid_scenario_is_refused_with_the_file_name(text: str) -> None:
     with pytest.raises(BadScenario, match=r"^mine\.yaml"):
         scenario_files.from_text(text, "mine.yaml")

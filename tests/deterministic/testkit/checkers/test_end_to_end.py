@@ -18,6 +18,7 @@ from quorate.testkit.engine_simulator.invariants.consensus import InvariantCheck
 from quorate.testkit.engine_simulator.workload import Operation
 from quorate.testkit.engine_simulator.world.application import Application, Registers
 from quorate.testkit.engine_simulator.world.node import Node
+from tests.support.seeds import first_in_gate
 from tests.support.testkit.list_clients import Lists
 from tests.support.testkit.simulation_recorder import SimulationRecorder
 
@@ -54,7 +55,7 @@ def judged(model: str, seed: int, without: str | None = None) -> Verdict:
 
 
 @pytest.mark.parametrize("model", APPLICATIONS)
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", first_in_gate(range(6), 2))
 def test_a_correct_cluster_gives_a_history_that_is_accepted(model: str, seed: int) -> None:
     assert Validity.VALID is judged(model, seed).answer
 
@@ -63,7 +64,7 @@ def test_a_correct_cluster_gives_a_history_that_is_accepted(model: str, seed: in
     ("model", "without"),
     [
         pytest.param("register", "AnswersBeforeApplying", marks=pytest.mark.full),
-        ("cas", "AnswersBeforeApplying"),
+        pytest.param("cas", "AnswersBeforeApplying", marks=pytest.mark.full),
         pytest.param("list-append", "AnswersBeforeApplying", marks=pytest.mark.full),
         ("cas", "AppliesEveryCopy"),
         ("list-append", "AppliesEveryCopy"),

@@ -332,6 +332,7 @@ def test_one_changed_read_changes_the_verdict_as_the_oracle_says() -> None:
     assert changed > 500
 
 
+@pytest.mark.full
 def test_every_reported_cycle_exists_and_is_classified_correctly() -> None:
     for seed in range(1_500):
         random = Random(seed)

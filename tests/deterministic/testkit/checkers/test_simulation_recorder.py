@@ -37,6 +37,7 @@ def test_every_outcome_and_every_function_occurs() -> None:
     assert {(function, outcome) for function in ("write", "cas") for outcome in (Outcome.OK, Outcome.UNKNOWN)} <= set(seen)
 
 
+@pytest.mark.full
 def test_every_value_read_was_written_by_an_earlier_call() -> None:
     for seed in range(8):
         began: dict[object, int] = {}

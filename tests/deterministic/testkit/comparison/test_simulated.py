@@ -54,6 +54,7 @@ def test_the_steps_fill_every_row_that_the_simulator_can_measure() -> None:
     assert {"basic", "commits", "election", "lag", "catch-up", "partition"} == {step.name for step in made}
 
 
+@pytest.mark.full
 def test_results_do_not_depend_on_the_worker_or_the_order_of_steps() -> None:
     chosen = [step for step in steps(("raft", "zab"), SMALL) if step.name in ("election", "lag", "basic")]
     shown: list[str] = []

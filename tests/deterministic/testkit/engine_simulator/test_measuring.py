@@ -62,6 +62,7 @@ def test_two_writes_at_two_nodes_at_once_cost_two_writes_where_one_leader_orders
     assert 10 <= cost.messages <= 12  # one notice of the commit index may cover both
 
 
+@pytest.mark.full
 def test_throughput_with_writers_at_all_nodes_is_limited_by_the_trip_to_the_leader() -> None:
     """A write takes 4 ms at the leader, and 6 with the trip to it, which two thirds of the writers need."""
     rate, slowest_ms = write_at_all_nodes(RAFT, RAFT_OPTIONS, frame_bytes, 1)
@@ -167,6 +168,7 @@ def test_textbook_raft_goes_back_one_entry_a_round_trip() -> None:
     assert gradual.aligned_ns - gradual.elected_ns > 100 * 2 * MILLISECOND
 
 
+@pytest.mark.full
 def test_catching_up_by_a_snapshot_sends_the_state_instead_of_the_history() -> None:
     log, snapshot = (catch_up(RAFT, RAFT_OPTIONS, frame_bytes, 1, by_snapshot=by, lag=13_000) for by in (False, True))
 

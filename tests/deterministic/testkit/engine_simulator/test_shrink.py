@@ -12,6 +12,7 @@ from quorate.testkit.engine_simulator.ablations import rows_of
 from quorate.testkit.engine_simulator.campaign import LIVENESS
 from quorate.testkit.engine_simulator.case import Case, SystemUnderTest, format_numbers, parse_numbers
 from quorate.testkit.engine_simulator.shrink import NothingToShrink, Run, shrink
+from tests.support.seeds import first_in_gate
 
 STRIKES = 64
 """One strike every 100 steps."""
@@ -157,10 +158,8 @@ SEEDS = 300
 STRIKES_MIN = 6
 """A run with fewer strikes is a poor test of shrinking."""
 
-LACKING = ("TermNotPersisted", "CommitsOldTermsByCounting")
 
-
-@pytest.mark.parametrize("name", [*LACKING, *(pytest.param(name, marks=pytest.mark.full) for name in ("VotesTwice", "NoCheckQuorum"))])
+@pytest.mark.parametrize("name", first_in_gate(["TermNotPersisted", "CommitsOldTermsByCounting", "VotesTwice", "NoCheckQuorum"]))
 def test_a_shrunk_case_fails_in_the_same_way(name: str) -> None:
     [row] = [row for row in rows_of("raft") if row.name == name]
     subject = SystemUnderTest(row.engine, row.node_class, row.disk_class, row.sessions)

@@ -93,6 +93,7 @@ def test_the_sample_reaches_every_fault_and_every_outcome() -> None:
     assert [] == [name for name in (*ENGINE_FAULTS, *outcomes) if not seen.get(name)]
 
 
+@pytest.mark.full
 def test_the_toy_engine_keeps_the_invariants_that_it_has() -> None:
     assert [None] * 30 == [run_toy(seed).violation for seed in range(30)]
 

@@ -314,6 +314,7 @@ def test_a_node_that_would_accept_any_disk_is_found() -> None:
     assert found <= {ELECTED, ONE_LEADER, LEADER_COMPLETE, QUORUM_DURABLE, COMMITTED_PREFIXES}
 
 
+@pytest.mark.full
 def test_a_second_disk_is_not_lost_while_the_rest_would_be_no_quorum() -> None:
     for seed in range(20):
         campaign = only("wipe-disk", seed, nodes=3)

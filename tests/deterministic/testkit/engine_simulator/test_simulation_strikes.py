@@ -69,6 +69,7 @@ def test_a_strike_reports_its_target() -> None:
     assert "ppm" in strikes["clock drift"].hit
 
 
+@pytest.mark.full
 def test_coverage_names_fault_role_and_phase() -> None:
     seen: set[tuple[str, str, str]] = set()
     for seed in range(20):

@@ -142,7 +142,7 @@ def test_the_runs_cover_all_faults_and_recovery_paths(results: list[Result]) -> 
 
 
 @pytest.mark.parametrize("seed", SEEDS_OF_OTHERS)
-@pytest.mark.parametrize("engine", [engine for engine in CONSENSUS if engine != "raft"])
+@pytest.mark.parametrize("engine", first_in_gate([engine for engine in CONSENSUS if engine != "raft"], 2))
 def test_the_runtime_keeps_its_guarantees_on_every_engine(engine: EngineName, seed: int) -> None:
     result = run(seed, swarm(seed, engine), check=judged)
 

@@ -17,7 +17,7 @@ POLL_NS = 50 * MICROSECOND
 """A branch is prepared for a few milliseconds."""
 
 
-@pytest.mark.parametrize(("seed", "model"), [(1, "bank"), (2, "list-append")])
+@pytest.mark.parametrize(("seed", "model"), [(1, "bank"), pytest.param(2, "list-append", marks=pytest.mark.full)])
 def test_transactions_are_strictly_serializable_and_nothing_stays_locked_whatever_fails(seed: int, model: str) -> None:
     world, verdict = run_transactions(seed, model, faults=15)
 

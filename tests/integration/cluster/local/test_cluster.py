@@ -142,6 +142,7 @@ def test_a_node_that_exits_at_once_is_reported_with_the_end_of_its_log(tmp_path:
             cluster.wait_ready()
 
 
+@pytest.mark.full
 def test_a_timeout_names_the_node(cluster: LocalCluster) -> None:
     cluster.start()
     cluster.wait_ready()

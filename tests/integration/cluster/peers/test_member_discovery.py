@@ -100,6 +100,7 @@ async def test_members_that_all_moved_find_each_other_by_dns_over_tls(tmp_path: 
     assert 1 == len(cluster_ids)
 
 
+@pytest.mark.full
 async def test_discovery_waits_until_the_file_is_complete(tmp_path: Path) -> None:
     file = tmp_path / "members.toml"
     async with started(tmp_path, 2, file=str(file), expect=2) as nodes:

@@ -290,6 +290,7 @@ async def test_the_audit_log_has_changes_and_refusals_and_no_value_or_secret(tmp
     ] == [(line["user"], line["outcome"], line["what"]) for line in audit_lines(capsys)]
 
 
+@pytest.mark.full
 async def test_a_connection_that_has_ended_is_freed_without_the_garbage_collector(tmp_path):
     def connection_count():
         return sum(type(each) is ServerConnection for each in gc.get_objects())

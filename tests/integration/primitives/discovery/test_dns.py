@@ -109,6 +109,7 @@ async def test_the_case_of_a_queried_name_is_preserved(memory: InMemoryBackend) 
     assert ["bIlLiNg.InTeRnAl."] * 2 == [str(answer.question[0].name), str(answer.answer[0].name)]
 
 
+@pytest.mark.full
 async def test_an_oversized_response_is_truncated_and_flagged(memory: InMemoryBackend) -> None:
     records = [Record("large", Instance(f"10.1.{number >> 8}.{number & 255}:80")) for number in range(6_000)]
     puts = [put(SERVICES + b"large\0%d" % number, record.encode()) for number, record in enumerate(records)]

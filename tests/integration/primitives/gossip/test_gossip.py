@@ -78,6 +78,7 @@ async def test_applications_are_notified_when_members_die_and_return() -> None:
         assert "cut" == await until_event(events, PeerJoined)
 
 
+@pytest.mark.full
 async def test_a_late_event_reader_first_receives_the_current_members() -> None:
     async with gossip("one") as one, gossip("two", one):
         await until(lambda: len(one.members) == 2)
@@ -240,6 +241,7 @@ def test_gossip_does_not_import_the_client() -> None:
     assert "" == done.stdout.strip()
 
 
+@pytest.mark.full
 async def test_an_application_can_export_gossip_metrics_to_prometheus() -> None:
     registry = CollectorRegistry()
     async with gossip("one") as one, gossip("two", one):

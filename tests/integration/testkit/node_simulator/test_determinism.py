@@ -9,7 +9,6 @@ import pytest
 from quorate.testkit.engine_simulator.world.schedule import MILLISECOND, SECOND
 from quorate.testkit.node_simulator.run import run
 from quorate.testkit.node_simulator.settings import RunSettings
-from tests.support.seeds import first_in_gate
 
 RUNS = """
 from quorate.testkit.node_simulator.run import run
@@ -48,7 +47,8 @@ def outputs(program: str) -> set[str]:
     return found
 
 
-@pytest.mark.parametrize("seed", first_in_gate([2, 0, 4]))
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [2, 0, 4])
 def test_a_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
     assert 1 == len(outputs(RUNS.format(seed=seed)))
 

@@ -14,6 +14,7 @@ from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, Outcome, RolledBack, branch_key
 from quorate.transactions.actions import actions
 from quorate.transactions.actions.functions import THREAD_COUNT_MAX, Function
+from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S, until
 
 
@@ -198,7 +199,7 @@ async def test_synchronous_steps_and_handlers_run_once_in_a_thread_with_the_cont
     assert 2 == len(keys)
 
 
-@pytest.mark.parametrize("ending", ["deadline", pytest.param("cancellation", marks=pytest.mark.full), "the leader's order"])
+@pytest.mark.parametrize("ending", first_in_gate(["deadline", "cancellation", "the leader's order"]))
 async def test_a_compensation_waits_for_the_thread_of_its_step(tmp_path: Path, ending: str) -> None:
     tx, events, release = Coordinator(data=tmp_path), [], threading.Event()
 

@@ -9,12 +9,13 @@ from sqlalchemy.exc import DBAPIError
 
 from quorate.errors import QuorateError
 from quorate.transactions.administration import Administration
-from tests.support.transactions.at.shop import Shop, Stop
+from tests.support.transactions.at.shop import Shop, Stop, in_gate_on
 from tests.support.waiting import PATIENCE_S, until
 
 ROWS, TELLERS, MOVES = 6, 8, 12
 
 
+@in_gate_on("postgresql")
 async def test_concurrent_failing_transactions_lose_no_data_and_leave_no_records(shop: Shop) -> None:
     await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY, n INT CHECK (n >= 0))")
     await shop.execute(f"INSERT INTO item VALUES {', '.join(f'({number}, 100)' for number in range(ROWS))}")

@@ -13,7 +13,7 @@ from quorate.transactions.at.dialects.mariadb import MariaDBImageDialect
 from quorate.transactions.at.sql import SqlExecutor
 from tests.support.databases import Server
 from tests.support.relay import Lost, Relay, relay
-from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, in_gate_on, run
 from tests.support.waiting import PATIENCE_S, doubling
 
 UPDATE = "UPDATE item SET n = n + 1"
@@ -58,6 +58,7 @@ async def test_a_lost_commit_is_undone_or_never_happens(lossy: tuple[Shop, Relay
     assert (True, START, 0) == (between.has_lost, await shop.rows(ALL), await shop.records())
 
 
+@in_gate_on("sqlite")
 async def test_a_session_after_the_deadline_changes_nothing(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     has_written = False

@@ -4,11 +4,12 @@ import pytest
 
 from quorate.errors import Refused
 from quorate.transactions import Outcome
-from tests.support.transactions.at.shop import Shop, run
+from tests.support.transactions.at.shop import Shop, in_gate_on, run
 
 ITEM = "CREATE TABLE item (id INT PRIMARY KEY, n INT, old INT)", "INSERT INTO item VALUES (1, 10, 1), (2, 20, 2), (3, 30, 3)"
 
 
+@in_gate_on("postgresql")
 async def test_the_next_statement_knows_new_columns_and_foreign_keys(shop: Shop) -> None:
     await shop.execute(*ITEM, "CREATE TABLE part (id INT PRIMARY KEY)")
     async with shop.tx:
@@ -27,6 +28,7 @@ async def test_the_next_statement_knows_new_columns_and_foreign_keys(shop: Shop)
             await shop.assert_undone(f"item AS i{index}, part AS p{index}", "DELETE FROM item WHERE id = 1")
 
 
+@in_gate_on("mariadb")
 async def test_an_undo_after_a_migration_ends_and_reports_what_it_cannot_restore(shop: Shop) -> None:
     await shop.execute(*ITEM)
     async with shop.tx:

@@ -7,7 +7,7 @@ import pytest
 
 from quorate.transactions import Outcome
 from quorate.transactions.client.joining import request_header
-from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, run
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, in_gate_on, run
 from tests.support.waiting import PATIENCE_S, until
 
 
@@ -15,6 +15,7 @@ async def has_rows(shop: Shop, select: str, rows: list[tuple[object, ...]]) -> b
     return rows == await shop.rows(select)
 
 
+@in_gate_on("sqlite")
 async def test_messages_are_visible_only_if_the_rows_are_committed(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
@@ -36,6 +37,7 @@ async def test_messages_are_visible_only_if_the_rows_are_committed(shop: Shop) -
     assert (Outcome.COMMITTED, [(2,)]) == (deal.outcome, await shop.rows("SELECT n FROM item WHERE id = 1"))
 
 
+@in_gate_on("sqlite")
 async def test_saga_steps_and_rows_are_rolled_back_together(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     done = []
@@ -59,6 +61,7 @@ async def test_saga_steps_and_rows_are_rolled_back_together(shop: Shop) -> None:
     assert ([("booked", "12A"), ("gave back", "12A")], START) == (done, await shop.rows(ALL))
 
 
+@in_gate_on("mariadb")
 async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_change(shop: Shop) -> None:
     """The rows look as if the caller had nothing to undo, until the service's change is undone."""
     await shop.execute(ITEM, ITEMS)
@@ -81,6 +84,7 @@ async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_ch
 
 
 @pytest.mark.parametrize("commit", [True, False])
+@in_gate_on("postgresql")
 async def test_changes_of_a_called_service_are_undone_before_the_callers(shop: Shop, commit: bool) -> None:
     await shop.execute(ITEM, ITEMS)
 

@@ -8,7 +8,7 @@ from sqlalchemy.event import registry
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship, selectinload
 
-from tests.support.transactions.at.shop import Shop, Stop
+from tests.support.transactions.at.shop import Shop, Stop, in_gate_on
 
 
 class Base(DeclarativeBase): ...
@@ -77,10 +77,12 @@ async def in_bulk(session: AsyncSession) -> None:
 
 
 @pytest.mark.parametrize("work", [add, add_many, change, remove, in_bulk])
+@in_gate_on("postgresql")
 async def test_a_unit_of_work_is_undone(shop: Shop, work: object) -> None:
     await check_rollback(shop, work)
 
 
+@in_gate_on("sqlite")
 async def test_an_engine_at_the_address_of_a_collected_one_records_its_writes(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,13 +6,14 @@ import pytest
 from sqlalchemy import Column, Date, Integer, MetaData, Table, insert
 from sqlalchemy.exc import IntegrityError
 
-from tests.support.transactions.at.shop import ITEM, ITEMS, Shop, Stop, run
+from tests.support.transactions.at.shop import ITEM, ITEMS, Shop, Stop, in_gate_on, run
 
 
 def child(name: str, parent: str, action: str, key: str = "PRIMARY KEY") -> str:
     return f"CREATE TABLE {name} (id INT {key}, parent INT, FOREIGN KEY (parent) REFERENCES {parent} (id) {action})"
 
 
+@in_gate_on("mariadb")
 async def test_upserts_joins_and_key_changes_are_undone(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS, "CREATE TABLE sold (item INT, n INT)", "INSERT INTO sold VALUES (1, 2), (1, 2), (3, 1)")
     statements = [
@@ -38,6 +39,7 @@ async def test_upserts_joins_and_key_changes_are_undone(shop: Shop) -> None:
             await shop.assert_undone("item", statement)
 
 
+@in_gate_on("postgresql")
 async def test_rows_that_foreign_keys_change_are_restored_on_all_levels(shop: Shop) -> None:
     await shop.execute(
         ITEM,
@@ -54,6 +56,7 @@ async def test_rows_that_foreign_keys_change_are_restored_on_all_levels(shop: Sh
             await shop.assert_undone("item, part, screw, note", statement)
 
 
+@in_gate_on("mariadb")
 async def test_tables_without_a_primary_key_are_restored_with_their_duplicates(shop: Shop) -> None:
     await shop.execute(
         "CREATE TABLE history (account INT, delta INT, at TIMESTAMP DEFAULT CURRENT_TIMESTAMP)",
@@ -74,6 +77,7 @@ async def test_tables_without_a_primary_key_are_restored_with_their_duplicates(s
         await shop.assert_refused("contains NULL", "UPDATE link SET n = 1")
 
 
+@in_gate_on("postgresql")
 async def test_rows_are_restored_in_an_order_that_the_constraints_accept(shop: Shop) -> None:
     await shop.execute(
         child("tree", "tree", "ON DELETE CASCADE"),
@@ -88,6 +92,7 @@ async def test_rows_are_restored_in_an_order_that_the_constraints_accept(shop: S
             await shop.assert_undone("tree, list", statements)
 
 
+@in_gate_on("sqlite")
 async def test_names_may_contain_any_character(shop: Shop) -> None:
     quote = "`" if shop.kind in ("mariadb", "mysql") else '"'
     table, key, value = (f"{quote}{name}{quote}" for name in ("A\\:b %s?", "Key \\:x", "100% {0} $1"))

@@ -15,7 +15,7 @@ from quorate.transactions.at.resource_manager import ATDatabase
 from quorate.transactions.at.undo_table import UndoTable
 from quorate.transactions.client.participants import Participants
 from quorate.transactions.errors import Closed
-from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, change, run
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, change, in_gate_on, run
 from tests.support.waiting import PATIENCE_S, until
 
 SESSIONS = [
@@ -49,6 +49,7 @@ async def test_a_rollback_undoes_the_changes(shop: Shop) -> None:
             assert (START, 0) == (await shop.rows(ALL), await shop.records()), statements
 
 
+@in_gate_on("postgresql")
 async def test_a_commit_keeps_the_changes_and_removes_the_undo_records(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx, shop.tx.begin() as deal:
@@ -60,6 +61,7 @@ async def test_a_commit_keeps_the_changes_and_removes_the_undo_records(shop: Sho
     assert 0 == await shop.records()
 
 
+@in_gate_on("sqlite")
 async def test_sessions_are_undone_in_reverse_order(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
@@ -73,6 +75,7 @@ async def test_sessions_are_undone_in_reverse_order(shop: Shop) -> None:
     assert START == await shop.rows(ALL)
 
 
+@in_gate_on("mariadb")
 async def test_a_session_that_fails_leaves_nothing_and_rolls_back_the_others(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
@@ -87,6 +90,7 @@ async def test_a_session_that_fails_leaves_nothing_and_rolls_back_the_others(sho
     assert START == await shop.rows(ALL)
 
 
+@in_gate_on("mariadb")
 async def test_changes_rolled_back_to_a_savepoint_are_not_undone_again(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
@@ -134,6 +138,7 @@ async def test_a_row_that_others_have_changed_is_kept_and_parked_until_it_is_res
     assert [(6,)] == await shop.rows("SELECT n FROM item WHERE id = 2")
 
 
+@in_gate_on("sqlite")
 async def test_without_the_image_comparison_concurrent_changes_are_lost(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.transactions.at.restoring.undo._changed_columns", lambda written, now: [])
     async with shop.tx:
@@ -196,12 +201,14 @@ async def late(shop: Shop) -> object:
     return await shop.rows(ALL)
 
 
+@in_gate_on("sqlite")
 async def test_without_tombstones_a_late_commit_survives_the_rollback(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(UndoTable, "insert_tombstone", AsyncMock(return_value=True))
 
     assert START != await late(shop)
 
 
+@in_gate_on("postgresql")
 async def test_a_statement_that_cannot_be_undone_is_refused_before_it_runs(shop: Shop) -> None:
     await shop.execute(
         ITEM, ITEMS, "CREATE TABLE keyless (n INT)", "INSERT INTO keyless VALUES (0)", "CREATE VIEW items AS SELECT * FROM item"
@@ -223,6 +230,7 @@ async def test_a_statement_that_cannot_be_undone_is_refused_before_it_runs(shop:
     assert (START, [(0,)]) == (await shop.rows(ALL), await shop.rows("SELECT n FROM keyless"))
 
 
+@in_gate_on("mariadb")
 async def test_dates_and_decimals_may_be_keys(shop: Shop) -> None:
     await shop.execute(
         "CREATE TABLE rate (day DATE, tax DECIMAL(5, 2), n INT, PRIMARY KEY (day, tax))", "INSERT INTO rate VALUES ('2024-02-29', 7.5, 1)"
@@ -237,6 +245,7 @@ async def test_dates_and_decimals_may_be_keys(shop: Shop) -> None:
     assert [(1,)] == await shop.rows("SELECT n FROM rate")
 
 
+@in_gate_on("sqlite")
 async def test_a_session_that_cannot_be_undone_does_not_block_the_undo_of_earlier_sessions(shop: Shop) -> None:
     await shop.execute("CREATE TABLE item (id INTEGER PRIMARY KEY, n INT, name VARCHAR(20) UNIQUE)", ITEMS)
     async with shop.tx:
@@ -301,6 +310,7 @@ async def test_randomly_selected_rows_are_undone_correctly(shop: Shop) -> None:
     assert [(1000,)] == await shop.rows("SELECT sum(n) FROM item")
 
 
+@in_gate_on("sqlite")
 async def test_an_outbox_is_refused_because_it_would_publish_before_the_decision(shop: Shop) -> None:
     outbox = shop.database.outbox()
     async with shop.tx:
@@ -309,6 +319,7 @@ async def test_an_outbox_is_refused_because_it_would_publish_before_the_decision
                 await outbox.send(session, "orders", {"order": 7})
 
 
+@in_gate_on("sqlite")
 async def test_a_local_database_cannot_be_combined_with_an_at_session(shop: Shop, tmp_path: Path) -> None:
     await shop.execute(ITEM, ITEMS)
     local = shop.tx.database("local", f"sqlite+aiosqlite:///{tmp_path}/local.db", mode="local")
@@ -323,6 +334,7 @@ async def test_a_local_database_cannot_be_combined_with_an_at_session(shop: Shop
     assert START == await shop.rows(ALL)
 
 
+@in_gate_on("sqlite")
 async def test_the_block_raises_only_after_an_undo_that_the_worker_began_first(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reply to the rollback is delayed until the coordinator has given the undo to the worker, which then delays its commit."""
     await shop.execute(ITEM, ITEMS)

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.errors import BadRequest
 from quorate.transactions import Outcome
-from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, run
+from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, in_gate_on, run
 
 HISTORY = "CREATE TABLE history (n INT)"
 
@@ -33,6 +33,7 @@ def setting_trigger(shop: Shop, column: str, value: str) -> list[str]:
     ]
 
 
+@in_gate_on("postgresql")
 async def test_the_undo_of_an_insert_does_not_cascade_into_rows_of_others(shop: Shop) -> None:
     await shop.execute(ITEM, "CREATE TABLE part (id INT PRIMARY KEY, item INT, FOREIGN KEY (item) REFERENCES item (id) ON DELETE CASCADE)")
     async with shop.tx:
@@ -46,6 +47,7 @@ async def test_the_undo_of_an_insert_does_not_cascade_into_rows_of_others(shop: 
     assert "item 2 still exists: part 100 references the row" in str(deal.differences)
 
 
+@in_gate_on("mariadb")
 async def test_a_row_that_only_looks_restored_is_a_difference(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
@@ -58,6 +60,7 @@ async def test_a_row_that_only_looks_restored_is_a_difference(shop: Shop) -> Non
     assert "item 1: n is 10, but this transaction wrote 5 over 10" in str(deposited.differences)
 
 
+@in_gate_on("mariadb")
 async def test_a_column_that_a_trigger_maintains_is_not_mistaken_for_another_writers_change(shop: Shop) -> None:
     await shop.execute(
         "CREATE TABLE item (id INT PRIMARY KEY, n INT, revision INT DEFAULT 0)",
@@ -72,6 +75,7 @@ async def test_a_column_that_a_trigger_maintains_is_not_mistaken_for_another_wri
             assert (Outcome.ROLLED_BACK, [(1, 100)]) == (deal.outcome, await shop.rows("SELECT id, n FROM item")), sessions
 
 
+@in_gate_on("sqlite")
 async def test_a_trigger_that_alters_the_restored_value_is_noticed(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     async with shop.tx:
@@ -81,6 +85,7 @@ async def test_a_trigger_that_alters_the_restored_value_is_noticed(shop: Shop) -
     assert "the undo wrote 10 to n, but the database stored 11" in str(deal.differences)
 
 
+@in_gate_on("mariadb")
 async def test_a_trigger_that_only_the_undo_would_fire_is_refused_or_reported(shop: Shop) -> None:
     await shop.execute(ITEM, HISTORY)
     async with shop.tx:
@@ -107,6 +112,7 @@ async def test_a_refusal_after_the_statement_has_run_lasts_until_a_savepoint_rol
     assert (START[:2], []) == (await shop.rows(ALL), await shop.rows("SELECT n FROM history"))
 
 
+@in_gate_on("postgresql")
 async def test_a_trigger_may_not_keep_a_date_or_change_an_amount_during_the_undo(shop: Shop) -> None:
     later = "CASE WHEN OLD.paid > NEW.paid THEN OLD.paid ELSE NEW.paid END"
     for column, value in ("paid", later), ("n", "OLD.n - 5"):
@@ -121,6 +127,7 @@ async def test_a_trigger_may_not_keep_a_date_or_change_an_amount_during_the_undo
             await shop.assert_refused(f"to {column}, but the database stored", "UPDATE item SET paid = '2002-01-01 00:00:00'")
 
 
+@in_gate_on("sqlite")
 async def test_a_row_stays_if_a_later_session_could_not_undo_its_change(shop: Shop) -> None:
     await shop.execute(ITEM, ITEMS)
     first, second = "UPDATE item SET n = 1 WHERE id = 1", "UPDATE item SET n = 2 WHERE id = 1"

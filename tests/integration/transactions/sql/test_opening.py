@@ -118,6 +118,7 @@ def unprepared() -> Iterator[Server]:
         yield server
 
 
+@pytest.mark.full
 async def test_postgresql_without_prepared_transactions_names_the_setting(unprepared: Server) -> None:
     database = SqlDatabase("bank", unprepared.url("", "asyncpg"))
     with pytest.raises(BadRequest, match="set max_prepared_transactions"):

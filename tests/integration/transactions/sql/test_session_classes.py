@@ -8,6 +8,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from quorate.errors import BadRequest
+from tests.support.seeds import first_in_gate
 from tests.support.transactions.sql.ledger import ACCOUNT_COUNT, Ledger, on, spend
 
 MONTH_S = 29 * 24 * 3600
@@ -117,7 +118,7 @@ async def test_a_timeout_of_many_days_is_accepted(ledger: Ledger, way: str) -> N
 
 
 @on("sqlite:at,local")
-@pytest.mark.parametrize("cause", ["listener", "new object", "changed object"])
+@pytest.mark.parametrize("cause", first_in_gate(["listener", "new object", "changed object"]))
 async def test_a_plain_session_is_flushed_whatever_it_has_pending(ledger: Ledger, way: str, cause: str) -> None:
     async def work(session: AsyncSession) -> None:
         await session.execute(select(Account.id))

@@ -15,6 +15,7 @@ from quorate.errors import BadRequest, Unavailable
 from quorate.transactions import Coordinator, Outcome, RolledBack
 from quorate.transactions.topics.client.administration import TopicsAdministration
 from quorate.transactions.topics.operations import Send
+from tests.support.seeds import first_in_gate
 from tests.support.transactions.topics.shop import Shop
 from tests.support.waiting import PATIENCE_S
 
@@ -48,7 +49,7 @@ async def test_a_message_is_visible_if_and_only_if_the_local_transaction_committ
 
 
 @pytest.mark.parametrize("other", ["keys", "action", "database", "service"])
-@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("is_first", first_in_gate([True, False]))
 async def test_a_local_session_can_be_combined_only_with_messages(tmp_path: Path, other: str, is_first: bool) -> None:
     shop = Shop(tmp_path)
     bank = shop.tx.database("bank", f"sqlite+aiosqlite:///{tmp_path}/bank.db", mode="local")
@@ -166,7 +167,7 @@ async def test_a_body_that_consumers_could_not_decode_is_refused(shop: Shop) -> 
     assert [{7: 2}] == await shop.messages()
 
 
-@pytest.mark.parametrize("stored", [packb({("shirt", "L"): 2}), b"\xc1", b"\xa1\xff", b""], ids=repr)
+@pytest.mark.parametrize("stored", first_in_gate([packb({("shirt", "L"): 2}), b"\xc1", b"\xa1\xff", b""]), ids=repr)
 async def test_a_stored_body_that_cannot_be_decoded_is_a_dead_letter(shop: Shop, stored: bytes) -> None:
     topics = TopicsAdministration(shop.tx._cluster, "an earlier release", lambda size: "0" * size)
     await topics.write(Send([("orders", "bad", "one", stored)]))

@@ -13,10 +13,16 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from quorate.errors import BadRequest
 from quorate.transactions import Coordinator, Outcome, Transaction, allow_writes
 from tests.support.databases import Server
+from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S
 
 KINDS = ["sqlite", "postgresql", "mariadb", pytest.param("mysql", marks=pytest.mark.full)]
 SERVERS = KINDS[1:]
+
+
+def in_gate_on(kind: str) -> pytest.MarkDecorator:
+    """Runs a test with a `shop` of this kind in the gate, and with the other kinds too in the full suite."""
+    return pytest.mark.parametrize("shop", first_in_gate(dict.fromkeys([kind, "sqlite", "postgresql", "mariadb", "mysql"])), indirect=True)
 
 
 class Shop:
