@@ -68,7 +68,6 @@ class ZooKeeperServer(PlainServer):
             "clientPortAddress=127.0.0.1\nadmin.enableServer=false\n4lw.commands.whitelist=srvr\nmaxClientCnxns=0\n"
         )
         words = ["-Xmx200m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]  # it lives for a minute
-        words += ["-Xrs"]  # otherwise SIGQUIT does not end it
         words += ["-Dzookeeper.forceSync=no", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", os.pathsep.join(map(str, JARS))]
         java = ["java", *words, "org.apache.zookeeper.server.ZooKeeperServerMain", str(self.folder / "zoo.cfg")]
         return ["sh", "-c", 'echo $$ >pid; exec "$@"', "sh", *java]

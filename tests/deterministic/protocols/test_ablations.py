@@ -15,6 +15,7 @@ from quorate.testkit.engine_simulator.engines import load
 from tests.deterministic.protocols.ablation_schedules import SCHEDULES
 from tests.deterministic.protocols.ablations import PAGE
 from tests.support.protocols.ablation_report import at_its_seed, document, hunt
+from tests.support.seeds import first_in_gate
 
 ROWS = [(engine, row) for engine in TABLES for row in rows_of(engine) if row.seed is not None]
 
@@ -24,7 +25,13 @@ def result_of(row: Row) -> Result:
     return at_its_seed(row)
 
 
-@pytest.mark.parametrize(("engine", "row"), ROWS, ids=[f"{engine}-{row.name}" for engine, row in ROWS])
+@pytest.mark.parametrize(
+    ("engine", "row"),
+    [
+        pytest.param(engine, row, id=f"{engine}-{row.name}", marks=[pytest.mark.full] if row.kind == LIVENESS else [])
+        for engine, row in ROWS
+    ],
+)
 def test_a_seed_detects_the_ablation(engine: str, row: Row) -> None:
     violation = result_of(row).violation
 
@@ -35,7 +42,7 @@ def test_a_seed_detects_the_ablation(engine: str, row: Row) -> None:
 
 
 @pytest.mark.parametrize("engine", TABLES)
-@pytest.mark.parametrize("kind", [SAFETY, LIVENESS])
+@pytest.mark.parametrize("kind", first_in_gate([SAFETY, LIVENESS]))
 def test_the_same_seeds_pass_with_every_safeguard_in_place(engine: str, kind: str) -> None:
     events = {row.seed: result_of(row).steps for row in rows_of(engine) if row.seed is not None and row.kind == kind}
     results = [Campaign(load(engine), seed).run(steps, liveness=kind == LIVENESS) for seed, steps in sorted(events.items())]
@@ -66,6 +73,7 @@ def test_every_engine_has_at_least_six_uniquely_named_ablations() -> None:
         assert len(set(names)) == len(names) >= 6
 
 
+@pytest.mark.full
 def test_the_ablation_page_matches_the_runs() -> None:
     told = document({engine: rows_of(engine) for engine in TABLES}, result_of)
 

@@ -124,6 +124,7 @@ def test_an_unreachable_cluster_exits_with_3_and_names_the_address(quorate: Comm
     assert address in ran.err
 
 
+@pytest.mark.full
 def test_every_command_shows_how_it_is_used(quorate: Command) -> None:
     command = get_command(app)
     groups: dict[str, list[str]] = {name: list(getattr(each, "commands", ())) for name, each in command.commands.items()}  # type: ignore[attr-defined]

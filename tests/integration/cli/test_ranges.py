@@ -37,6 +37,7 @@ def change_after_the_first_reply(served: Served, *changes: commands.Operation) -
         node.handlers["query"] = answer
 
 
+@pytest.mark.full
 def test_all_keys_are_listed_however_many(typed: Command, served: Served) -> None:
     names = fill(served, 2 * RANGE_ITEMS_MAX + 3)
 

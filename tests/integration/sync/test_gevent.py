@@ -77,6 +77,7 @@ def test_greenlets_wait_cooperatively_and_time_out_cleanly(backend: str, tmp_pat
     assert (0, expected, "") == (done.returncode, done.stdout.splitlines(), done.stderr)
 
 
+@pytest.mark.full
 def test_a_worker_can_patch_after_its_parent_has_used_threads(tmp_path: Path) -> None:
     """This is what `gunicorn --preload -k gevent` does."""
     parent = """

@@ -47,6 +47,7 @@ def written_end(path: Path) -> int:
     return len(path.read_bytes().rstrip(b"\0"))
 
 
+@pytest.mark.full
 async def test_a_torn_tail_is_truncated_and_reported(cluster: LocalCluster) -> None:
     await fill(cluster)
     cluster.kill("n2")

@@ -43,6 +43,7 @@ async def test_a_leader_that_is_stopped_hands_over_and_no_client_with_a_session_
     assert len(log_events(cluster, successor, "became leader")) > elected[successor]
 
 
+@pytest.mark.full
 async def test_nodes_stopped_in_turn_shut_down_cleanly_and_restart(cluster: LocalCluster) -> None:
     """The last nodes have no successor and no quorum, and must not wait for either."""
     await put_many(cluster, "stopped-", 20)

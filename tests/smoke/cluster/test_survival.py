@@ -22,6 +22,7 @@ def cluster(tmp_path: Path, engine: str) -> Iterator[LocalCluster]:
         yield made
 
 
+@pytest.mark.full
 @pytest.mark.every_engine
 @pytest.mark.failover
 async def test_repeatedly_killing_the_leader_loses_no_data(cluster: LocalCluster) -> None:
@@ -70,6 +71,7 @@ async def test_without_fdatasync_killing_all_nodes_loses_acknowledged_writes(clu
         assert any("was there before" in violation for violation in violations), violations
 
 
+@pytest.mark.full
 @pytest.mark.every_engine
 @pytest.mark.failover
 async def test_a_paused_leader_gives_no_stale_read_and_loses_no_acknowledged_write(cluster: LocalCluster) -> None:

@@ -12,6 +12,7 @@ from tests.support.waiting import wait_until
 __all__ = ["cluster", "strangers", "terminal"]
 
 
+@pytest.mark.full
 @pytest.mark.failover
 def test_each_port_accepts_or_refuses_openssl_according_to_its_certificate(cluster, strangers):
     node = cluster.record.nodes["n1"]

@@ -4,9 +4,12 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.paths import ROOT
 
 
+@pytest.mark.full
 def test_the_write_of_a_paused_holder_is_refused_only_by_the_fenced_cell() -> None:
     done = subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "primitives" / "fencing.py")], capture_output=True, text=True, timeout=120

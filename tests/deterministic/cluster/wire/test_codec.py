@@ -138,6 +138,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.full
 @settings(max_examples=500)
 @given(st.sampled_from([65001, 65002, 65003, 65004]), st.lists(plain, max_size=7))
 def test_well_formed_rows_of_wrong_values_only_ever_raise_value_error(tag: int, row: list[object]) -> None:

@@ -8,6 +8,7 @@ from quorate.primitives.backends.keys.handover.rpc_methods import LockMethods
 from quorate.primitives.backends.keys.wait_queue import in_order
 from quorate.testkit.engine_simulator.world.schedule import SECOND
 from quorate.testkit.node_simulator.cluster import quiet_cluster
+from tests.support.seeds import first_in_gate
 
 
 def lock(on):
@@ -60,7 +61,7 @@ def delete_key(cluster, position):
     cluster.run_for(2 * SECOND)
 
 
-@pytest.mark.parametrize("shares_client", [False, True])
+@pytest.mark.parametrize("shares_client", first_in_gate([True, False]))
 @pytest.mark.parametrize(
     ("acquire", "acquire_deleted", "has_older_nodes"),
     [

@@ -74,7 +74,8 @@ def test_each_mode_keeps_its_guarantee_while_the_leader_dies(mode: str) -> None:
     assert found.per_s > 0.9 * limits.RATE
 
 
-@pytest.mark.parametrize("mode", ["quota", pytest.param("strict", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["quota", "strict"])
 def test_any_number_of_callers_may_request_permits_concurrently(mode: str) -> None:
     """A refusal is not mistaken for an outage, and no permit is used twice."""
     with quiet_cluster(1) as cluster:

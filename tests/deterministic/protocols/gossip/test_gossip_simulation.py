@@ -177,6 +177,7 @@ def test_an_isolated_node_answers_from_its_local_state() -> None:
     assert 1 == world["n03"].store.total("signups")
 
 
+@pytest.mark.full
 def test_a_write_reaches_all_nodes_within_two_seconds() -> None:
     world = settled(HUNDRED)
     world["n42"].store.put("flags", b"dark", b"on")

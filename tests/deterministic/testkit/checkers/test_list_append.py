@@ -276,6 +276,7 @@ def test_a_serial_execution_is_valid() -> None:
         assert Validity.VALID is verdict.answer, (seed, verdict)
 
 
+@pytest.mark.full
 def test_a_snapshot_executor_shows_nothing_but_what_snapshot_isolation_allows() -> None:
     allowed: Counter[str] = Counter()
     for seed in range(1_500):
@@ -318,6 +319,7 @@ def test_the_verdict_matches_a_search_of_all_snapshots_when_all_keys_are_read_at
     assert min(answers.values()) > 100, answers
 
 
+@pytest.mark.full
 def test_one_changed_read_changes_the_verdict_as_the_oracle_says() -> None:
     changed = 0
     for seed in range(1_500):

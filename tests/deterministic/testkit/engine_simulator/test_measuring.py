@@ -214,7 +214,7 @@ def test_the_expected_node_leads_under_each_partition(shape: str, leader: str) -
     assert 0 < found.gap_ms < (1 - found.available) * DURATION_NS / MILLISECOND + 300
 
 
-@pytest.mark.parametrize("engine", sorted(OPTIONS))
+@pytest.mark.parametrize("engine", first_in_gate(sorted(OPTIONS)))
 @pytest.mark.parametrize("seed", first_in_gate([1, 2]))
 def test_every_engine_finds_the_only_node_that_sees_a_quorum(engine: str, seed: int) -> None:
     """This holds for any node number, although each of the other nodes is a candidate too."""

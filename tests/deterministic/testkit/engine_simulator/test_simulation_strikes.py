@@ -61,6 +61,7 @@ def test_strikes_choose_different_victims() -> None:
     assert {"n1", "n2", "n3", "n4", "n5"} == first
 
 
+@pytest.mark.full
 def test_a_strike_reports_its_target() -> None:
     strikes = {strike.fault: strike for seed in range(30) for strike in run(seed, steps=1_500).injected_faults}
 

@@ -10,8 +10,9 @@ RUNS = [
 ]
 
 
-async def test_expensive_requests_cause_no_long_step_and_leave_a_light_client_served(tmp_path):
+async def test_expensive_requests_cause_no_long_step_and_leave_a_light_client_served(tmp_path, pytestconfig):
+    runs = RUNS if pytestconfig.getoption("--all") else RUNS[:2]
     async with counted_node(tmp_path, memory_mib=320) as node:
-        results = [await node.check(load, port, seed=1, scale=scale) for load, port, scale in RUNS]
+        results = [await node.check(load, port, seed=1, scale=scale) for load, port, scale in runs]
 
     assert [] == [result for result in results if result.problems or not result.step_ms]

@@ -27,6 +27,7 @@ from quorate.transactions.records import began_ms
 from tests.contracts.machine import image, restore
 from tests.support.cluster.node.single_node import alone, running
 from tests.support.cluster.storage.world import ManualLoop
+from tests.support.seeds import first_in_gate
 from tests.support.waiting import PATIENCE_S, until
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -134,7 +135,7 @@ async def test_the_transactions_of_108a68b3_continue_and_survive_the_upgrade(tmp
         await check_data_of_108a68b3(n1.node, client)
 
 
-@pytest.mark.parametrize("source", ["snapshot", "replay"])
+@pytest.mark.parametrize("source", first_in_gate(["snapshot", "replay"]))
 async def test_a_directory_whose_coordinator_has_forgotten_a_mistyped_id_recovers_when_it_is_upgraded(
     tmp_path: Path, source: str, monkeypatch
 ) -> None:

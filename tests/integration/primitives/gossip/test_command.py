@@ -29,6 +29,7 @@ async def test_the_command_prints_the_members_once_when_piped() -> None:
     assert [["web-1", one.address, "alive", "zone=a"], ["web-2", "alive"]] == [rows[1], [rows[2][0], rows[2][2]]]
 
 
+@pytest.mark.full
 async def test_json_output_has_one_line_per_event() -> None:
     async with gossip("web-1") as one:
         async with gossip("web-2", one, tags={"zone": "b"}) as two:

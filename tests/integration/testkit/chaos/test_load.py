@@ -105,6 +105,7 @@ async def test_a_client_that_was_never_answered_leaves_its_operation_unknown_and
         cluster["n1"].release()
 
 
+@pytest.mark.full
 async def test_the_clients_wait_longer_for_their_first_connection_than_for_any_operation() -> None:
     watch = Stopwatch()
     load = Load(clients=2, timeout_s=READ_S)

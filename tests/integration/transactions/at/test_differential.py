@@ -16,8 +16,9 @@ FOUND_FAULTS = {"sqlite": (20, 1438, 1917), "postgresql": (133, 199), "mariadb":
 
 
 @pytest.mark.parametrize("twins", ["sqlite", "postgresql", "mariadb"], indirect=True)
-async def test_generated_transactions_commit_and_roll_back_like_plain_ones(twins: Twins) -> None:
-    verdicts = [await check(twins, generate_case(twins.kind, seed)) for seed in (*SEEDS, *FOUND_FAULTS.get(twins.kind, ()))]
+async def test_generated_transactions_commit_and_roll_back_like_plain_ones(twins: Twins, pytestconfig: pytest.Config) -> None:
+    seeds = (*SEEDS, *FOUND_FAULTS[twins.kind]) if pytestconfig.getoption("--all") else SEEDS
+    verdicts = [await check(twins, generate_case(twins.kind, seed)) for seed in seeds]
 
     assert not failures(verdicts), failures(verdicts)
     assert accepted_share(verdicts) > 0.6, "refusing statements must not be a way to pass"

@@ -7,6 +7,7 @@ import pytest
 
 from quorate.transactions import Outcome
 from quorate.transactions.client.joining import request_header
+from tests.support.seeds import first_in_gate
 from tests.support.transactions.at.shop import ALL, ITEM, ITEMS, START, Shop, Stop, in_gate_on, run
 from tests.support.waiting import PATIENCE_S, until
 
@@ -83,7 +84,7 @@ async def test_rollback_is_correct_when_a_called_service_reverted_the_callers_ch
     assert START == await shop.rows(ALL)
 
 
-@pytest.mark.parametrize("commit", [True, False])
+@pytest.mark.parametrize("commit", first_in_gate([False, True]))
 @in_gate_on("postgresql")
 async def test_changes_of_a_called_service_are_undone_before_the_callers(shop: Shop, commit: bool) -> None:
     await shop.execute(ITEM, ITEMS)

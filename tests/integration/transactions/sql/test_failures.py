@@ -16,6 +16,7 @@ from quorate.transactions.resources import BranchId, BranchResult, Operation
 from tests.contracts.resource_manager import COORDINATOR, new_branch, waiting
 from tests.support.databases import KINDS, MySQL, Server, running
 from tests.support.relay import Lost, Relay, relay
+from tests.support.seeds import first_in_gate
 from tests.support.transactions.sql.account import Account, add, new_account
 from tests.support.waiting import PATIENCE_S
 
@@ -73,7 +74,7 @@ async def test_a_process_that_dies_before_prepare_has_done_nothing(account: Acco
     assert (BranchResult.ROLLED_BACK, [], 0) == (finished, await waiting(manager, branch), await account.read())
 
 
-@pytest.mark.parametrize("commit", [True, False])
+@pytest.mark.parametrize("commit", first_in_gate([True, False]))
 async def test_another_process_finishes_the_prepared_branch_of_a_dead_process(account: Account, commit: bool) -> None:
     manager, branch = await account.manager(), new_branch()
     process, details = await working_process(account, branch, prepares=True)
